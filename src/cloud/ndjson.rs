@@ -14,7 +14,7 @@ use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{Timestamp, trace};
 use tidegate_pulsar::names;
 
-/// Latest Pulsar event time that a [`Timestamp`] can hold, in milliseconds. Times in microseconds are beyond it.
+/// Latest Pulsar event time that a [`Timestamp`] can hold, in milliseconds. A time sent in microseconds exceeds it.
 const TIME_MS_MAX: u64 = i64::MAX as u64 / 1_000_000;
 
 /// The lane, stream and sequence number of an event.
@@ -228,7 +228,7 @@ fn schema_version(payload: &Payload) -> Option<u64> {
     Some(u64::from_be_bytes(payload.metadata.schema_version.as_deref()?.try_into().ok()?))
 }
 
-/// Returns the Pulsar metadata that a reader of the event may need. Gateways set none of it.
+/// Returns the `pulsar.*` properties for metadata that only other producers set, such as a schema version.
 fn pulsar_notes(payload: &Payload) -> Vec<(&'static str, String)> {
     let metadata = &payload.metadata;
     let mut notes = Vec::new();

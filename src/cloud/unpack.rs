@@ -15,7 +15,9 @@ pub fn messages(entry: Payload) -> Result<Vec<Payload>, EntryError> {
     if entry.is_opaque() { Ok(vec![entry]) } else { decompress_snappy(entry)?.messages(&LIMITS) }
 }
 
-/// Undoes Snappy's raw format. Gateways never need it, so the shared client leaves it out.
+/// Decompresses an entry in Snappy's raw format, and returns any other entry unchanged.
+///
+/// This is not part of `tidegate_pulsar`, so that gateway builds do not include the decoder.
 fn decompress_snappy(entry: Payload) -> Result<Payload, EntryError> {
     if entry.metadata.compression != Some(CompressionType::Snappy as i32) {
         return Ok(entry);

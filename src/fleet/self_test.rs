@@ -3,7 +3,7 @@
 //! ```json
 //! {"inputs":[[20.5,0.1],[null,3.2]],"outputs":{"label":[0,1],"probabilities":[[0.9,0.1],[0.2,0.8]]}}
 //! ```
-//! A converter or the runtime can change a model's answers without an error. Only a comparison reveals that.
+//! The test detects an ONNX export or a runtime that changes the model's answers without reporting an error.
 
 use std::collections::BTreeMap;
 

@@ -133,7 +133,7 @@ impl Admin {
             .map(Option::flatten)
     }
 
-    /// Returns the broker's version, such as "4.0.7", or `None` if the broker does not tell it.
+    /// Returns the broker's version, such as "4.0.7", or `None` if the broker rejects the request.
     pub fn version(&self) -> Result<Option<String>, AdminError> {
         // The body is plain text, although its content type is JSON.
         let response = self.send(&Method::GET, "brokers/version", None)?;

@@ -11,6 +11,7 @@ use super::finding::Finding;
 use crate::http_agent;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
 use tidegate_common::sys::machine;
+#[cfg(feature = "cloud")]
 use tidegate_pulsar::admin::Admin;
 
 const NAME: &str = "clock";
@@ -40,7 +41,9 @@ pub fn check(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Find
 
 /// Like [`check`], but compares with the time of Pulsar's admin API.
 ///
-/// Before Pulsar 4.2, only the responses of the API itself have a `Date`, so the request may need the token.
+/// Tries without the token first. Before Pulsar 4.2, a rejected request gets no `Date` header, so the token is the
+/// fallback.
+#[cfg(feature = "cloud")]
 pub fn check_with_pulsar(clock: &Clock, written: &[PathBuf], admin: &Admin) -> Vec<Finding> {
     let ask = || date(&get(&format!("{}/admin/v2/clusters", admin.url()))?).or_else(|| admin.date().ok()?);
     check_with(clock, written, || Some((admin.url(), skew(clock, ask)?)))

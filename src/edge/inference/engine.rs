@@ -26,7 +26,7 @@ pub trait Engine {
     }
 }
 
-/// What a model file reveals about its treatment of missing values.
+/// How the tree ensembles in a model file handle missing values (NaN).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapRule {
     /// The model has no tree ensemble, or this build cannot read it.
@@ -61,6 +61,7 @@ pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not 
 #[cfg(feature = "inference")]
 pub use super::onnx::gap_rule;
 
+/// Returns [`GapRule::Unknown`], because this build cannot read ONNX files.
 #[cfg(not(feature = "inference"))]
 pub fn gap_rule(_: &[u8]) -> GapRule {
     GapRule::Unknown

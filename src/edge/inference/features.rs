@@ -41,7 +41,9 @@ impl FeatureExtractor {
         self.pointers.len()
     }
 
-    /// Appends one number per column to `rows`. Only a gap can be NaN. On error, `rows` is left unchanged.
+    /// Appends one number per column to `rows`. Only a missing field can become NaN.
+    ///
+    /// On error, `rows` is left unchanged.
     pub fn append_row(&self, data: &[u8], rows: &mut Vec<f32>) -> Result<(), FeatureError> {
         if data.len() > DATA_BYTES_MAX {
             return Err(FeatureError::TooLarge);

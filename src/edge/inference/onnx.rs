@@ -41,7 +41,7 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String>
     Ok(Box::new(Onnx { plan, columns: shape.columns, output, column: shape.column, single }))
 }
 
-/// Returns what the model in `bytes` reveals about its treatment of missing values.
+/// Returns how the tree ensembles of the ONNX model in `bytes` handle missing values.
 pub fn gap_rule(bytes: &[u8]) -> GapRule {
     let graph = tract_onnx::onnx().proto_model_for_read(&mut &*bytes).ok().and_then(|model| model.graph);
     graph.as_ref().map_or(GapRule::Unknown, trees::gap_rule)

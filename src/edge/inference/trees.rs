@@ -1,4 +1,4 @@
-//! Corrects the tree ensembles of an ONNX graph where tract 0.22 would compute something else than ONNX Runtime. [pure]
+//! Corrects the tree ensembles of an ONNX graph where the results of tract 0.22 differ from ONNX Runtime's. [pure]
 //!
 //! All corrections concern the operator `TreeEnsembleClassifier` of `ai.onnx.ml`. `tests/clients/model-exports.sh`
 //! compares the results with scikit-learn, LightGBM and XGBoost.

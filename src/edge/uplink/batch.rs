@@ -11,10 +11,10 @@ pub const PARTIAL_IN_FLIGHT: usize = 2;
 /// Size of the hash range that Pulsar divides among `Key_Shared` consumers.
 const HASH_RANGE: u32 = 1 << 16;
 
-/// The hash range is cut into 2 to the power of this many slices, and each ordering key is placed in one of them.
+/// Number of bits that select one of the 64 equal slices of the hash range. Each ordering key targets one slice.
 const SLICE_BITS: u32 = 6;
 
-/// Maximum number of candidates for one ordering key. One in 64 fits.
+/// Maximum number of keys tried in the search for one that hashes into the target slice. It takes 64 on average.
 const KEY_CANDIDATES_MAX: u32 = 4096;
 
 /// Batch size and in-flight limits of one lane.
@@ -72,8 +72,8 @@ pub fn partition(key: &str, partitions: usize) -> usize {
 ///
 /// A broker gives a whole batch to one `Key_Shared` consumer. It chooses by the batch's ordering key, or else by its
 /// partition key, and never looks inside. Without either, Pulsar 4.0.7 uses the producer name and the sequence ID
-/// (`Commands.resolveStickyKey`), which scatters a device's events. One batch per device is no cure, because
-/// deduplication needs rising sequence IDs from batch to batch.
+/// (`Commands.resolveStickyKey`), which scatters a device's events. Separate batches per device would break
+/// deduplication, which needs rising sequence IDs from batch to batch.
 ///
 /// The number places a gateway's keys at even distances in the hash range. That balances consumers that own ranges.
 /// With consistent hashing, the consumer names decide, and no key is better than another.

@@ -202,8 +202,8 @@ fn is_migrated(admin: &Admin, observed: &Observed) -> bool {
     policies.iter().chain(observed.known.get(name)).any(|data| data.get("migrated") == Some(&Value::Bool(true)))
 }
 
-/// Fetches something that only improves a diagnosis. Errors are ignored, because the broker may lack the feature and
-/// the token may lack the permission.
+/// Fetches an admin API resource that provisioning can do without. Returns `None` on any error, because the broker may
+/// lack the feature and the token may lack the permission.
 fn optional<T: DeserializeOwned>(admin: &Admin, path: &str) -> Option<T> {
     admin.get(path).ok().flatten()
 }

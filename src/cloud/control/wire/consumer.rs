@@ -151,7 +151,7 @@ impl ConsumerDriver {
                 Some(Frame::Command(command)) if command.reached_end_of_topic.is_some() => tracing::warn!(
                     topic = self.topic,
                     "the topic was terminated or turned into a scalable topic, so gateways cannot deliver to it; run \
-                     `tidegate doctor` for the way back"
+                     `tidegate doctor` for the steps to recover"
                 ),
                 // The only request on this connection is the one that closes the consumer.
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),

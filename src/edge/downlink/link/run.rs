@@ -50,7 +50,7 @@ const LOGGED_MAX: usize = 16;
 
 struct Task {
     core: Option<LinkCore>,
-    /// The settings that the task was given. After a migration, those of `core` have one more address.
+    /// The link settings from the configuration. After a cluster migration, `core` also has the new cluster's address.
     configured: Option<Settings>,
     /// Incremented whenever the state machine in `core` is replaced, so that acknowledgments meant for the old one are
     /// ignored.
