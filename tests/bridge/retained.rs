@@ -118,7 +118,7 @@ async fn with_local_the_newest_retained_value_counts_and_an_empty_one_clears_it(
 }
 
 #[tokio::test]
-async fn mosquittos_own_bridge_does_not_double_retained_values_when_it_reconnects() {
+async fn no_repeated_value_from_mosquittos_own_bridge_is_dropped() {
     let port = free_port();
     let mut broker = Mosquitto::with(&format!(
         "persistence true\nallow_anonymous true\nconnection tidegate\naddress 127.0.0.2:{port}\ntopic t/# out 1\n\
@@ -148,5 +148,6 @@ async fn mosquittos_own_bridge_does_not_double_retained_values_when_it_reconnect
     gateway.process.wait_for("to get the live message", PATIENCE, |process| answered(process) >= 3);
     let events = stored(&mut gateway).await;
     let distinct: BTreeSet<&str> = events.iter().map(String::as_str).collect();
-    assert_eq!((events.len(), distinct), (3, ["t/a=1 retained", "t/b=2 retained", "t/a=1"].into()), "{events:?}");
+    assert!(events.len() >= 7, "three replays of two values, and the live message: {events:?}");
+    assert_eq!(distinct, ["t/a=1", "t/b=2"].into());
 }

@@ -27,6 +27,10 @@ use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, 
 /// acknowledgment.
 const ROUND_MAX: usize = 1024;
 
+/// Size of a round's events, in bytes, at which its remaining messages wait for the next round. Decoding can make a
+/// message hundreds of times larger, so the limit on unstored messages does not bound this memory.
+const ROUND_BYTES_MAX: usize = 8 << 20;
+
 /// Number of pending messages that triggers an immediate disk commit, without waiting for `outbox.commit_wait`.
 ///
 /// The remote broker may send nothing more until it gets acknowledgments. mosquitto allows 20 messages in flight
@@ -165,7 +169,7 @@ impl BridgeWriter {
                 else => break,
             }
         }
-        let InFlightStores { rejected: mut refused, failed, .. } = in_flight;
+        let InFlightStores { rejected: mut refused, postponed, failed, .. } = in_flight;
         if !matches!(failed, None | Some(AppendError::Busy { .. })) {
             // Drop QoS 0 messages: they carry no delivery guarantee, and holding them would block the others.
             let (lost, kept): (Vec<StoreJob>, _) =
@@ -174,6 +178,7 @@ impl BridgeWriter {
             self.report.metrics.dropped.inc_by(lost.len() as u64);
             self.finish(&lost).await;
         }
+        refused.extend(postponed);
         refused.sort_by_key(|job| job.ticket);
         *jobs = refused;
         failed
@@ -195,6 +200,11 @@ impl BridgeWriter {
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         in_flight.waiting += jobs.len();
         for mut job in jobs.drain(..) {
+            if lanes.iter().map(|lane| lane.batch.bytes()).sum::<usize>() >= ROUND_BYTES_MAX {
+                in_flight.postponed.push(job);
+                in_flight.failed.get_or_insert_with(|| AppendError::Busy { lane: String::new() });
+                continue;
+            }
             match self.add(&mut lanes, &mut job) {
                 Ok(Some(lane)) => lane.jobs.push(job),
                 Ok(None) => done.push(job),
@@ -218,7 +228,7 @@ impl BridgeWriter {
             }
         }
         lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| in_flight.submit(lane));
-        if !more || in_flight.waiting >= self.in_flight.min(WAITING_MAX) {
+        if !more || !in_flight.postponed.is_empty() || in_flight.waiting >= self.in_flight.min(WAITING_MAX) {
             in_flight.flush();
         }
     }
@@ -272,6 +282,8 @@ struct InFlightStores {
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,
     rejected: Vec<StoreJob>,
+    /// Messages beyond [`ROUND_BYTES_MAX`]. They are not decoded yet, and are retried as if the outbox were busy.
+    postponed: Vec<StoreJob>,
     failed: Option<AppendError>,
 }
 
@@ -427,6 +439,26 @@ mod tests {
         let events = outbox.reader("telemetry").unwrap().read(1, 1 << 20).await.unwrap();
         let data = String::from_utf8_lossy(record::decode(&events[0].record).unwrap().0.data).into_owned();
         assert!(data.contains("\"name\":\"Old\""), "{data}");
+    }
+
+    #[tokio::test]
+    async fn messages_that_grow_in_decoding_are_stored_in_several_rounds() {
+        let (_dir, mut config) = testing::config(&["telemetry"]);
+        config.outbox.max_bytes = 256 << 20;
+        config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::Influx, ..Mapping::default() }];
+        let outbox = testing::open(&config);
+        let (mut store, _jobs, mut stored) = store(&config, &outbox);
+        // Each line's event holds the topic twice, so 25 kB become more than 5 MB.
+        let growing = |ticket| {
+            let mut job = job(ticket, "m v=1000i\n".repeat(2500).into());
+            job.message.topic = "t".repeat(1000).into();
+            job
+        };
+        let mut jobs = vec![growing(1), growing(2), growing(3)];
+        assert!(matches!(store.store(&mut jobs, false).await, Some(AppendError::Busy { .. })));
+        assert_eq!(stored.try_recv().unwrap(), [1, 2]);
+        assert!(store.store(&mut jobs, false).await.is_none());
+        assert_eq!(stored.try_recv().unwrap(), [3]);
     }
 
     /// The outbox has space for the second message but not for the first.

@@ -6,7 +6,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::TOPIC_EXTENSION;
+use crate::ingest::payload::ERROR_EXTENSION;
 use tidegate_common::event::content::{CORRELATION_BASE64, CORRELATION_DATA, EXPIRATION, OMITTED, RESPONSE_TOPIC};
+use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, RESERVED_NAMES, content, record, trace};
 use tidegate_mqtt::packet::Properties;
 
@@ -46,8 +48,16 @@ const GATEWAY_ATTRIBUTES: [&str; 12] = [
 ];
 
 /// Attributes with a defined meaning. A CloudEvent may set them, but a property with the same name may mean anything.
-const DEFINED_ATTRIBUTES: [&str; 6] =
-    [trace::TRACEPARENT, trace::TRACESTATE, EXPIRATION, "commandid", "commandname", "commandstatus"];
+const DEFINED_ATTRIBUTES: [&str; 8] = [
+    trace::TRACEPARENT,
+    trace::TRACESTATE,
+    EXPIRATION,
+    SENT_TIME,
+    ERROR_EXTENSION,
+    "commandid",
+    "commandname",
+    "commandstatus",
+];
 
 /// Returns the content type that the Payload Format Indicator implies (MQTT 5.0 §3.3.2.3.2), or `None` if the payload's
 /// bytes decide.
@@ -201,6 +211,8 @@ mod tests {
         let sent = [("type", "a"), ("data", "b"), ("tg-score", "c"), ("retained", "d"), ("TraceParent", "e")];
         let expected = ["usertype=a", "userdata=b", "usertgscore=c", "userretained=d", "usertraceparent=e"];
         assert_eq!(attached(&user(&sent), false), expected);
+        let sent = [("decode-error", "a"), ("tgsenttime", "b")];
+        assert_eq!(attached(&user(&sent), false), ["userdecodeerror=a", "usertgsenttime=b"]);
     }
 
     #[test]

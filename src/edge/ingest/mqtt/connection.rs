@@ -37,7 +37,6 @@ use super::signal::PendingSignals;
 use super::transport::{Transport, TransportKind};
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::identity::{ConnectionGuard, Identity};
-use crate::ingest::retained::IncomingBridge;
 use appends::{AppendOutcome, InFlightAppends};
 use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
@@ -68,8 +67,6 @@ struct Connection {
     guard: Option<ConnectionGuard>,
     revoked: Pin<Box<WaitForCancellationFutureOwned>>,
     origin: MessageOrigin,
-    /// Set if the client is another broker's bridge.
-    bridge: Option<Box<IncomingBridge>>,
     /// Keep-alive timeout: 1.5 times the client's keep-alive interval, or `None` if disabled.
     keep_alive_timeout: Option<Duration>,
     /// Time of the last read from the client.

@@ -53,7 +53,7 @@ pub struct MessageEvents<'r> {
     pub writer: &'r OutboxWriter,
     /// Never empty. If there are several, each fits the lane, so a batch takes either all of them or none.
     pub events: Vec<Event>,
-    /// Whether the message would give other events after a later message, as a Sparkplug birth causes.
+    /// Whether a retry must reuse these events, because a later Sparkplug birth would change how the message decodes.
     pub depends_on_order: bool,
 }
 

@@ -23,7 +23,7 @@ use tidegate_config::edge::Payload;
 use tidegate_mqtt::broker::record::AppMessage;
 
 /// Name of the extension attribute that says why a payload was not decoded, or not completely.
-const ERROR_EXTENSION: &str = "decodeerror";
+pub const ERROR_EXTENSION: &str = "decodeerror";
 
 /// Maximum length of the value of [`ERROR_EXTENSION`], in bytes.
 const ERROR_BYTES_MAX: usize = 256;
@@ -38,7 +38,7 @@ const DECODED_BYTES_MAX: usize = 8 << 20;
 /// take much memory and time.
 const GROWTH_MAX: usize = 256;
 
-/// An MQTT message, and where it comes from and goes to.
+/// An MQTT message to decode, with its sender and the size limit of its lane.
 pub struct MessageContext<'a> {
     pub message: &'a AppMessage,
     /// The name of the device or bridge.

@@ -51,7 +51,7 @@ fn decode(decoders: &Decoders, format: Payload, sender: &str, topic: &str, paylo
     let context = MessageContext {
         message: &message,
         sender,
-        is_bridged: true,
+        is_bridged: sender == "site",
         confine: &|_| {},
         now,
         event_bytes_max: 64 << 10,
@@ -109,6 +109,21 @@ fn an_unknown_alias_keeps_its_bits_and_gets_no_name() {
         assert_eq!(data(&events[0])["metrics"], json!([{"alias": 1, "raw": 0xFFFB}]));
         assert!(error(&events[0]).unwrap().contains("no known birth"));
     }
+}
+
+#[test]
+fn a_device_cannot_change_the_aliases_of_another_and_a_hosts_command_uses_them() {
+    let decoders = Decoders::default();
+    let name = |sender: &str, kind: &str, payload: &[u8]| {
+        let events = decode(&decoders, Payload::SparkplugB, sender, &format!("spBv1.0/g/{kind}/n"), payload);
+        data(&events[0])["metrics"][0]["name"].clone()
+    };
+    name("press", "NBIRTH", &defined("Heat", 1, 2));
+    name("other", "NBIRTH", &defined("Wrong", 1, 2));
+    assert_eq!(name("press", "NDATA", &reading(1, 1)), "Heat");
+    assert_eq!(name("scada", "NCMD", &reading(1, 1)), "Heat");
+    name("other", "NDEATH", &session(0));
+    assert_eq!(name("press", "NDATA", &reading(1, 1)), "Heat");
 }
 
 #[test]

@@ -31,7 +31,7 @@ pub(super) fn events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize
         }
         events.push(event);
     }
-    // The last event gets the message's own ID, for the same reason as the last line of Influx line protocol.
+    // The last event keeps the message's ID, by which the broker finds a stored QoS 2 message after a restart.
     events.last_mut().ok_or("the message names no device; name at least one")?.id.clone_from(&raw.id);
     Ok(events)
 }

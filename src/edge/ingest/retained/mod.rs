@@ -1,11 +1,9 @@
 //! Recognizes retained messages that another broker replays, so that they are marked and stored only once.
 //!
-//! | sender | replay | evidence |
-//! |---|---|---|
-//! | a `[[bridge]]` | for each new subscription or session | Only replays have the retain flag (MQTT 3.1.1 §3.3.1.3). |
-//! | another broker's bridge | on each connection | Live messages have the flag too, but replays come in the first burst. |
+//! On the connection of a `[[bridge]]`, only replays have the retain flag (MQTT 3.1.1 §3.3.1.3).
 //!
-//! The messages of all other clients are live, whatever their flag. A sensor may well report the same value again.
+//! The messages of all clients are live, also those of another broker's bridge. Mosquitto 2.0.11 sets the flag on
+//! queued, live and replayed messages alike, so dropping a repeated value could lose an acknowledged reading.
 
 mod table;
 
@@ -35,12 +33,6 @@ const SAVE_CHECK: Duration = Duration::from_secs(1);
 /// Minimum time between two saves of live values. Together with [`SAVE_BYTES_PER_S`], it limits the wear of the disk.
 const SAVE_PAUSE: Duration = Duration::from_secs(60);
 const SAVE_BYTES_PER_S: usize = 256;
-
-/// A pause of this length ends the first burst of another broker's bridge.
-const BURST_GAP: Duration = Duration::from_secs(1);
-
-/// Maximum duration of that burst, for a bridge that never pauses.
-const BURST_MAX: Duration = Duration::from_secs(60);
 
 /// The last value of each bridged topic. It survives restarts. Cheap to clone.
 #[derive(Clone)]
@@ -73,18 +65,8 @@ impl LastValues {
 
     /// Returns the detector for the `[[bridge]]` called `name`.
     pub fn of_bridge(&self, name: &str) -> ReplayDetector {
-        self.detector(format!("\0{name}\0"))
-    }
-
-    /// Returns the detector for a new connection from another broker's bridge.
-    pub fn of_incoming_bridge(&self, device: &str, client: &str) -> IncomingBridge {
-        let now = Instant::now();
-        let detector = self.detector(format!("\u{1}{device}\0{client}\0"));
-        IncomingBridge { detector, connected_at: now, burst_end: now + BURST_GAP }
-    }
-
-    fn detector(&self, sender: String) -> ReplayDetector {
-        ReplayDetector { values: self.clone(), sender, reader: self.0.next_reader.fetch_add(1, Ordering::Relaxed) }
+        let reader = self.0.next_reader.fetch_add(1, Ordering::Relaxed);
+        ReplayDetector { values: self.clone(), sender: format!("\0{name}\0"), reader }
     }
 
     /// Records that these messages have reached the outbox.
@@ -137,40 +119,9 @@ pub struct ReplayDetector {
 impl ReplayDetector {
     /// Classifies a message. Call it once per message, in order of arrival.
     pub fn arrive(&self, message: &AppMessage) -> Arrival {
-        self.classify(message, if message.retain { Evidence::Replay } else { Evidence::Live })
-    }
-
-    fn classify(&self, message: &AppMessage, evidence: Evidence) -> Arrival {
         let value = Value::new(self.sender.as_bytes(), message);
+        let evidence = if message.retain { Evidence::Replay } else { Evidence::Live };
         self.values.table().arrive(self.reader, value, evidence)
-    }
-}
-
-/// The classifier for one connection from another broker's bridge.
-pub struct IncomingBridge {
-    detector: ReplayDetector,
-    connected_at: Instant,
-    burst_end: Instant,
-}
-
-impl IncomingBridge {
-    /// Classifies a message that was read at `now`. Returns `None` if it lacks the retain flag.
-    pub fn arrive(&mut self, message: &AppMessage, now: Instant) -> Option<Arrival> {
-        let is_in_burst = self.extend_burst(now, now);
-        // An empty message deletes a retained one, so it is never a replay.
-        let evidence = if is_in_burst && !message.payload.is_empty() { Evidence::Unclear } else { Evidence::Live };
-        message.retain.then(|| self.detector.classify(message, evidence))
-    }
-
-    /// Continues the burst from `now` if a message that was read at `read_at` belongs to it. Returns whether it does.
-    ///
-    /// Call this for each commit too, because the bridge pauses while it waits for acknowledgments.
-    pub fn extend_burst(&mut self, read_at: Instant, now: Instant) -> bool {
-        let is_in_burst = read_at < self.burst_end;
-        if is_in_burst {
-            self.burst_end = (now + BURST_GAP).min(self.connected_at + BURST_MAX);
-        }
-        is_in_burst
     }
 }
 
@@ -179,26 +130,5 @@ pub fn mark(event: &mut Event) {
     event.extensions.retain(|(name, _)| name != RETAINED);
     if event.extensions.len() < EXTENSIONS_MAX {
         event.extensions.push((RETAINED.to_owned(), "true".to_owned()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidegate_mqtt::packet::QoS;
-
-    #[tokio::test(start_paused = true)]
-    async fn the_first_burst_ends_at_a_pause_or_at_its_limit() {
-        let dir = tempfile::tempdir().unwrap();
-        let replays = |times_ms: Vec<u64>| {
-            let mut bridge = LastValues::open(dir.path()).of_incoming_bridge("", "b");
-            let is_replay = |ms: &u64| {
-                let message = AppMessage::new(ms.to_string().into(), QoS::AtLeastOnce, true, "1".into());
-                bridge.arrive(&message, Instant::now() + Duration::from_millis(*ms)).unwrap().age == Age::Replay
-            };
-            times_ms.into_iter().filter(is_replay).collect::<Vec<_>>()
-        };
-        assert_eq!(replays(vec![900, 1800, 2900, 3000]), [900, 1800]);
-        assert_eq!(replays((0..100_000).step_by(500).collect()).last(), Some(&59_500));
     }
 }

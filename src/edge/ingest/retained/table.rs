@@ -40,15 +40,14 @@ impl Value {
     }
 }
 
-/// The sender's evidence about the age of a message.
+/// What a message's retain flag and time of arrival say about whether it is a replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Evidence {
     Live,
     Replay,
-    /// The message is live, was queued, or is the one replay that its topic gets on each connection.
-    Unclear,
 }
 
+/// Whether a bridged message is new, or a retained one that the other broker replays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Age {
     /// The message was published while the bridge was subscribed.
@@ -78,7 +77,7 @@ impl Arrival {
     }
 }
 
-/// The kind of changes that the file lacks.
+/// The most urgent kind of change that is not saved yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unsaved {
     #[default]
@@ -93,11 +92,10 @@ struct Entry {
     stored: u64,
     changes: u32,
     is_retained: bool,
-    /// The bridge task or connection to which `seen` and `expects_replay` apply.
+    /// The bridge task to which `seen` applies.
     reader: u64,
     /// The last payload that arrived, which may still be in flight to the outbox.
     seen: u64,
-    expects_replay: bool,
 }
 
 #[derive(Debug, Default)]
@@ -114,18 +112,13 @@ impl Table {
         }
         let entry = self.entries.entry(value.topic).or_default();
         if entry.reader != reader {
-            (entry.reader, entry.seen, entry.expects_replay) = (reader, entry.stored, entry.stored != NO_VALUE);
+            (entry.reader, entry.seen) = (reader, entry.stored);
         }
         let previous = std::mem::replace(&mut entry.seen, value.payload);
         let age = match evidence {
             Evidence::Replay if previous == value.payload => Age::Known,
             Evidence::Replay => Age::Replay,
-            Evidence::Unclear if previous == NO_VALUE => Age::Replay,
-            Evidence::Unclear if previous == value.payload && entry.expects_replay => {
-                entry.expects_replay = false;
-                Age::Known
-            }
-            Evidence::Unclear | Evidence::Live => Age::Live,
+            Evidence::Live => Age::Live,
         };
         if evidence == Evidence::Replay && !entry.is_retained {
             (entry.is_retained, self.unsaved) = (true, Unsaved::Replays);
@@ -205,20 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn an_incoming_bridge_loses_one_repeat_per_topic_and_connection() {
-        let table = &mut Table::default();
-        assert_eq!(ages(table, 1, Evidence::Unclear, &[7, 7]), [Replay, Live]);
-        assert_eq!(ages(table, 2, Evidence::Unclear, &[7, 7]), [Known, Live]);
-        assert_eq!(ages(table, 3, Evidence::Unclear, &[8, 9, 9]), [Live, Live, Known], "two were queued");
-    }
-
-    #[test]
     fn a_value_that_was_not_stored_is_new_to_the_next_connection_and_after_a_restart() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         table.arrive(1, Value { topic: 0, payload: 8 }, Evidence::Live);
         let file = table.encode();
-        assert_eq!(ages(&mut table, 2, Evidence::Unclear, &[8]), [Live]);
+        assert_eq!(ages(&mut table, 2, Evidence::Replay, &[8]), [Replay]);
         assert_eq!(ages(&mut Table::decode(&file).unwrap(), 1, Evidence::Replay, &[8]), [Replay]);
         assert_eq!(ages(&mut Table::decode(&file).unwrap(), 1, Evidence::Replay, &[7]), [Known]);
     }

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::ingest::busy_retry::BUSY_RETRY;
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::event_forwarder::{BUSY_MAX, ForwardError};
-use crate::ingest::retained::Arrival;
 use crate::ingest::scoring::Scoring;
 use tidegate_common::event::Event;
 use tidegate_mqtt::packet::{PacketId, QoS};
@@ -36,8 +35,6 @@ pub struct AppendBatch {
     pub counts: [u64; 3],
     /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    /// The retained messages of another broker's bridge.
-    pub retained: Vec<Arrival>,
     /// Session journal position that must be synced to disk before this batch is stored.
     ///
     /// This ensures that QoS 2 messages keep their event IDs after a power cut.
@@ -54,7 +51,6 @@ pub struct AppendOutcome {
     pub counts: [u64; 3],
     /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    pub retained: Vec<Arrival>,
     /// Time at which the messages were read.
     pub received_at: Instant,
     /// `Ok` if the messages are on disk.
@@ -70,7 +66,6 @@ struct InFlightAppend {
     scoring: Option<ScoringFuture>,
     counts: [u64; 3],
     ids: Vec<PacketId>,
-    retained: Vec<Arrival>,
     received_at: Instant,
     bytes: usize,
     _reservation: MemoryReservation,
@@ -111,7 +106,6 @@ impl AppendBatch {
             batch,
             counts: [0; 3],
             ids: Vec::new(),
-            retained: Vec::new(),
             after: None,
             to_score: Vec::new(),
             scoring: None,
@@ -164,7 +158,7 @@ impl InFlightAppends {
     /// Queues a batch that was read at `received_at`. `lease` holds its memory until the append completes.
     pub fn push(&mut self, append: AppendBatch, received_at: Instant, lease: MemoryReservation) {
         let bytes = append.batch.bytes() + append.scored_bytes;
-        let AppendBatch { batch, counts, ids, retained, after, scoring, .. } = append;
+        let AppendBatch { batch, counts, ids, after, scoring, .. } = append;
         let before = self.queue.iter().rfind(|flight| flight.batch.lane() == batch.lane());
         let position = before.map_or_else(PipelinePosition::default, |flight| flight.position.next());
         let state = AppendState::Waiting(after);
@@ -176,7 +170,6 @@ impl InFlightAppends {
             scoring,
             counts,
             ids,
-            retained,
             received_at,
             bytes,
             _reservation: lease,
@@ -212,12 +205,12 @@ impl InFlightAppends {
             AppendState::Sent(receipt) => ready!(Pin::new(receipt).poll(cx)).map(drop).map_err(ForwardError::from),
             AppendState::Rejected(refused) => Err(refused.clone()),
         };
-        let Some(InFlightAppend { counts, ids, retained, received_at, bytes, .. }) = self.queue.pop_front() else {
+        let Some(InFlightAppend { counts, ids, received_at, bytes, .. }) = self.queue.pop_front() else {
             return Poll::Pending;
         };
         self.sent -= 1;
         self.bytes -= bytes;
-        Poll::Ready(AppendOutcome { counts, ids, retained, received_at, result })
+        Poll::Ready(AppendOutcome { counts, ids, received_at, result })
     }
 
     fn submit_ready(&mut self, cx: &mut Context<'_>, journal: &Journal) {

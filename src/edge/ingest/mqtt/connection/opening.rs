@@ -94,7 +94,7 @@ async fn handshake(
         Ok(connect) => without_token_as_client_id(&shared, connect),
         Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
     };
-    let (version, is_bridge) = (connect.version, connect.bridge);
+    let version = connect.version;
     let (identity, guard) = match authenticate(&shared, &pending, &connect, peer).await {
         Ok(known) => known,
         Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
@@ -121,7 +121,6 @@ async fn handshake(
     let mut connection = Box::new(Connection {
         unacked_reservation: shared.inbound.reserve_for(&identity.sender()),
         origin: origin.authorized_by(&shared.authenticator, &identity, version),
-        bridge: is_bridge.then(|| shared.forwarder.last_values().of_incoming_bridge(identity.name(), &client).into()),
         handle,
         stream,
         decoder,

@@ -405,8 +405,7 @@ impl Connection {
             if self.try_start_command_result(&message, qos, id) {
                 continue;
             }
-            let arrival = self.bridge.as_mut().and_then(|bridge| bridge.arrive(&message, now));
-            let put = match rules.events(&self.origin.of_arrival(arrival.as_ref()), &message, name) {
+            let put = match rules.events(&self.origin, &message, name) {
                 Ok(None) => Ok(None),
                 Ok(Some(MessageEvents { writer, events, .. })) => {
                     let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
@@ -425,7 +424,6 @@ impl Connection {
             match put {
                 Ok(Some(at)) => {
                     batches[at].add_message(qos, id);
-                    batches[at].retained.extend(arrival);
                     if name.is_some() {
                         // The event ID may have been journaled by an earlier connection, so fall back to the journal's
                         // current end.

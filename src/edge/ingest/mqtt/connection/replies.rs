@@ -104,11 +104,7 @@ impl Connection {
 
     /// Acknowledges or rejects a batch of MQTT messages after the attempt to write them to the outbox has finished.
     pub(super) fn handle_append_outcome(&mut self, append: AppendOutcome) {
-        let AppendOutcome { counts, ids, retained, received_at, result } = append;
-        if let (Some(bridge), Ok(())) = (&mut self.bridge, &result) {
-            bridge.extend_burst(received_at, tokio::time::Instant::now());
-            self.shared.forwarder.last_values().stored(&retained);
-        }
+        let AppendOutcome { counts, ids, received_at, result } = append;
         let outcome = match &result {
             Ok(()) => MessageOutcome::Forwarded,
             Err(refused) => MessageOutcome::Rejected(refused.kind),

@@ -150,7 +150,13 @@ impl Births {
         node.births.get(device).cloned()
     }
 
-    /// Changes a node, which is empty at first. A node without births is removed.
+    /// Returns the birth of `device` in the most recently used node whose key starts with `prefix`.
+    pub fn last_used(&self, prefix: &str, device: &str) -> Option<Arc<Birth>> {
+        let nodes = self.nodes.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry);
+        nodes.max_by_key(|(_, used)| *used)?.0.births.get(device).cloned()
+    }
+
+    /// Applies `change` to the node `key`, or to a new one. A node without births is removed.
     pub fn change(&mut self, key: &str, change: impl FnOnce(&mut Node)) {
         let mut node = self.remove(key).unwrap_or_default();
         change(Arc::make_mut(&mut node));

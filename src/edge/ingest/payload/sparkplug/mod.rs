@@ -37,8 +37,8 @@ use topic::Topic;
 /// Subdirectory of the data directory that holds the births.
 const DIR: &str = "sparkplug";
 
-/// Average rate at which births are written at most, in bytes per second. It protects flash from a node that
-/// reconnects without end.
+/// Maximum average rate of writing births to disk, in bytes per second. It limits the flash wear from a node that
+/// keeps reconnecting.
 const SAVE_BYTES_PER_S: usize = 64 << 10;
 
 /// Minimum time between two rebirth requests to one edge node, in milliseconds. A birth can be large.
@@ -132,8 +132,10 @@ impl Sparkplug {
         context: &MessageContext<'_>,
         bytes_max: usize,
     ) -> Result<Arc<Birth>> {
-        // The brokers of two bridges may have different nodes of the same name.
-        let key = format!("{} {}", if context.is_bridged { context.sender } else { "" }, topic.node_commands());
+        // Each device and bridge has its own births, so that none can rename or remove the metrics of another.
+        let any_sender =
+            format!("{}\0{}\0", topic.node_commands(), if context.is_bridged { "bridge" } else { "local" });
+        let key = [any_sender.as_str(), context.sender].concat();
         // Retained messages come in any order, so they say nothing about other messages.
         let is_live = !context.message.retain;
         let session = || payload.as_ref().ok().and_then(births::session_number);
@@ -153,7 +155,11 @@ impl Sparkplug {
             });
             return birth;
         }
-        let birth = lock(&self.births).get(&key, topic.device).unwrap_or_default();
+        let birth = match topic.message {
+            // A command comes from a host application, and uses the aliases of the node that receives it.
+            "NCMD" | "DCMD" if !context.is_bridged => lock(&self.births).last_used(&any_sender, topic.device),
+            _ => lock(&self.births).get(&key, topic.device),
+        };
         match topic.message {
             "DDEATH" if is_live => self.change(&key, |node| node.set(topic.device, None)),
             "NDEATH" if is_live => {
@@ -166,7 +172,7 @@ impl Sparkplug {
             }
             _ => {}
         }
-        Ok(birth)
+        Ok(birth.unwrap_or_default())
     }
 
     fn change(&self, key: &str, change: impl FnOnce(&mut Node)) {
