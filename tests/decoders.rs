@@ -164,13 +164,22 @@ async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
     let gateway = Gateway::start("");
     let (status, body) = gateway.post("/v1/events", TELEGRAF, LINES);
     assert!(status == 202 && body.contains("\"accepted\":2"), "{status} {body}");
-    assert_eq!(gateway.post("/v1/devices/d/events", TELEGRAF, b"log,host=a s=\"21 \xb0C\"\nlog,host=a n=1").0, 202);
+    assert_eq!(
+        gateway
+            .post(
+                "/v1/devices/d/events",
+                TELEGRAF,
+                b"log,host=a s=\"21 \xb0C\" 1700000000000000003\nlog,host=a n=1 1700000000000000004"
+            )
+            .0,
+        202
+    );
     assert_eq!(gateway.post("/v1/events", TELEGRAF, "door open\nexit code=1\nbye").0, 202);
     let events = gateway.events().await;
     assert_are_lines(&events[..2]);
     let subjects: Vec<_> = events.iter().map(|event| event.subject.as_deref()).collect();
     assert_eq!(subjects, [Some("web-1"), Some("web-1"), Some("d"), Some("d"), None]);
-    assert_eq!(&events[2].data[..], b"log,host=a s=\"21 \xb0C\"");
+    assert_eq!(&events[2].data[..], b"log,host=a s=\"21 \xb0C\" 1700000000000000003");
     assert!(extension(&events[2], "decodeerror").unwrap().starts_with("line 1: "));
     assert_eq!(events[4].data, "door open\nexit code=1\nbye");
 }

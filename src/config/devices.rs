@@ -279,12 +279,30 @@ section! {
             ("influx", Payload::Influx),
             ("thingsboard-gateway", Payload::ThingsBoardGateway),
         ]));
+        /// Unit of the timestamps in Influx lines. Used only with payload = "influx".
+        precision: Precision = Precision::NANOSECONDS, key(OneOf(Precision::NAMES));
         /// Handling of retained messages that a broker replays for a new subscription, and whose age is unknown.
         /// "store" stores each value once, with the attribute retained = "true". "skip" does not send them to Pulsar.
         /// Live messages are stored in both cases, even if they have the retain flag.
         retained: RetainedPolicy = RetainedPolicy::Store,
             key(OneOf(&[("store", RetainedPolicy::Store), ("skip", RetainedPolicy::Skip)]));
     }
+}
+
+/// The unit of Influx timestamps (`mapping.precision`), in nanoseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Precision(pub i64);
+
+impl Precision {
+    pub const NANOSECONDS: Self = Self(1);
+    pub const NAMES: &'static [(&'static str, Self)] = &[
+        ("ns", Self::NANOSECONDS),
+        ("us", Self(1_000)),
+        ("ms", Self(1_000_000)),
+        ("s", Self(1_000_000_000)),
+        ("m", Self(60_000_000_000)),
+        ("h", Self(3_600_000_000_000)),
+    ];
 }
 
 /// The handling of replayed retained messages (`mapping.retained`).

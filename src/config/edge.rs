@@ -6,7 +6,7 @@ use std::time::Duration;
 
 pub use super::devices::{
     Bridge, BridgeVersion, CONNECTION_BYTES, CertificateName, ClientCertificates, Commands, Identity, IdentityMode,
-    Mapping, Mqtt, Payload, RetainedPolicy, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
+    Mapping, Mqtt, Payload, Precision, RetainedPolicy, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
 };
 use super::document::Document;
 use super::edge_rules;
@@ -448,7 +448,8 @@ impl EdgeConfig {
         let first = reader.problem_count();
         edge_rules::check(&config, reader);
         let tables = config.mappings.iter().enumerate();
-        config.mappings = tables.flat_map(|(index, table)| super::presets::expand(table, index, reader)).collect();
+        let expanded = tables.flat_map(|(index, table)| super::presets::expand(table, index, reader)).collect();
+        config.mappings = super::presets::in_matching_order(expanded);
         if !reader.checks_files() {
             // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
             reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {

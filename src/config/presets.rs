@@ -53,10 +53,31 @@ pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
                 })*
             };
         }
-        replace!(upstream, lane, content_type, payload, retained, verify_subject);
+        replace!(upstream, lane, content_type, payload, precision, retained, verify_subject);
         mapping.topic_properties &= table.topic_properties || !is_set("topic_properties");
     }
     mappings
+}
+
+/// Moves the presets' mappings that begin with a wildcard behind the last preset, so that they cannot take the topics of
+/// another product. They never move behind an operator's mapping that also begins with a wildcard, such as `#`.
+pub(super) fn in_matching_order(mappings: Vec<Mapping>) -> Vec<Mapping> {
+    let last_preset = mappings.iter().rposition(|mapping| mapping.preset.is_some());
+    let (mut ordered, mut deferred) = (Vec::new(), Vec::new());
+    for (index, mapping) in mappings.into_iter().enumerate() {
+        if !mapping.topic.starts_with(['+', '#', '{']) {
+            ordered.push(mapping);
+        } else if mapping.preset.is_some() {
+            deferred.push(mapping);
+        } else {
+            ordered.append(&mut deferred);
+            ordered.push(mapping);
+        }
+        if Some(index) == last_preset {
+            ordered.append(&mut deferred);
+        }
+    }
+    ordered
 }
 
 fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
@@ -119,7 +140,7 @@ mod tests {
             assert_eq!(warnings, "", "{name}");
             let expanded = preset(name, "base_topic = \"b\"");
             let as_preset = |m: Mapping| Mapping { preset: Some(*name), verify_subject: m.upstream, ..m };
-            assert_eq!(expanded, plain.into_iter().map(as_preset).collect::<Vec<_>>());
+            assert_eq!(expanded, in_matching_order(plain.into_iter().map(as_preset).collect()));
             for mapping in expanded.iter().filter(|mapping| mapping.upstream) {
                 assert!(mapping.subject.is_some() || mapping.topic.contains("{device"), "{mapping:?}");
             }
@@ -137,6 +158,19 @@ mod tests {
         assert_eq!(on(&mappings, "{site}/z2m/bridge/state").subject.as_deref(), Some("{site}/z2m/bridge"));
         assert!(!on(&mappings, "{site}/z2m/bridge/#").upstream);
         assert!(preset("telegraf", "payload = \"data\"").iter().all(|mapping| mapping.payload == Payload::Data));
+    }
+
+    #[test]
+    fn wildcards_of_a_preset_come_after_the_other_presets_and_before_a_later_catch_all() {
+        let text = "[[mapping]]\npreset = 'shelly'\n[[mapping]]\ntopic = 'zigbee2mqtt/a'\n[[mapping]]\npreset = 'zigbee2mqtt'\n[[mapping]]\ntopic = '#'";
+        let mappings = load(text).unwrap().0;
+        let topics = ["shellies/+", "zigbee2mqtt/a", "zigbee2mqtt/{device...}", "+/rpc", "{device}/online", "#"];
+        assert!(topics.map(|topic| mappings.iter().position(|mapping| mapping.topic == topic).unwrap()).is_sorted());
+    }
+
+    #[test]
+    fn a_precision_beside_a_preset_applies() {
+        assert!(preset("telegraf", "precision = 'ms'").iter().all(|mapping| mapping.precision.0 == 1_000_000));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use crate::ingest::payload::error_extension;
 use crate::ingest::payload::influx::{Point, lines};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Timestamp;
+use tidegate_config::edge::Precision;
 
 /// Name of the extension attribute that holds the bucket or database of an InfluxDB write.
 const BUCKET_EXTENSION: &str = "influxbucket";
@@ -19,6 +20,9 @@ const JSON_BYTES_MAX: usize = 32 << 20;
 
 /// Number of lines by which a `text/plain` body is recognized.
 const SAMPLE_LINES: usize = 8;
+
+/// Minimum length of a timestamp by which a `text/plain` body is recognized. Nanoseconds have had 18 digits since 1973.
+const TIMESTAMP_DIGITS_MIN: usize = 18;
 
 /// Maximum length of a tag `host` that becomes the subject, which is that of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
@@ -42,18 +46,16 @@ impl InfluxOptions {
     pub fn set(&mut self, name: &str, value: String) -> Result<bool, Rejection> {
         match name {
             "precision" => {
-                self.unit_ns = match value.as_str() {
-                    "" | "n" | "ns" => 1,
-                    "u" | "us" => 1_000,
-                    "ms" => 1_000_000,
-                    "s" => 1_000_000_000,
-                    "m" => 60_000_000_000,
-                    "h" => 3_600_000_000_000,
-                    _ => {
-                        let detail = format!("unknown precision {value:?}; use ns, us, ms, s, m or h");
-                        return Err(Rejection::new(RejectionKind::BadRequest, detail));
-                    }
+                let name = match value.as_str() {
+                    "" | "n" => "ns",
+                    "u" => "us",
+                    other => other,
                 };
+                let Some((_, precision)) = Precision::NAMES.iter().find(|(known, _)| *known == name) else {
+                    let detail = format!("unknown precision {value:?}; use ns, us, ms, s, m or h");
+                    return Err(Rejection::new(RejectionKind::BadRequest, detail));
+                };
+                self.unit_ns = precision.0;
             }
             "db" | "bucket" => self.bucket = Some(value).filter(|name| !name.is_empty()),
             "org" | "orgID" | "rp" | "consistency" => {}
@@ -63,10 +65,27 @@ impl InfluxOptions {
     }
 }
 
-/// Returns `true` if at least half of the first lines of `body` are line protocol.
+/// Returns `true` if `body` is unmistakably line protocol, and has no comment that decoding would drop.
+///
+/// Each of the first lines must end with a timestamp in nanoseconds, and at least half of them must be valid.
 pub fn is_line_protocol(body: &[u8]) -> bool {
-    let sample: Vec<bool> = lines(body).take(SAMPLE_LINES).map(|line| line.point.is_ok()).collect();
-    !sample.is_empty() && 2 * sample.iter().filter(|is_valid| **is_valid).count() >= sample.len()
+    let (mut sampled, mut valid) = (0, 0);
+    for line in lines(body).take(SAMPLE_LINES) {
+        let last = line.text.trim_ascii_end().rsplit(|byte| *byte == b' ').next().unwrap_or_default();
+        if last.len() < TIMESTAMP_DIGITS_MIN || !last.iter().all(u8::is_ascii_digit) {
+            return false;
+        }
+        sampled += 1;
+        valid += usize::from(line.point.is_ok());
+    }
+    valid > 0 && 2 * valid >= sampled && !has_comment(body)
+}
+
+/// A `#` may also be part of a name or value. One that is in no line belongs to a comment.
+fn has_comment(body: &[u8]) -> bool {
+    let count = |text: &[u8]| memchr::memchr_iter(b'#', text).count();
+    let total = count(body);
+    total > 0 && lines(body).map(|line| count(line.text)).sum::<usize>() < total
 }
 
 /// Decodes the lines of `body`, which may have none. Fails if all of them are invalid.
@@ -120,5 +139,21 @@ fn draft(point: Point<'_>, options: &InfluxOptions, context: &Context) -> Partia
         datacontenttype: Some("application/json".to_owned()),
         data: point.json.into(),
         ..PartialEvent::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_with_timestamps_and_without_comments_are_recognized() {
+        let line = "m,t=#1 v=1 1700000000000000000\r\n";
+        assert!(is_line_protocol(line.repeat(9).as_bytes()));
+        let (late_comment, mixed) = (line.repeat(9) + "# note", format!("{line}bye"));
+        for text in ["# note\nset x=1\n", "ERROR code=5", "ERROR code=5 12", "", late_comment.as_str(), mixed.as_str()]
+        {
+            assert!(!is_line_protocol(text.as_bytes()), "{text}");
+        }
     }
 }

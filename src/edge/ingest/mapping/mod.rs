@@ -22,7 +22,7 @@ pub use topic_properties::TopicProperties;
 
 use template::{Template, dotted};
 use tidegate_common::event::topic::is_reserved;
-use tidegate_config::edge::{Lane, Mapping, Payload, RetainedPolicy, UnmappedPolicy};
+use tidegate_config::edge::{Lane, Mapping, Payload, Precision, RetainedPolicy, UnmappedPolicy};
 use tidegate_config::filter::{Filter, Match, level_named};
 
 /// Default event type, used if neither the topic nor its mapping gives one.
@@ -70,6 +70,7 @@ pub struct UpstreamRoute<'m> {
     pub content_type: Option<&'m str>,
     /// Whether the payload is plain data or a structured CloudEvent.
     pub payload: Payload,
+    pub precision: Precision,
 }
 
 /// The compiled `[[mapping]]` rules and lane topic filters of the configuration.
@@ -100,6 +101,7 @@ struct Target {
     content_type: Option<Box<str>>,
     retained: RetainedPolicy,
     payload: Payload,
+    precision: Precision,
 }
 
 impl Rule {
@@ -120,6 +122,7 @@ impl Target {
             topic_properties: mapping.topic_properties,
             content_type: mapping.content_type.as_deref().map(Into::into),
             payload: mapping.payload,
+            precision: mapping.precision,
             retained: mapping.retained,
         }
     }
@@ -159,6 +162,7 @@ impl Mapper {
             property_bytes: if target.topic_properties { found.rest().len() } else { 0 },
             content_type: target.content_type.as_deref(),
             payload: target.payload,
+            precision: target.precision,
         })
     }
 
@@ -188,6 +192,7 @@ impl Mapper {
             property_bytes: 0,
             content_type: None,
             payload: Payload::Data,
+            precision: Precision::NANOSECONDS,
         })
     }
 

@@ -96,8 +96,24 @@ pub fn attach(event: &mut Event, properties: &Properties, is_described: bool, by
         let name = free_name(writer.event, name);
         writer.push(name, value);
     }
-    writer.omitted += user.count();
+    writer.omitted += user.count() + lost_trace_properties(writer.event, properties);
     writer.finish();
+}
+
+/// Counts the trace properties that `event` did not get, because they are invalid, repeated or too large.
+fn lost_trace_properties(event: &Event, properties: &Properties) -> usize {
+    let sent = |key: &'static str| {
+        properties.user.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
+    };
+    let stored = |key: &str| event.extensions.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str());
+    // The gateway may have started a trace of its own instead.
+    let parent = stored(trace::TRACEPARENT).and_then(trace::TraceParent::parse);
+    let is_kept = |value: &str| {
+        Some(value) == stored(trace::TRACEPARENT)
+            || parent.is_some() && trace::TraceParent::parse(value.trim()) == parent
+    };
+    let lost_states = if stored(trace::TRACESTATE).is_some() { 0 } else { sent(trace::TRACESTATE).count() };
+    sent(trace::TRACEPARENT).filter(|value| !is_kept(value)).count() + lost_states
 }
 
 /// MQTT user property that names the gateway that republished a bridged message. It does not become an attribute.
@@ -213,6 +229,16 @@ mod tests {
         assert_eq!(attached(&user(&sent), false), expected);
         let sent = [("decode-error", "a"), ("tgsenttime", "b")];
         assert_eq!(attached(&user(&sent), false), ["userdecodeerror=a", "usertgsenttime=b"]);
+    }
+
+    #[test]
+    fn trace_properties_are_counted_unless_the_event_has_them() {
+        assert_eq!(attached(&user(&[("traceparent", "bad"), ("tracestate", "a=1")]), false), ["mqttomitted=2"]);
+        let sent =
+            user(&[("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"), ("tracestate", "a=1")]);
+        let mut event = Event { extensions: sent.user.clone(), ..bare() };
+        attach(&mut event, &sent, false, u64::MAX);
+        assert_eq!(event.extensions, sent.user);
     }
 
     #[test]

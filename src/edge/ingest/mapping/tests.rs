@@ -75,6 +75,7 @@ fn the_first_mapping_counts() {
     assert_eq!(
         upstream(&mapper, "plants/1/press/speed", NOBODY),
         UpstreamRoute {
+            precision: tidegate_config::edge::Precision::NANOSECONDS,
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),

@@ -467,6 +467,7 @@ impl ForwardingRules {
         let id = name
             .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
         let (lane, topic_subject, format) = (route.lane, route.subject.clone(), route.payload);
+        let precision = route.precision;
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         let mut event = mapping::event(route, view, source, now, id)?;
         if event.subject.as_ref() != Some(&topic_subject) {
@@ -487,7 +488,8 @@ impl ForwardingRules {
         }
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
         let (sender, confine) = (origin.sender(), &|subject: &mut String| origin.confine(subject));
-        let context = MessageContext { message, sender, is_bridged, confine, now, event_bytes_max: bytes_max };
+        let context =
+            MessageContext { message, sender, is_bridged, confine, now, precision, event_bytes_max: bytes_max };
         let events = self.decoders.decode(format, event, &context);
         if format == Payload::ThingsBoardGateway {
             events.iter().for_each(|event| self.device_activity.record(event.key()));

@@ -19,7 +19,7 @@ use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp, record};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::text::truncate;
-use tidegate_config::edge::Payload;
+use tidegate_config::edge::{Payload, Precision};
 use tidegate_mqtt::broker::record::AppMessage;
 
 /// Name of the extension attribute that says why a payload was not decoded, or not completely.
@@ -47,6 +47,7 @@ pub struct MessageContext<'a> {
     /// Changes a subject that the payload names into one that the sender may use.
     pub confine: &'a dyn Fn(&mut String),
     pub now: Timestamp,
+    pub precision: Precision,
     /// Maximum size of one event in the outbox, in bytes.
     pub event_bytes_max: u64,
 }
@@ -106,7 +107,7 @@ fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) ->
         let mut event = match line.point {
             Ok(point) => {
                 valid += 1;
-                let time = point.timestamp.and_then(|count| Timestamp::event_time(count, 1));
+                let time = point.timestamp.and_then(|count| Timestamp::event_time(count, context.precision.0));
                 let mut event = with_json(raw, point.json, time);
                 if let Some(unusable) = point.timestamp.filter(|_| time.is_none()) {
                     set_extension(&mut event, (SENT_TIME.to_owned(), unusable.to_string()), context);

@@ -44,6 +44,17 @@ fn session(number_of_session: u64) -> Vec<u8> {
 }
 
 fn decode(decoders: &Decoders, format: Payload, sender: &str, topic: &str, payload: &[u8]) -> Vec<Event> {
+    decode_with(Precision::NANOSECONDS, decoders, format, sender, topic, payload)
+}
+
+fn decode_with(
+    precision: Precision,
+    decoders: &Decoders,
+    format: Payload,
+    sender: &str,
+    topic: &str,
+    payload: &[u8],
+) -> Vec<Event> {
     let message = AppMessage::new(topic.into(), QoS::AtMostOnce, false, Bytes::copy_from_slice(payload));
     let now = Timestamp::from_unix_ms(NOW_MS);
     let raw =
@@ -54,6 +65,7 @@ fn decode(decoders: &Decoders, format: Payload, sender: &str, topic: &str, paylo
         is_bridged: sender == "site",
         confine: &|_| {},
         now,
+        precision,
         event_bytes_max: 64 << 10,
     };
     let events = decoders.decode(format, raw, &context);
@@ -250,6 +262,13 @@ fn each_influx_line_is_an_event_and_the_last_has_the_id_of_the_message() {
     assert!(events[1].data == "broken" && error(&events[1]).unwrap().starts_with("line 2: "));
     assert_eq!((events[2].time.unix_ms(), &data(&events[2])["fields"]), (NOW_MS, &json!({"v": 2})));
     assert!(events[3].time_is_ours && events[3].extensions.iter().any(|(name, _)| name == SENT_TIME));
+}
+
+#[test]
+fn an_influx_timestamp_counts_in_the_precision_of_the_mapping() {
+    let events =
+        decode_with(Precision(1_000_000), &Decoders::default(), Payload::Influx, "site", "t", b"m v=1 1700000000123");
+    assert_eq!(events[0].time.unix_ms(), 1_700_000_000_123);
 }
 
 #[test]
