@@ -96,7 +96,6 @@ pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
     ))
 }
 
-/// Blocking client for the cloud's HTTP API.
 #[derive(Clone)]
 pub struct CloudClient {
     agent: Agent,
@@ -134,7 +133,6 @@ impl CloudArgs {
         Ok(CloudEndpoint { url, token, tls: self.shown.tls()? })
     }
 
-    /// Creates a client for the resolved endpoint. Does not connect yet.
     pub fn client(&self) -> Result<CloudClient, CliError> {
         let CloudEndpoint { url, token, tls } = self.resolve()?;
         let agent = http_agent::builder().timeout_global(Some(RESPONSE_TIMEOUT)).tls_config(tls).build();
@@ -162,7 +160,6 @@ impl CloudCredentials {
         })
     }
 
-    /// Builds the TLS settings for `https://` URLs.
     pub fn tls(&self) -> Result<TlsConfig, CliError> {
         let mut config = TlsConfig::builder().root_certs(RootCerts::WebPki);
         if let Some(path) = &self.ca_file {

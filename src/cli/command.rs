@@ -273,7 +273,6 @@ pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<P
     GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
 }
 
-/// Blocking client for a gateway's HTTP API.
 struct GatewayClient {
     agent: Agent,
     url: String,

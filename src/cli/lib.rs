@@ -292,7 +292,6 @@ fn print(out: &str) {
     let _ = std::io::stdout().write_all(out.as_bytes());
 }
 
-/// Prints configuration warnings to stderr.
 fn print_warnings(warnings: &[Warning]) {
     for warning in warnings {
         eprintln!("tidegate: warning: {warning}");

@@ -10,7 +10,6 @@ use super::cloud_client::{CloudArgs, CloudClient, EXIT_FAILED, ago, encode, tabl
 use super::tail::condition;
 use super::{CliError, print};
 
-/// Interval between requests for a replay's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const AFTER: &str = "\

@@ -196,7 +196,6 @@ fn stage(rollout: &Value) -> String {
     }
 }
 
-/// Formats a detailed, human-readable description of a rollout.
 pub fn describe(rollout: &Value) -> String {
     let mut out = format!("{}: {}\n", text(rollout, "id"), progress_line(rollout));
     let mut add = |text: String| {
@@ -285,7 +284,6 @@ fn describe_pending(node: &Value) -> String {
     format!("waiting for {}: {state}", text(node, "node"))
 }
 
-/// Summarizes a rollout's progress in one line.
 fn progress_line(rollout: &Value) -> String {
     let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
     let document = target_label(rollout);

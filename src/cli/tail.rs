@@ -97,7 +97,6 @@ struct StreamFollower {
 enum Disconnect {
     /// The reader of stdout closed the pipe.
     OutputClosed,
-    /// A permanent error that ends the command.
     Fatal(CliError),
     /// A temporary connection failure, with its reason.
     Lost(String),

@@ -11,18 +11,21 @@ use tidegate_pulsar::wire::Payload;
 use super::control::documents::EntryId;
 use super::unpack::LIMITS;
 
-/// Maximum number of incomplete messages per partition. Their total size is limited like one unpacked entry.
+/// Maximum number of partly received chunked messages per partition. Together they may be as large as one decompressed
+/// Pulsar entry.
 const INCOMPLETE_MAX: usize = 16;
 
-/// Time after which an incomplete message is given up. Only time spent waiting for Pulsar counts, so a slow sink or a
-/// backlog never causes this. Pulsar's Java client waits one minute.
+/// Time to wait for the missing chunks of a Pulsar message before discarding it.
+///
+/// Only time spent waiting for Pulsar counts, so a slow sink or a backlog never causes a timeout. Pulsar's Java client
+/// waits one minute.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Joins the chunked messages of one partition.
+/// Reassembles the messages of one partition that a Pulsar producer split into chunks.
 #[derive(Debug, Default)]
 pub struct ChunkJoiner {
     incomplete: Vec<IncompleteMessage>,
-    /// First and last entry of the joined messages that are not yet known to be stored.
+    /// IDs of the first and last chunk of each reassembled message that the sink has not yet confirmed as stored.
     joined: Vec<(EntryId, EntryId)>,
 }
 
@@ -91,14 +94,16 @@ impl ChunkJoiner {
             && self.incomplete.iter().all(|message| stored < message.first)
     }
 
-    /// Forgets the messages that were joined up to the entry `through`. A reader that acknowledges nothing calls this
-    /// after each entry.
+    /// Stops tracking the reassembled messages that end at or before the Pulsar entry `through`.
+    ///
+    /// A reader that never acknowledges must call this after each entry.
     pub fn forget_through(&mut self, through: EntryId) {
         self.joined.retain(|(_, last)| through < *last);
     }
 
-    /// Records time spent waiting for Pulsar. Gives up the messages that reach [`WAIT_MAX`], and returns their first
-    /// entries.
+    /// Adds `waited` to the wait time of each incomplete chunked message, and discards those that reach [`WAIT_MAX`].
+    ///
+    /// Returns the ID of the first chunk of each discarded message.
     pub fn expire(&mut self, waited: Duration) -> Vec<EntryId> {
         self.incomplete.iter_mut().for_each(|message| message.waited += waited);
         self.incomplete.extract_if(.., |message| message.waited >= WAIT_MAX).map(|message| message.first).collect()

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 /// A set gets this large only if one partition is read 250,000 gaps ahead of another.
 pub const INTERVALS_MAX: usize = 1 << 18;
 
-/// Result of [`Intervals::insert`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The number was not in the set.

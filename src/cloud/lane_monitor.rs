@@ -65,7 +65,6 @@ pub struct LaneStatus {
     pub partitions: Option<u32>,
     /// Number of partitions that are being consumed.
     pub connected: usize,
-    /// Current problems by component.
     pub problems: BTreeMap<String, Problem>,
     /// The most recent problem, even if it has been resolved.
     pub last_problem: Option<Problem>,
@@ -142,7 +141,6 @@ impl LaneMonitor {
         }
     }
 
-    /// Waits until a gateway reports losses.
     pub async fn wait_for_loss_report(&self) {
         self.losses_reported.notified().await;
     }
@@ -212,7 +210,7 @@ impl LaneMonitor {
                 "another process is writing this lane's events to the sink; this process is on standby"
             ),
             (true, false) => {
-                tracing::info!(lane, sink, "this process has taken over writing this lane's events to the sink")
+                tracing::info!(lane, sink, "this process is no longer on standby and now writes events to the sink")
             }
             _ => {}
         }

@@ -62,7 +62,7 @@ pub struct MessageChunk {
     pub partition: u32,
     /// Whether the topic was replaced, which invalidates the stored position of this partition.
     pub topic_replaced: bool,
-    /// Channel for telling the partition's consumer what it may acknowledge.
+    /// Channel that tells the Pulsar consumer which entries are stored and can be acknowledged.
     pub acks: Acks,
     pub messages: Vec<ReceivedMessage>,
     /// The last Pulsar entry in this chunk that yielded no messages, for example because it was unreadable. It must
@@ -81,7 +81,6 @@ pub struct LaneWriter {
     raw_bytes: u64,
     stored: u64,
     dirty_since: Option<Instant>,
-    /// The commit in progress, if any.
     pending_commit: Option<PendingCommit>,
     /// Tracing spans of the sampled events since the last commit, with each event's sequence number.
     spans: Vec<(Option<u64>, Span)>,
@@ -354,7 +353,6 @@ impl LaneWriter {
         Ok(())
     }
 
-    /// Waits for the commit in progress, if there is one.
     fn end_commit(&mut self) -> Result<(), SinkError> {
         if let Some(begun) = self.pending_commit.take() {
             let committed = self.sink.finish_commit()?;

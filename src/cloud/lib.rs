@@ -66,7 +66,6 @@ use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink};
 use tidegate_pulsar::names;
 
-/// An error that prevents the cloud process from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot use directory {} for the sink's output files: {source}", dir.display())]

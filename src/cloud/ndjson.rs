@@ -17,7 +17,6 @@ use tidegate_pulsar::names;
 /// Latest Pulsar event time that a [`Timestamp`] can hold, in milliseconds. A time sent in microseconds exceeds it.
 const TIME_MS_MAX: u64 = i64::MAX as u64 / 1_000_000;
 
-/// The lane, stream and sequence number of an event.
 #[derive(Clone, Copy, Debug)]
 pub struct EventOrigin<'a> {
     pub lane: &'a str,
@@ -86,7 +85,8 @@ impl<'a> Attributes<'a> {
         found
     }
 
-    /// Returns whether a gateway wrote `time` and it is in range, so that it need not be parsed.
+    /// Returns whether the event's timestamp can be copied to the output without parsing. This holds for in-range
+    /// timestamps written by a gateway.
     fn is_time_canonical(&self) -> bool {
         self.seq.is_some() && self.time.is_some_and(|time| time.starts_with("20") && time.ends_with('Z'))
     }
@@ -275,7 +275,6 @@ fn optional(out: &mut Vec<u8>, value: Option<&str>) {
     }
 }
 
-/// Appends `value` as a JSON string.
 pub fn string(out: &mut Vec<u8>, value: &str) {
     if value.bytes().all(|b| b >= 0x20 && b != b'"' && b != b'\\') {
         out.push(b'"');

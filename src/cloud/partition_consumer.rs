@@ -380,7 +380,8 @@ impl PartitionConsumer {
         self.report_unreadable(entry, &why);
     }
 
-    /// Gives up the chunked messages that have waited too long, and sends the acknowledgment that they held back.
+    /// Discards chunked messages whose remaining chunks did not arrive in time. Then sends any acknowledgment that
+    /// those messages were blocking.
     async fn expire_chunks(&mut self, waited: Duration, consumer: &mut Consumer) {
         for first in self.joiner.expire(waited) {
             self.report_unreadable(first, "the producer did not send the remaining chunks of this message");

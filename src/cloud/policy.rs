@@ -22,7 +22,6 @@ const REASONS_MAX: usize = 50;
 /// Path of the Rego rule that lists the denial reasons.
 const DENY: &str = "data.tidegate.deny";
 
-/// An error in loading or evaluating a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("{name}: the policy is {bytes} bytes, but the limit is {POLICY_BYTES_MAX}")]

@@ -328,7 +328,6 @@ impl Subscription {
         }
     }
 
-    /// Counts a subscriber that is disconnected for being too slow.
     fn count_dropped(&self) {
         self.live.0.metrics.dropped.inc();
     }

@@ -43,7 +43,6 @@ pub enum CloseCode {
     Policy = 1008,
 }
 
-/// A WebSocket protocol violation by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WebSocketError {
     /// MQTT packets must be sent in binary frames (MQTT-6.0.0-1).
@@ -146,7 +145,6 @@ impl FrameBuf {
     }
 }
 
-/// The result of decoding one buffer with [`FrameDecoder::feed`].
 #[derive(Debug, Default)]
 pub struct DecodedInput {
     /// Number of payload bytes, now unmasked and moved to the front of the buffer.

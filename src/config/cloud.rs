@@ -417,7 +417,7 @@ fn read_sink(fields: &mut TableReader<'_, '_>) -> Option<Sink> {
     })
 }
 
-/// Returns the descriptions of a file sink's keys for the generated `cloud.toml`, starting with `kind`.
+/// Returns the documentation of the file sink's keys, used to generate the sample `cloud.toml`.
 pub(super) fn files_keys() -> Vec<Key> {
     sink_keys::<FilesSink>(
         SinkKind::Files,

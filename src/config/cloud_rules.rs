@@ -12,7 +12,7 @@ use super::table::Section;
 /// Maximum size of an object that S3 accepts in a single PutObject request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
 
-/// Runs all cross-key checks and records the problems in `reader`.
+/// Validates settings that depend on each other and records the problems in `reader`.
 pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     check_unique_names::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
     check_unique_names::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
@@ -129,7 +129,6 @@ fn sinks(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
     check_unique_names::<FilesSink>(sinks.iter().map(Sink::name), reader);
 }
 
-/// Checks the S3 settings of a file sink.
 fn bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
     readable::<FilesSink>(Some(index), "secret_key_file", files.secret_key_file.as_deref(), reader);
     readable::<FilesSink>(Some(index), "ca_file", files.ca_file.as_deref(), reader);

@@ -146,7 +146,7 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Checks the keys that determine the topics of the table `mapping`. Returns `None` if one of them has an error.
+/// Validates the topic settings of one `[[mapping]]` table. Returns `None` if any of them is invalid.
 fn mapping_topics(mapping: &Mapping, expanded: &[Mapping], index: usize, reader: &mut ConfigReader<'_>) -> Option<()> {
     let key = |name| KeyPath::in_table::<Mapping>(index, name);
     let (has_preset, has_topic) = (reader.is_set(key("preset")), reader.is_set(key("topic")));
@@ -181,7 +181,9 @@ fn mapping_topics(mapping: &Mapping, expanded: &[Mapping], index: usize, reader:
 /// Placeholders that every mapping template can use, in addition to the named levels of its topic.
 const BUILTIN_PLACEHOLDERS: [&str; 4] = ["topic", "client", "sender", "user"];
 
-/// Names that no level may have. A level may be named {sender} or {user}, and then hides that placeholder.
+/// Names that cannot be given to a `{name}` level in a topic filter, because they are built-in placeholders.
+///
+/// `{sender}` and `{user}` are allowed, and override the built-in placeholders of the same name.
 const RESERVED_NAMES: [&str; 2] = ["topic", "client"];
 
 /// Checks that a mapping's topic filter can match, and that each placeholder is a whole level with a unique name.

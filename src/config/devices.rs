@@ -305,7 +305,7 @@ impl Precision {
     ];
 }
 
-/// The handling of replayed retained messages (`mapping.retained`).
+/// How to handle retained messages that a broker resends for a new subscription (`mapping.retained`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetainedPolicy {
     Store,
@@ -371,7 +371,6 @@ section! {
     }
 }
 
-/// The MQTT protocol version that a bridge uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BridgeVersion {
     V311,

@@ -53,7 +53,6 @@ struct Entry {
     key: &'static str,
     shown: Option<String>,
     compared: Option<String>,
-    /// Whether the value equals the key's default.
     is_default: bool,
 }
 
@@ -275,7 +274,6 @@ pub fn policy_input(document: &OverlaidConfig) -> Json {
     Json::Object(input)
 }
 
-/// Builds a JSON object, omitting unset keys.
 fn object(values: Vec<(&str, Json)>) -> Map<String, Json> {
     values.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.to_owned(), value)).collect()
 }

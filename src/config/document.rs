@@ -41,7 +41,7 @@ struct OpenError {
 /// TOML text and the file name used for it in error messages.
 #[derive(Clone, Debug)]
 struct Source {
-    /// `None` if there is no file and only the defaults apply.
+    /// The file name, or `None` if there is no configuration file and only the defaults apply.
     name: Option<String>,
     text: String,
 }

@@ -30,7 +30,7 @@ pub(super) fn default_node_id(node: &mut Node, reader: &mut ConfigReader<'_>, en
     }
 }
 
-/// Runs all cross-key checks and records the problems in `reader`.
+/// Validates settings that depend on each other and records the problems in `reader`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     device_rules::check(config, reader);
     lanes(&config.lanes, reader);

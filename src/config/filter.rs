@@ -11,18 +11,17 @@ enum Level {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     levels: Box<[Level]>,
-    /// The position of the level `{name...}`.
+    /// Index of the `{name...}` wildcard, which matches one or more topic levels, if the filter has one.
     several: Option<usize>,
     /// Whether the filter ends with `#`, which matches the parent level and everything below it.
     rest: bool,
 }
 
-/// A topic that matches a [`Filter`].
 #[derive(Clone, Copy, Debug)]
 pub struct Match<'a> {
     filter: &'a Filter,
     pub topic: &'a str,
-    /// The number of levels that `{name...}` matches beyond its first.
+    /// Number of topic levels matched by the `{name...}` wildcard, minus one.
     extra: usize,
 }
 
@@ -47,7 +46,7 @@ impl Filter {
         self.find(topic).is_some()
     }
 
-    /// Like [`Self::matches`], but returns the match.
+    /// Matches `topic` against the filter. The result gives access to the text that each wildcard matched.
     pub fn find<'a>(&'a self, topic: &'a str) -> Option<Match<'a>> {
         let (head, tail) = self.levels.split_at(self.several.map_or(0, |position| position + 1));
         let mut given = topic.split('/');
@@ -66,7 +65,7 @@ impl Filter {
     }
 }
 
-/// Takes one level of `given` for each of `levels`. Returns `true` if they all match.
+/// Compares the next topic levels from `given` with the filter's `levels`. Returns `true` if they all match.
 fn consume(levels: &[Level], given: &mut std::str::Split<'_, char>) -> bool {
     levels.iter().all(|level| match (level, given.next()) {
         (_, None) => false,
@@ -76,14 +75,14 @@ fn consume(levels: &[Level], given: &mut std::str::Split<'_, char>) -> bool {
 }
 
 impl<'a> Match<'a> {
-    /// Returns the text that the filter's level at this zero-based position matches.
+    /// Returns the part of the topic that matched the filter level at the zero-based `position`.
     pub fn level(&self, position: usize) -> &'a str {
         let text = self.starting_at(position);
         let extra = if self.filter.several == Some(position) { self.extra } else { 0 };
         text.match_indices('/').nth(extra).map_or(text, |(end, _)| &text[..end])
     }
 
-    /// Returns the text that the filter's `#` matches.
+    /// Returns the part of the topic that matched the trailing `#` wildcard.
     pub fn rest(&self) -> &'a str {
         self.starting_at(self.filter.levels.len())
     }

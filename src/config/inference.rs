@@ -64,7 +64,8 @@ section! {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Missing {
     Number(f64),
-    /// A separate variant, so that an unchanged configuration compares equal.
+    /// Not a number. It has its own variant because `f64::NAN` is not equal to itself, which would look like a
+    /// configuration change.
     Nan,
 }
 

@@ -204,7 +204,6 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<MergedTables<'d>, ConfigEr
     Ok(merged)
 }
 
-/// Splits a spanned value into its span and its content.
 fn into_parts<T>(spanned: Spanned<T>) -> (std::ops::Range<usize>, T) {
     (spanned.span(), spanned.into_inner())
 }

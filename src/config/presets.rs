@@ -11,7 +11,7 @@ use super::table::Section;
 
 macro_rules! presets {
     ($($name:literal),*) => {
-        /// The values of `mapping.preset`.
+        /// Names of the built-in MQTT mapping presets that `mapping.preset` accepts.
         pub(super) const NAMES: &[(&str, &str)] = &[$(($name, $name)),*];
         const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("presets/", $name, ".toml")))),*];
     };
@@ -30,10 +30,10 @@ presets!(
     "telegraf"
 );
 
-/// Returns the mappings that the `[[mapping]]` table at `index` stands for: those of its preset, or else itself.
+/// Expands a `[[mapping]]` table that names a preset into that preset's mappings. Other tables are returned unchanged.
 ///
-/// The table's other keys replace those of the preset's upstream mappings. A template replaces only where the topic has
-/// every level that it names.
+/// Keys set in the table override those of the preset's upstream mappings. A template is overridden only if the topic
+/// has every level that the template uses.
 pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -> Vec<Mapping> {
     let Some(mut mappings) = table.preset.and_then(|name| read(name, table.base_topic.as_deref())) else {
         return vec![table.clone()];
@@ -59,8 +59,10 @@ pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
     mappings
 }
 
-/// Moves the presets' mappings that begin with a wildcard behind the last preset, so that they cannot take the topics of
-/// another product. They never move behind an operator's mapping that also begins with a wildcard, such as `#`.
+/// Orders MQTT mappings so that one preset's wildcard filter cannot capture the topics of another preset.
+///
+/// Preset mappings that begin with a wildcard are moved after the last preset. They never move past a user-defined
+/// mapping that also begins with a wildcard, such as `#`.
 pub(super) fn in_matching_order(mappings: Vec<Mapping>) -> Vec<Mapping> {
     let last_preset = mappings.iter().rposition(|mapping| mapping.preset.is_some());
     let (mut ordered, mut deferred) = (Vec::new(), Vec::new());
@@ -94,7 +96,9 @@ fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
     })
 }
 
-/// Formats a mapping for `tidegate check`. A preset's mapping shows its keys, because the operator's file does not.
+/// Formats a mapping for the output of `tidegate check`.
+///
+/// Mappings from a preset include their settings, which are not visible in the configuration file.
 pub(super) fn describe(mapping: &Mapping, only_lane: Option<&str>) -> String {
     let (topic, destination) = (&mapping.topic, if mapping.upstream { "upstream" } else { "local" });
     let Some(preset) = mapping.preset else { return format!("mapping {topic}: {destination}") };

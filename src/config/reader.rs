@@ -102,8 +102,7 @@ impl<'d> ConfigReader<'d> {
         Self { files, ..self }
     }
 
-    /// Starts the reader with the errors and warnings from an earlier validation step, so that all problems are
-    /// reported together.
+    /// Adds the errors and warnings from an earlier validation step, so that all problems are reported together.
     pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }
@@ -225,7 +224,6 @@ impl<'d> ConfigReader<'d> {
         self.locations.contains_key(&path)
     }
 
-    /// Returns whether the document contains the section `S`.
     pub(super) fn has_section<S: Section>(&self) -> bool {
         find(self.root, S::NAME).is_some()
     }

@@ -20,7 +20,6 @@ pub(super) fn key<K: ValueType>(kind: K) -> Spec<K> {
 }
 
 impl<K: ValueType> Spec<K> {
-    /// Makes the key mandatory.
     pub(super) fn required(self) -> Self {
         Self { required: true, ..self }
     }

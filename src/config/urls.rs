@@ -99,7 +99,7 @@ impl ValueType for ServerUrl {
     }
 }
 
-/// Value type for a URL prefix, `https://host/…/` or `file:///…/`, below which models may be downloaded.
+/// Value type for a URL prefix from which models may be downloaded, such as `https://host/…/` or `file:///…/`.
 pub(super) struct SourceUrl;
 
 impl ValueType for SourceUrl {

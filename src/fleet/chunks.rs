@@ -43,7 +43,6 @@ pub struct FileChunk {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkedFile {
-    /// All chunks, in file order.
     pub chunks: Vec<FileChunk>,
     pub size: u64,
     pub hash: Hash,

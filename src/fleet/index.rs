@@ -50,7 +50,7 @@ pub struct Entry {
     pub hash: Hash,
     /// Length in bytes, at least 1.
     pub length: u32,
-    /// Identifies the model version with which this chunk was published, as an index into [`ChunkIndex::packs`].
+    /// Position in [`ChunkIndex::packs`] of the model version whose Pulsar topic holds this chunk.
     pub pack: u16,
     /// Zero-based number of the Pulsar message that contains the chunk. Header messages are not counted.
     pub piece: u32,
@@ -121,7 +121,6 @@ impl ChunkIndex {
         &self.packs
     }
 
-    /// Returns the chunk entries in file order.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }

@@ -28,13 +28,12 @@ pub struct Wave {
     pub approval: bool,
 }
 
-/// The action to take when a rollout exceeds a failure threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
     /// Revert every node that received the rollout.
     Abort,
-    /// Roll out to no further nodes until an operator resumes or aborts.
+    /// Stop updating further gateways until an operator resumes or aborts the rollout.
     Pause,
 }
 
@@ -90,7 +89,7 @@ pub enum PlanError {
     Order(usize),
     #[error("a rollout's last wave must cover all nodes (share_ppm = {ALL_PPM})")]
     Last,
-    #[error("a fraction in the rollout plan must be at most {ALL_PPM} parts per million (100%), not {0}")]
+    #[error("a ratio in the rollout plan must be at most {ALL_PPM} parts per million (100%), not {0}")]
     Share(Ppm),
     #[error("the soak time (observation period) of a rollout wave must be at most {SOAK_MS_MAX} ms, not {0}")]
     Soak(u64),

@@ -1,6 +1,5 @@
 //! Reason codes that a gateway reports when it rejects or reverts a configuration. [pure]
 
-/// The reason why a gateway rejected or reverted a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigFailureReason {
     /// The gateway could not connect to Pulsar in time while trying out the new configuration.

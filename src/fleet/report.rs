@@ -276,7 +276,6 @@ pub struct FetchProgress {
     pub of_bytes: u64,
 }
 
-/// The result of assigning a model version to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ModelOutcome {

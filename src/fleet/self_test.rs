@@ -9,36 +9,42 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of rows. A gateway runs each row twice per output whenever it loads the model.
+/// Maximum number of input rows in a model's self-test. A gateway runs each row twice per output whenever it loads the
+/// model.
 pub const ROWS_MAX: usize = 64;
 
-/// Maximum number of tested outputs. The model is loaded once for each.
+/// Maximum number of model outputs that a self-test may check. The model is loaded once per output.
 pub const OUTPUTS_MAX: usize = 4;
 
-/// Maximum length of an output's name in bytes, so that a failure fits into a rollout's status.
+/// Maximum length of a model output's name in bytes. It keeps self-test errors short enough for a status report.
 pub const OUTPUT_NAME_BYTES_MAX: usize = 128;
 
-/// Default tolerance. It covers the rounding of a model that was trained with 64-bit floats and runs with 32-bit ones.
+/// Default tolerance for comparing a model's outputs with the expected values.
+///
+/// It covers the rounding error of a model that was trained with 64-bit floats and runs with 32-bit ones.
 pub const TOLERANCE_DEFAULT: f32 = 1e-4;
 
-/// Maximum tolerance. It is enough for quantized models, and still tells the labels 0 and 1 apart.
+/// Largest error tolerance that a model's self-test may specify.
+///
+/// It is enough for quantized models, and still distinguishes the labels 0 and 1.
 pub const TOLERANCE_MAX: f32 = 0.1;
 
-/// Input rows and the answers that a model must give for them.
+/// Sample input rows and their expected outputs, used to verify that a model runs correctly on a gateway.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SelfTest {
-    /// Rows of equal length. `None` is a gap: a value that is missing.
+    /// The model's input rows, all of equal length. `None` is a missing value.
     pub inputs: Vec<Vec<Option<Number>>>,
-    /// One answer per row, by the name of the model's output.
+    /// The expected values for each input row, keyed by the name of the model output.
     pub outputs: BTreeMap<String, Vec<Answer>>,
     /// Names of the input columns, in order. Empty if unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<String>,
-    /// The number that replaced each gap in training. If `None`, the model received gaps as NaN.
+    /// The number substituted for missing input values during training. If `None`, the model received them as NaN.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<f32>,
-    /// Largest allowed difference from an answer. For answers beyond ±1, it is a fraction of the answer.
+    /// Largest allowed difference between an actual and an expected output. It is absolute for expected values within
+    /// ±1, and relative otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tolerance: Option<f32>,
 }
@@ -54,7 +60,7 @@ pub enum Number {
     Flag(bool),
 }
 
-/// The values of one model output for one input row.
+/// The expected values of one model output for one input row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a number or a list of numbers as the answer for a row")]
 pub enum Answer {
@@ -62,7 +68,7 @@ pub enum Answer {
     Columns(Vec<Number>),
 }
 
-/// A value in which a model differs from its self-test. Rows and columns count from 0.
+/// A model output that differs from the value that the self-test expects. Rows and columns count from 0.
 #[derive(Clone, Copy, Debug)]
 pub struct Mismatch {
     pub row: usize,
@@ -138,12 +144,12 @@ impl SelfTest {
         self.inputs.iter().any(|row| row.contains(&None))
     }
 
-    /// Returns all input rows one after the other, with `gap` in place of each missing value.
+    /// Flattens the input rows into one vector, substituting `gap` for each missing value.
     pub fn rows(&self, gap: f32) -> Vec<f32> {
         self.inputs.iter().flatten().map(|number| number.map_or(gap, Number::value)).collect()
     }
 
-    /// Compares `answers` with the values that a model returned for all rows. Returns the first mismatch of each row.
+    /// Compares a model's actual outputs with the expected ones in `answers`. Returns the first mismatch of each row.
     pub fn mismatches(&self, answers: &[Answer], actual: &[f32]) -> Vec<Mismatch> {
         let tolerance = self.tolerance.unwrap_or(TOLERANCE_DEFAULT);
         let first_of_row = |(row, (inputs, answer)): (usize, (&Vec<Option<Number>>, &Answer))| {
@@ -157,8 +163,10 @@ impl SelfTest {
         self.inputs.iter().zip(answers).enumerate().filter_map(first_of_row).collect()
     }
 
-    /// Returns a field that `pointers` lists in another column than the self-test does: its JSON pointer, its column
-    /// there, and its column in the self-test. Names that only one side knows are not compared.
+    /// Finds a model input field whose column in `pointers` differs from its column in the self-test.
+    ///
+    /// Returns the field's JSON pointer and both columns, in that order. Names that appear in only one list are
+    /// ignored.
     pub fn misplaced_field<'p>(&self, pointers: &'p [String]) -> Option<(&'p str, usize, usize)> {
         pointers.iter().enumerate().find_map(|(column, pointer)| {
             let is_it = |name: &String| name.trim_start_matches('/') == pointer.trim_start_matches('/');

@@ -98,7 +98,7 @@ pub mod faults {
         })
     }
 
-    /// Inode (0 for none) and offset of the page whose reads fail.
+    /// The file page whose reads fail in tests, as inode and offset. An inode of 0 disables the fault.
     static UNREADABLE: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
     const PAGE_BYTES: u64 = 4096;
 

@@ -29,7 +29,6 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 
 /// State that can be restored from the records of its changes.
 pub trait JournaledState {
-    /// The journal record that describes one change of the state.
     type JournalRecord;
     /// A resume point, so that compaction can copy the state to the journal in several steps.
     type Cursor;

@@ -44,7 +44,6 @@ pub struct DevicesText<'a> {
     file: &'a str,
     text: &'a str,
     devices: Vec<Device>,
-    /// Indexes into `devices` of the removed devices.
     removed: HashSet<usize>,
 }
 
@@ -212,7 +211,6 @@ pub fn hashes(tokens: &[[u8; 32]]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-/// Formats `text` as a quoted TOML string.
 pub fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }

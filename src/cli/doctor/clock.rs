@@ -39,7 +39,7 @@ pub fn check(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Find
     })
 }
 
-/// Like [`check`], but compares with the time of Pulsar's admin API.
+/// Checks the system clock against file modification times and the time of Pulsar's admin API.
 ///
 /// Tries without the token first. Before Pulsar 4.2, a rejected request gets no `Date` header, so the token is the
 /// fallback.
@@ -49,7 +49,9 @@ pub fn check_with_pulsar(clock: &Clock, written: &[PathBuf], admin: &Admin) -> V
     check_with(clock, written, || Some((admin.url(), skew(clock, ask)?)))
 }
 
-/// `measure` returns a server's URL and how far its clock is ahead, in milliseconds.
+/// Checks the system clock against file modification times and a server's time.
+///
+/// `measure` returns the server's URL and how far its clock is ahead, in milliseconds.
 fn check_with<'u>(
     clock: &Clock,
     written: &[PathBuf],

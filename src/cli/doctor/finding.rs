@@ -16,7 +16,6 @@ pub enum Level {
     Error,
 }
 
-/// One result of a diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Short name of the check, stable across versions.
@@ -62,7 +61,6 @@ impl Finding {
 
 const CHECK_WIDTH: usize = 14;
 
-/// Indentation of a finding's continuation lines.
 const INDENT: usize = 8 + CHECK_WIDTH + 1;
 
 /// Formats the findings as a human-readable list that ends with a summary line.

@@ -65,12 +65,10 @@ pub struct DoctorArgs {
 pub struct Report {
     /// Heading that names the checked configuration file and its mode.
     pub heading: String,
-    /// Results in the order of the checks.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Returns `true` if no finding is an error.
     pub fn is_healthy(&self) -> bool {
         self.findings.iter().all(|finding| finding.level < Level::Error)
     }
@@ -95,9 +93,10 @@ pub struct Target {
     /// Environment variables of this process and of the service.
     pub env: Env,
     mode: Option<Mode>,
-    /// The other installed configuration file, if it was unclear whether to check the edge or the cloud.
+    /// The installed configuration file that was not checked. Set only if it is unclear whether this machine is a
+    /// gateway or a cloud server.
     other: Option<PathBuf>,
-    /// Set if the configuration or the service's environment file is unreadable.
+    /// The error to report if the configuration file or the service's environment file is unreadable.
     read_failure: Option<Finding>,
 }
 

@@ -64,7 +64,7 @@ pub struct ManifestArgs {
     /// Metadata entry, such as trained_on=lake/2026-10; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     meta: Vec<(String, String)>,
-    /// JSON file with input rows and the answers from training; an ONNX model that answers differently is refused
+    /// JSON file with sample inputs and expected outputs; an ONNX model that produces different outputs is rejected
     #[arg(long, value_name = "FILE")]
     self_test: Option<PathBuf>,
 }

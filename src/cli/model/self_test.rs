@@ -27,7 +27,8 @@ pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
     Ok(test)
 }
 
-/// Replaces `NaN` outside of strings with `null`. Python's `json` module writes a gap as `NaN`, which is not JSON.
+/// Replaces `NaN` outside of strings with `null`. Python's `json` module writes missing values as `NaN`, which is not
+/// valid JSON.
 fn nan_to_null(text: &str) -> String {
     let Ok(string_or_nan) = Regex::new(r#""(?:[^"\\]|\\.)*"|NaN"#) else { return text.to_owned() };
     let replace = |found: &Captures<'_>| if &found[0] == "NaN" { "null".to_owned() } else { found[0].to_owned() };

@@ -250,7 +250,6 @@ fn time(unix_ms: i64) -> String {
     Timestamp::from_unix_ms(unix_ms).to_string()
 }
 
-/// Converts an event to the CloudEvents JSON format.
 fn cloud_event(event: &EventRef<'_>) -> Value {
     let time = event.time.to_string();
     let mut out: Map<String, Value> =

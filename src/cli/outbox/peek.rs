@@ -17,7 +17,10 @@ use tidegate_storage::outbox::{Damage, EventSelection, OfflineOutbox, Seq, Store
 /// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
 
-/// The name under which an extension attribute named `data` is printed. Version 0.2 accepted and stored that name.
+/// Replacement name for a CloudEvents extension attribute called `data`, which would clash with the payload in JSON
+/// output.
+///
+/// Version 0.2 accepted and stored such attributes.
 pub(super) const DATA_ATTRIBUTE: &str = "tgdata";
 
 pub(super) const AFTER_PEEK: &str = "\

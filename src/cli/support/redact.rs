@@ -5,7 +5,6 @@
 
 use regex_lite::Regex;
 
-/// Placeholder that replaces a secret.
 const REMOVED: &str = "(removed)";
 
 /// Minimum length of a configured secret that is redacted by exact match. Shorter secrets could be ordinary words, so

@@ -23,7 +23,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a bearer token, in bytes. Longer tokens are ignored without being hashed.
 const TOKEN_BYTES_MAX: usize = 1024;
 
-/// An operator's role. Each role includes the permissions of the previous ones.
+/// An API client's access level. From lowest to highest: guest, viewer, operator and admin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -32,9 +32,9 @@ pub enum Role {
     Guest,
     /// May read the state of the cloud and the fleet.
     Viewer,
-    /// May also request changes.
+    /// Has read access and may make changes, such as starting a rollout.
     Operator,
-    /// May also change which keys and gateways the cloud trusts.
+    /// Has full access, including control over which keys and gateways the cloud trusts.
     Admin,
 }
 

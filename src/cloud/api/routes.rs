@@ -24,7 +24,6 @@ pub const STREAM: &str = "/v1/stream";
 /// The metrics route. It is exempt from the DNS rebinding check, because Prometheus may scrape it under any host name.
 pub const METRICS: &str = "/metrics";
 
-/// The kind of request body that a route expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyKind {
     /// The body is not read.

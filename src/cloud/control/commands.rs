@@ -22,7 +22,6 @@ use tidegate_pulsar::names;
 /// Default lifetime of a command, the same as on a gateway.
 const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum lifetime of a command.
 const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.

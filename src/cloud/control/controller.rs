@@ -49,8 +49,7 @@ const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
 /// A timeout is needed because a gateway reports each rejected message only once.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Grace period after a gateway first rejects an update. If it rejects the update again after this period, it counts as
-/// failed.
+/// Grace period before a gateway that keeps rejecting an update is marked as failed. It starts at the first rejection.
 const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
 
 /// Time during which no gateway is marked absent after the cloud resumes reading status reports.

@@ -83,8 +83,8 @@ pub struct ReportedState {
     /// never did.
     pub duplicate_identity_ms: u64,
     pub lanes: Vec<LaneBacklog>,
-    /// The gateway's latest result for a configuration update. While a new update is pending, this can still describe
-    /// the one before.
+    /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
+    /// while a new one is pending.
     pub decided: Option<AssignmentResult>,
     /// Serial number of the last configuration update that the gateway applied but later reported as missing from its
     /// disk.

@@ -141,7 +141,6 @@ impl History {
         self.lines.len() >= LINES_MAX
     }
 
-    /// Returns a node's assignments, newest first.
     pub fn changes(&self, node: &NodeId) -> impl Iterator<Item = &Change> {
         self.nodes.get(node).into_iter().flat_map(|changes| changes.known.iter().rev())
     }

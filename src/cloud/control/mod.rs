@@ -80,7 +80,6 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
-/// An error that prevents the control plane from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot use control.controller_key {}: {why}", path.display())]
@@ -138,7 +137,6 @@ struct LeaderTerm {
     name: String,
 }
 
-/// Read progress of one control topic.
 #[derive(Clone, Debug, Default)]
 struct TopicProgress {
     /// Whether the topic has been read to its end at least once.
@@ -156,7 +154,7 @@ enum TopicState {
     Problem(String),
 }
 
-/// Index of the rollout log in [`SharedState::topics`]. The following constants index the other control topics.
+/// Index of the rollout log's topic in [`SharedState::topics`].
 const LOG: usize = 0;
 const DOCUMENTS: usize = 1;
 const REPORTS: usize = 2;

@@ -75,7 +75,6 @@ fn active() -> Mode {
     Mode::Active
 }
 
-/// The result of assigning a model version directly.
 #[derive(Debug)]
 pub struct AssignResult {
     /// Gateways to which the version is now assigned.

@@ -30,7 +30,7 @@ pub enum NumberConflict {
     ///
     /// To recover, sign a new keyring with a higher epoch, which invalidates all earlier numbers.
     AnyLog,
-    /// The gateway has a newer list of trusted keys (keyring) than this cloud, and has accepted an update under it.
+    /// The gateway has accepted an update that was authorized by a newer list of trusted keys than this cloud has.
     Keyring,
 }
 
@@ -38,7 +38,6 @@ pub enum NumberConflict {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ConflictGroup {
     pub how: NumberConflict,
-    /// Number of affected gateways.
     pub nodes: usize,
     /// The highest serial number of an update that any of the affected gateways has accepted.
     pub highest: AssignmentNumber,

@@ -31,7 +31,6 @@ const BUSY_SHOWN: usize = 5;
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_POLLS_MAX: u32 = 30;
 
-/// The reason why an operator request did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The request is invalid, and retrying it unchanged cannot succeed (HTTP 422).
@@ -60,7 +59,6 @@ impl From<AppendError> for RequestError {
     }
 }
 
-/// The result of uploading a document.
 #[derive(Debug)]
 pub struct UploadResult {
     /// SHA-256 of the document's text, which identifies it.
@@ -72,7 +70,6 @@ pub struct UploadResult {
     pub warnings: Vec<String>,
 }
 
-/// The result of uploading a keyring.
 #[derive(Debug)]
 pub struct KeyringResult {
     pub version: u64,

@@ -38,7 +38,6 @@ pub struct ControlState {
     pub unknown_event: Option<u64>,
 }
 
-/// The result of applying one event of the rollout log.
 pub struct ApplyResult {
     /// Index of the event in the log.
     pub index: u64,
@@ -217,7 +216,7 @@ pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> crate::rollout:
     crate::rollout::TargetDigest(digest.bytes())
 }
 
-/// Returns whether an unparsable message has the outer shape of an event, which means that a newer Tidegate wrote it.
+/// Returns whether a message that failed to parse looks like a rollout event from a newer Tidegate version.
 fn is_from_newer_version(bytes: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct EventShape {

@@ -32,7 +32,6 @@ fn time(ms: u64) -> String {
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX)).to_string()
 }
 
-/// A reference to a document by hash and version.
 #[derive(Clone, Debug, Serialize)]
 pub struct NamedDocument {
     sha256: Option<Sha256Digest>,
@@ -247,7 +246,6 @@ pub(super) fn current_rejection<'s>(state: &'s ControlState, node: &NodeId) -> O
     state.fleet.get(node)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
 }
 
-/// One page of a list response.
 #[derive(Debug, Serialize)]
 pub struct Page<T> {
     items: Vec<T>,
@@ -395,7 +393,9 @@ pub struct StatusView {
     present: usize,
     documents: usize,
     keyring: u64,
-    /// Number of events read from the rollout log. This is also the highest serial number that an update can have.
+    /// Number of events read from the rollout log.
+    ///
+    /// No update sent to a gateway has a higher sequence number.
     log: u64,
     /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,

@@ -76,7 +76,6 @@ pub struct Version {
     pub pack: Pack,
 }
 
-/// The reason why a catalog message had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogRejection {
     #[error("the model catalog entry is corrupt or was written by a newer version of Tidegate")]

@@ -61,7 +61,6 @@ struct Inner {
     metrics: CatalogMetrics,
     state: Mutex<CatalogState>,
     catalog: ReadBackWriter<Result<Version, CatalogRejection>>,
-    /// Limits the number of concurrent uploads.
     upload_permits: Arc<Semaphore>,
     publish_locks: [tokio::sync::Mutex<()>; PUBLISH_LOCKS],
 }

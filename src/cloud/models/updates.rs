@@ -61,9 +61,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 enum UpdateError {
     #[error("{0}")]
     Message(String),
-    #[error("parts of the model update are missing; send the whole update again under a new name")]
+    #[error("parts of the model update are missing; resend all parts with a new update name")]
     Gap,
-    #[error("the remaining parts of the model update did not arrive; send the whole update again under a new name")]
+    #[error("the remaining parts of the model update did not arrive; resend all parts with a new update name")]
     TimedOut,
     #[error(transparent)]
     Source(#[from] SourceError),

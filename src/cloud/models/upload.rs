@@ -39,7 +39,6 @@ pub enum UploadError {
     Publish(#[from] PublishError),
 }
 
-/// Reader for the body of a model upload.
 pub struct UploadReader<S> {
     body: Pin<Box<S>>,
     ahead: Bytes,

@@ -43,7 +43,6 @@ pub struct ReplayRequest {
     pub rate: Option<u32>,
 }
 
-/// Start or end of the range that a replay reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeBound {
     /// Unbounded: the first or last entry of the topic.

@@ -27,7 +27,6 @@ const IDLE_MAX: Duration = Duration::from_secs(20);
 /// Sender for the chunks of a download. Sending an error aborts the response.
 pub type DownloadSender = mpsc::Sender<Result<Bytes, io::Error>>;
 
-/// Writer for the [`Target`](super::Target) of a replay.
 pub enum Sink {
     /// Discards the events, for replays that only count.
     Discard,

@@ -97,7 +97,6 @@ pub struct Event {
     pub what: EventKind,
 }
 
-/// The author of a log event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Author {
@@ -182,7 +181,6 @@ impl Audience {
     }
 }
 
-/// The kind and content of a rollout log event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum EventKind {
@@ -266,7 +264,6 @@ pub enum EventKind {
     Raised { index: u64 },
 }
 
-/// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEventError {
     #[error("one rollout action lists {0} gateways, but the limit is {BATCH_MAX}; split it into smaller batches")]
@@ -286,7 +283,7 @@ pub enum InvalidEventError {
     Model(String),
     #[error("{0}")]
     Gates(&'static str),
-    #[error("a rollout delivers either a configuration document or a model, not both")]
+    #[error("a rollout must specify either a configuration document or a model, not both")]
     Both,
     #[error(transparent)]
     Plan(#[from] PlanError),

@@ -176,8 +176,8 @@ impl Node {
         }
     }
 
-    /// Gives a configuration assignment that is still unconfirmed a higher sequence number, so that the gateway does
-    /// not reject it as outdated.
+    /// Raises the sequence number of a pending configuration update, so that the gateway does not reject it as
+    /// outdated.
     pub fn renumber(&mut self, number: u64, at_ms: UnixMs) {
         (self.number, self.at_ms) = (number, at_ms);
         self.document.since = number;

@@ -5,7 +5,6 @@ use serde::Serialize;
 use super::event::{NodeId, TargetDigest};
 use tidegate_fleet::artifact::ModelAssignment;
 
-/// The lifecycle stage of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
@@ -39,7 +38,6 @@ pub struct Progress {
     pub paused: Option<String>,
     /// Zero-based index of the current wave.
     pub wave: usize,
-    /// Total number of waves.
     pub waves: usize,
     /// Number of gateways included in the rollout, whether or not they have received the update yet.
     pub members: usize,

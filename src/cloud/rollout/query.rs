@@ -29,7 +29,6 @@ pub struct Assignment {
     pub models: Vec<ModelAssignment>,
 }
 
-/// The parameters with which a rollout was created.
 #[derive(Clone, Debug)]
 pub struct RolloutSpec<'r> {
     /// Log index of the event that created the rollout.

@@ -70,9 +70,9 @@ struct Member {
 #[derive(Clone, Copy, Debug, Default)]
 struct Soak {
     enough: bool,
-    /// Milliseconds that elapsed on this timer before the current leader took over.
+    /// Time already spent waiting between rollout waves under previous leaders, in milliseconds.
     before_ms: UnixMs,
-    /// When the current leader started or took over this timer, according to its own clock.
+    /// Time at which the current leader started or resumed the wait between rollout waves, on its own clock.
     since_ms: Option<UnixMs>,
 }
 

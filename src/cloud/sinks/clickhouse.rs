@@ -145,8 +145,9 @@ struct Table {
     lane: String,
     /// Sequence number of the last checkpoint that this process wrote, or loaded when it opened the sink.
     number: u64,
-    /// Number of the newest checkpoint returned to the caller. A higher number in the database means that another
-    /// process has written.
+    /// Sequence number of the latest checkpoint returned to the caller.
+    ///
+    /// A higher number in the database means that another process has written to the sink.
     reported: u64,
     lines: Vec<u8>,
     /// End offset of each line in `lines`.

@@ -49,7 +49,6 @@ impl FromStr for StreamPosition {
     }
 }
 
-/// The protocol over which a subscriber receives events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     Sse,

@@ -16,21 +16,21 @@ use serde_json::value::RawValue;
 /// Subtypes and suffixes of content types that are text although they do not start with `text/`.
 const TEXT_SUBTYPES: [&str; 7] = ["xml", "yaml", "x-yaml", "toml", "ndjson", "x-ndjson", "x-www-form-urlencoded"];
 
-/// The data of an event, by what it is.
+/// An event payload, classified as empty, JSON, text or binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data<'a> {
     Empty,
-    /// One valid JSON value as it was sent, without a byte order mark and closing zero bytes.
+    /// A valid JSON value, with any byte order mark and trailing NUL bytes removed.
     Json(&'a str),
-    /// Text without closing zero bytes. It contains no zero byte, which PostgreSQL could not store.
+    /// UTF-8 text with trailing NUL bytes removed. It never contains NUL, which PostgreSQL cannot store.
     Text(&'a str),
     Binary(&'a [u8]),
 }
 
-/// Classifies `bytes`. A content type wins, as far as the bytes allow.
+/// Classifies a payload as JSON, text or binary. The content type decides, provided that the bytes are valid for it.
 ///
-/// Without one, JSON objects and arrays are JSON, and so are numbers that print back as they came. Other UTF-8, such as
-/// `ON`, `true`, `007` and `12e4`, is text unless it has control characters that no text has.
+/// Without a content type, objects, arrays and numbers that survive a parse and format round trip count as JSON. Other
+/// UTF-8, such as `ON`, `true`, `007` and `12e4`, counts as text unless it contains binary control characters.
 pub fn classify<'a>(content_type: Option<&str>, bytes: &'a [u8]) -> Data<'a> {
     if bytes.is_empty() {
         return Data::Empty;
@@ -112,7 +112,7 @@ fn is_text_type(content_type: &str) -> bool {
         || content_type.split(';').skip(1).any(|parameter| starts(parameter, "charset="))
 }
 
-/// Returns whether UTF-8 that nobody declared as text is text. `text` is `whole` without its closing zero bytes.
+/// Guesses whether a UTF-8 payload is text rather than binary data. `text` is `whole` without its trailing NUL bytes.
 fn is_text(whole: &str, text: &str) -> bool {
     // Small little-endian integers also end in zero bytes: 55 in 16 bits is `7` and a zero byte.
     let is_terminated_string = whole.len() == text.len() + 1 && text.len() > 1;
@@ -121,7 +121,7 @@ fn is_text(whole: &str, text: &str) -> bool {
     (whole.len() == text.len() || is_terminated_string) && !text.bytes().any(is_binary)
 }
 
-/// Returns whether a program that reads `text` as a 64-bit number would print the same text again.
+/// Returns whether `text` is unchanged after being parsed as a 64-bit number and formatted again.
 fn prints_back(text: &str) -> bool {
     if text.contains('.') {
         let digits = text.strip_suffix(".0").unwrap_or(text);

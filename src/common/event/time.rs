@@ -3,7 +3,7 @@
 use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Extension attribute that keeps a time which the sender gave and which could not be the event's time.
+/// Extension attribute that preserves the sender's original timestamp when it is not usable as the event time.
 pub const SENT_TIME: &str = "tgsenttime";
 
 /// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse stores no earlier time.

@@ -12,7 +12,7 @@ use crate::sys::hex::parse_hex;
 /// flags.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// Name of the attribute, header or property that carries vendor-specific trace data.
+/// Name of the attribute, header or property that carries vendor-specific W3C Trace Context data.
 pub const TRACESTATE: &str = "tracestate";
 
 /// Maximum number of list members in a `tracestate` (Trace Context §3.3.1.1).

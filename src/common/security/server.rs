@@ -81,7 +81,6 @@ pub enum ServerTlsError {
     Signal(io::Error),
 }
 
-/// The loaded TLS configuration that new connections use.
 #[derive(Debug, Default)]
 struct LoadedTls {
     /// The rustls configuration, or `None` if no valid certificate has been loaded yet.

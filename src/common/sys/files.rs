@@ -218,7 +218,6 @@ impl DirLock {
     }
 }
 
-/// The process, if any, that holds the [`DirLock`] of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockHolder {
     Nobody,
@@ -227,8 +226,9 @@ pub enum LockHolder {
 }
 
 impl LockHolder {
-    /// Finds out which process holds the lock on `dir`. The check takes a brief shared lock, so it only delays a
-    /// process that is just starting.
+    /// Returns the process that holds the lock on `dir`, if any.
+    ///
+    /// This briefly takes a shared lock, which can delay a process that is starting but does not make it fail.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let file = match File::open(dir.join("lock")) {
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {

@@ -63,7 +63,8 @@ pub enum FileSystem {
     Layer,
     /// A network file system such as NFS or SMB.
     Network,
-    /// Any other file system, assumed to be a local disk.
+    /// A file system that is not recognized as RAM-backed, overlay or network storage. It is assumed to be a local
+    /// disk.
     Disk,
 }
 

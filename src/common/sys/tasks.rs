@@ -21,7 +21,6 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 #[error("task {name} failed: {reason}")]
 pub struct TaskError {
     pub name: &'static str,
-    /// The error or panic message.
     pub reason: String,
 }
 

@@ -104,7 +104,7 @@ impl StallDetector {
         Self { timeout, waits: DiskWaiters::new(), disk: None }
     }
 
-    /// Checks the oldest running operation and the state of the process's threads.
+    /// Reports whether the process is healthy, stalled on disk I/O or stuck for another reason.
     pub fn check(&mut self) -> Liveness {
         self.evaluate(oldest(), waits_for_disk, Instant::now())
     }

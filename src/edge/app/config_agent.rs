@@ -111,7 +111,8 @@ pub struct ConfigAgent<G: Reconfigurable> {
 struct RunningConfig<G: Reconfigurable> {
     source: ConfigSource,
     generation: u64,
-    /// Sequence number of this configuration while it is being tested. `None` once it is permanent.
+    /// Sequence number that the cloud gave this configuration. Set only while the configuration is being tested and can
+    /// be reverted.
     trial: Option<AssignmentNumber>,
     /// Pulsar receipt counts when testing began. Only later receipts prove that this configuration can deliver events.
     marks: Option<G::ReceiptMarks>,
@@ -345,11 +346,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.metrics.count_decision(report.outcome, reason);
             match &report.failure {
                 None if report.outcome == trial::Outcome::Committed => {
-                    tracing::info!(number, "committed the pushed configuration");
+                    tracing::info!(number, "the configuration pushed from the cloud is now permanent");
                 }
                 failure => {
                     let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not adopted");
+                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not accepted");
                 }
             }
         }

@@ -398,20 +398,20 @@ impl ModelAgent {
         if let Err(reason) = self.context.store.with(ends).await {
             tracing::error!(
                 ?reason,
-                "cannot stop evaluating a model version in shadow mode after the cloud withdrew it"
+                "cannot turn off shadow mode for a model version that is no longer assigned to this gateway"
             );
         }
         self.scan().await;
     }
 
     fn retry_later(&mut self, version: &Version, detail: String, wait: Duration) {
-        tracing::warn!(name = %version.0, version = version.1, detail, "cannot deploy a model assigned by the cloud yet; retrying in {wait:?}");
+        tracing::warn!(name = %version.0, version = version.1, detail, "model deployment did not complete; retrying in {wait:?}");
         self.context.progress.send_modify(|progress| progress.stall_reason = None);
         let wait_ms = millis(wait);
         self.scheduler.delay(version, self.now_ms().saturating_add(wait_ms), detail);
     }
 
-    /// Handles versions that were found damaged and deactivated: schedules a new download and notifies the hooks.
+    /// Schedules a new download of each corrupt model version, and tells local programs that it was deactivated.
     async fn handle_damaged(&mut self, damaged: Vec<(ModelName, u64)>) {
         if damaged.is_empty() {
             return;
@@ -435,7 +435,6 @@ impl ModelAgent {
         let _ = self.persist(before).await;
     }
 
-    /// Runs a model's hooks in the background.
     fn spawn_hooks(&self, change: hooks::VersionChange) {
         let context = self.context.clone();
         self.tasks.spawn_contained("model hook", async move { context.notify(&change).await });
@@ -518,7 +517,7 @@ impl ModelAgent {
     }
 }
 
-/// Sends a request to the model agent and waits for its answer.
+/// Sends a request to the task that installs models and waits for the response.
 async fn ask<T>(
     requests: &mpsc::Sender<ModelRequest>,
     request: impl FnOnce(oneshot::Sender<Result<T, String>>) -> ModelRequest,

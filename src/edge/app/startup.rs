@@ -36,7 +36,6 @@ pub struct AgentContext<G> {
     pub clock: Clock,
     pub commands: Commands,
     pub inference: Inference,
-    /// Publishes to the gateway's embedded MQTT broker.
     pub publisher: Arc<dyn Publisher>,
 }
 

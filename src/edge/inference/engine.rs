@@ -29,11 +29,11 @@ pub trait Engine {
 /// How the tree ensembles in a model file handle missing values (NaN).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapRule {
-    /// The model has no tree ensemble, or this build cannot read it.
+    /// NaN handling is unknown, because the model contains no decision trees or this build cannot parse it.
     Unknown,
-    /// The model has tree ensembles that choose a side for NaN branch by branch.
+    /// The model contains decision trees in which each node specifies the branch to take for a missing value (NaN).
     TreesWithRule,
-    /// The model has tree ensembles that send NaN to the same side at every branch.
+    /// The model contains decision trees that take the same branch at every node for a missing value (NaN).
     TreesWithoutRule,
 }
 

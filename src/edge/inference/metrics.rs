@@ -52,7 +52,6 @@ tidegate_common::metrics! {
     }
 }
 
-/// Metric families for all models. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct InferenceMetrics {
     roles: RoleMetricsFamily,

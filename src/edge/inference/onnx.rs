@@ -130,8 +130,9 @@ impl Engine for Onnx {
 }
 
 impl Onnx {
-    /// Runs the model on `count` rows. `keep` receives each run's output and its number of columns, and appends the
-    /// numbers to return.
+    /// Runs the model on `count` input rows and collects the results.
+    ///
+    /// After each run, `keep` is called with the output and its column count, and appends the values to return.
     fn run_rows(
         &self,
         rows: &[f32],

@@ -29,7 +29,6 @@ pub struct ScoredEvents {
     pub alarms: Vec<Alarm>,
 }
 
-/// An alarm event that the caller must store.
 pub struct Alarm {
     pub event: Event,
     scorer: Arc<Scorer>,
@@ -52,7 +51,6 @@ struct ScorerBatch {
     indexes: Vec<usize>,
 }
 
-/// A scoring request sent to one model version.
 struct VersionRequest {
     version: u64,
     indexes: Vec<usize>,
@@ -93,7 +91,7 @@ impl VersionRequest {
                     tracing::warn!(
                         model,
                         version,
-                        "model inference takes longer than latency_max; skipping the model temporarily"
+                        "model inference is taking longer than latency_max; skipping the model temporarily"
                     );
                 }
                 outcomes

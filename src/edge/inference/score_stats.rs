@@ -4,7 +4,6 @@ use super::failure::ScoreError;
 use super::worker::Outcome;
 use tidegate_fleet::report::{ModelScores, VersionScores};
 
-/// Result of scoring one event with one model version.
 #[derive(Clone, Copy, Debug)]
 pub struct ScoreRecord {
     pub version: u64,

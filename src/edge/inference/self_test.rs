@@ -8,7 +8,7 @@ use tidegate_config::edge::Inference;
 use tidegate_config::inference::Missing;
 use tidegate_fleet::self_test::{Answer, Mismatch, SelfTest};
 
-/// Start of every error that a self-test causes.
+/// Prefix of all error messages from a model's self-test.
 const FAILED: &str = "the self-test failed";
 
 /// Returns whether a model was refused because of its self-test, given the error from loading it.
@@ -22,7 +22,7 @@ pub fn run(test: &SelfTest, bytes: &[u8], open: EngineFactory) -> Result<(), Str
     test.outputs.iter().try_for_each(|output| load_and_compare(test, output, gap, bytes, open))
 }
 
-/// Runs a self-test the way `config` feeds the model. `serving` is the engine that will score events.
+/// Runs a model's self-test with the input settings from `config`. `serving` is the engine that will score events.
 pub fn run_as_configured(
     test: &SelfTest,
     config: &Inference,
@@ -49,7 +49,7 @@ pub fn run_as_configured(
     })
 }
 
-/// Returns the warnings for the author of an ONNX model. `gap_rule` describes the model.
+/// Returns warnings about cases that a model's self-test does not cover, such as missing input values.
 pub fn warnings_for_author(test: Option<&SelfTest>, gap_rule: GapRule) -> Vec<String> {
     let mut warnings = weaknesses(test);
     if gap_rule != GapRule::Unknown && !test.is_some_and(SelfTest::has_gap) {
@@ -58,7 +58,9 @@ pub fn warnings_for_author(test: Option<&SelfTest>, gap_rule: GapRule) -> Vec<St
     warnings
 }
 
-/// Returns the warnings for a gateway that scores events with `serving`, which was loaded from `bytes`.
+/// Returns warnings about what a model's self-test leaves untested with this gateway's configuration.
+///
+/// `serving` is the engine loaded from `bytes`.
 pub fn warnings_for_gateway(
     test: Option<&SelfTest>,
     config: &Inference,
@@ -113,7 +115,7 @@ fn untested_gaps(gap_rule: GapRule) -> String {
     )
 }
 
-/// The name of a model output, and its answers from training.
+/// The name of a model output and its expected values.
 type Output<'t> = (&'t String, &'t Vec<Answer>);
 
 fn load_and_compare(
@@ -128,7 +130,9 @@ fn load_and_compare(
     compare(test, output, gap, engine.as_mut())
 }
 
-/// Runs the rows one by one and then as a batch, because a gateway does both.
+/// Checks that the model produces the self-test's expected outputs.
+///
+/// Runs the rows individually and as a batch, because a gateway does both.
 fn compare(test: &SelfTest, (name, answers): Output<'_>, gap: f32, engine: &mut dyn Engine) -> Result<(), String> {
     let (rows, count, width) = (test.rows(gap), test.inputs.len(), test.width().max(1));
     let columns = answers.first().map_or(0, |answer| answer.columns().len());

@@ -36,7 +36,8 @@ pub fn gap_rule(graph: &GraphProto) -> GapRule {
     }
 }
 
-/// Turns each `>=` branch into a `<` branch with swapped children, because tract takes a `>=` branch for a leaf.
+/// Rewrites each `>=` node of a decision tree as `<` with swapped children. The tract library mistakes `>=` nodes for
+/// leaves.
 fn replace_greater_or_equal(node: &mut NodeProto) {
     let Some(modes) = node.attribute.iter_mut().find(|attribute| attribute.name == "nodes_modes") else { return };
     let (mut replaced, count) = (Vec::new(), modes.strings.len());
@@ -62,8 +63,10 @@ fn replace_greater_or_equal(node: &mut NodeProto) {
     }
 }
 
-/// Corrects an ensemble of two classes whose leaves hold only the score of the second class. Returns the nodes that
-/// must follow it, or `None` for any other ensemble.
+/// Works around wrong labels that tract computes for binary tree classifiers.
+///
+/// Applies to ensembles whose leaves hold only the score of the second class. Returns the nodes to insert after the
+/// ensemble, or `None` for any other ensemble.
 ///
 /// tract chooses the label before it derives the score of the first class. A forest then always gives the first class,
 /// and boosted trees always give the wrong one. The added nodes choose the label from the final scores.

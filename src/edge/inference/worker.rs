@@ -44,7 +44,6 @@ pub struct Worker {
     stats: Mutex<WorkerStats>,
 }
 
-/// Counts of the events submitted to a worker, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkerStats {
     pub scored: u64,
@@ -54,7 +53,6 @@ pub struct WorkerStats {
     pub late: u64,
 }
 
-/// Settings shared by all workers of one configured model.
 #[derive(Clone)]
 pub struct WorkerSettings {
     pub fields: FeatureExtractor,

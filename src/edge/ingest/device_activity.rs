@@ -41,7 +41,6 @@ pub struct Device {
     pub name: String,
     /// Number of events since startup, including rejected ones.
     pub events: u64,
-    /// Time since the device's last event.
     pub ago: Duration,
 }
 

@@ -70,7 +70,7 @@ pub enum RejectionKind {
     DiskSlow,
     ShuttingDown,
     NotReady,
-    /// The gateway does not implement this Dapr call.
+    /// The request is for a Dapr API that the gateway does not implement.
     NotSupported,
     Internal,
 }

@@ -54,7 +54,7 @@ pub enum Step {
         /// Human-readable explanation.
         detail: String,
     },
-    /// Deployment succeeded: the model version is in the requested mode (active, shadow or off).
+    /// The deployment of this model version has completed successfully.
     Done,
     /// The version was rejected or reverted.
     Over,

@@ -140,7 +140,6 @@ struct ReaderState {
     seen: bool,
 }
 
-/// Reason why a Pulsar reader went past a needed message without receiving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SkippedPart {
     /// The reader apparently started after the needed message, because the estimated entry ID was too high.

@@ -45,7 +45,6 @@ impl DataLimits {
     }
 }
 
-/// Reason why delivery is paused, regardless of the state of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PauseReason {
     /// Sending is not allowed at this time of day, because of the configured quiet hours.
@@ -94,7 +93,6 @@ pub struct DataUsage {
     counted: Option<Instant>,
 }
 
-/// Configured data limits together with the current usage.
 #[derive(Clone, Debug, Default)]
 pub struct DataBudget {
     pub limits: DataLimits,

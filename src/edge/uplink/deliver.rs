@@ -113,9 +113,7 @@ enum SendOutcome {
     TooLarge(usize),
 }
 
-/// Reason why a delivery session ended.
 pub enum SessionEnd {
-    /// A stop was requested.
     Stopped,
     Failed(LaneError),
     /// A data limit or quiet hours paused delivery.

@@ -11,7 +11,6 @@ use tidegate_pulsar::wire::error::is_limit;
 use tidegate_pulsar::wire::{Address, LinkError};
 use tidegate_storage::outbox::{DeadLetterError, ReadError};
 
-/// Error that interrupts the delivery of a lane.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
     /// The connection to Pulsar failed.

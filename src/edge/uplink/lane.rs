@@ -51,7 +51,7 @@ const REFUSALS_SHORT: u32 = 3;
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
      the right cluster";
 
-/// Beginning of the status warning that is shown while events go to a cluster's successor.
+/// Prefix of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
 const MIGRATED: &str = "the configured cluster has migrated";
 
 /// Configuration and shared handles of the task that delivers one lane.
@@ -337,12 +337,14 @@ impl LaneTask {
             return Some(LaneError::SuccessorNotVerified { to });
         }
         if migration.announced(&to) && self.log_throttle.should_log(&format!("{MIGRATED} to {to}")) {
-            tracing::warn!(lane = self.name, %to, "{MIGRATED}; events follow it to the new cluster");
+            tracing::warn!(lane = self.name, %to, "{MIGRATED}; sending events to the new cluster");
         }
         None
     }
 
-    /// Shows or clears the warning that events go to `successor`. A warning about deduplication takes precedence.
+    /// Shows or clears the status warning that events are redirected to a new Pulsar cluster after a migration.
+    ///
+    /// A warning about deduplication takes precedence.
     fn set_successor(&self, successor: Option<&Address>) {
         let warning = successor.map(|to| {
             format!(

@@ -64,7 +64,7 @@ pub enum StartError {
 
 /// Delivers events from the on-disk outbox to Pulsar, running one task per lane.
 ///
-/// The lane tasks exit shortly after the `tasks` passed to [`Uplink::configure`] stop.
+/// To shut it down, stop the task group that was passed to [`Uplink::configure`].
 pub struct Uplink {
     links: Links,
     clock: Clock,

@@ -5,21 +5,23 @@
 use tidegate_config::edge::Cluster;
 use tidegate_pulsar::wire::Address;
 
-/// The successor of one lane's cluster, and whether the next connection attempt goes there.
+/// Tracks a Pulsar blue/green migration for one lane, and chooses between the old and the new cluster for each
+/// connection attempt.
 #[derive(Debug, Default)]
 pub struct Migration {
     successor: Option<Address>,
-    /// Whether the last attempt at the successor failed.
+    /// Whether the last attempt to connect to the new cluster failed.
     has_failed: bool,
 }
 
 impl Migration {
-    /// Returns the successor if the next attempt goes there, or `None` for the configured cluster.
+    /// Returns the address of the migration's target cluster, or `None` if the next attempt should use the configured
+    /// cluster.
     pub fn target(&self) -> Option<&Address> {
         self.successor.as_ref().filter(|_| !self.has_failed)
     }
 
-    /// Records that a cluster has named `successor`. Returns whether that address is new.
+    /// Records the target address from a Pulsar cluster migration notice. Returns whether the address is new.
     pub fn announced(&mut self, successor: &Address) -> bool {
         self.has_failed = false;
         self.successor.replace(successor.clone()).as_ref() != Some(successor)
@@ -38,10 +40,10 @@ impl Migration {
     }
 }
 
-/// Returns the cluster name for the producer name at `successor`, to which the cluster `from` has migrated.
+/// Returns the cluster name to use in the Pulsar producer name after a migration from `from` to `successor`.
 ///
-/// It is the name that the configuration will use for that address, so that deduplication continues there: the name of
-/// a standby cluster with this address, or else the name of `from`.
+/// This is the name of a standby cluster with that address, or else the name of `from`. The configuration will use the
+/// same name, so deduplication continues.
 pub fn cluster_name<'c>(clusters: &'c [Cluster], from: &'c Cluster, successor: Option<&Address>) -> &'c str {
     let is_successor = |url: &String| successor.is_some() && Address::parse(url).ok().as_ref() == successor;
     &clusters.iter().find(|cluster| cluster.urls.iter().any(is_successor)).unwrap_or(from).name

@@ -201,7 +201,6 @@ impl Partition {
         self.in_flight.is_empty() && self.open.events == 0
     }
 
-    /// Removes and returns the oldest in-flight batch.
     fn pop(&mut self) -> InFlightBatch {
         let batch = self.in_flight.pop_front().unwrap_or_default();
         // A batch that might be rejected is always the last one in flight.

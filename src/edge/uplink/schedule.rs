@@ -44,7 +44,6 @@ pub struct LaneShare {
     pub rate: Option<u64>,
 }
 
-/// Current load of a lane, as reported to the scheduler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LaneLoad {
     /// Bytes of events that are batched or sent, and not yet confirmed.

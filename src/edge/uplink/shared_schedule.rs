@@ -26,8 +26,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which changed data usage stays unsaved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Data usage is saved early whenever it grows by 1/200 of the smallest data limit. This bounds the amount of traffic
-/// that a crash leaves uncounted.
+/// Divisor that sets how much data usage may stay unsaved: 1/200 of the smallest data limit.
+///
+/// This bounds the amount of traffic that a crash leaves uncounted.
 const SAVE_DIVISOR: u64 = 200;
 
 /// Link scheduler and data budgets, shared by all lanes. Cheap to clone.
@@ -155,7 +156,6 @@ impl ScheduleState {
         (self.link.used, self.saved, self.file) = (link, lanes, Some(file));
     }
 
-    /// Returns the index of the lane `name`, adding the lane if it is new.
     fn lane(&mut self, name: &str) -> usize {
         if let Some(known) = self.lanes.iter().position(|lane| lane.name == name) {
             return known;

@@ -30,7 +30,7 @@ pub struct OutgoingEvent<'a> {
     pub seq: u64,
     /// Whether the event was delayed in the outbox, for example by an outage, instead of being sent live.
     pub late: bool,
-    /// ID of the sequence to which `seq` belongs: the gateway's name, outbox ID and lane, joined with dots.
+    /// ID of the event stream in which `seq` is unique, in the form `gateway.outbox-id.lane`.
     pub stream: &'a str,
     pub event: EventRef<'a>,
     /// W3C `traceparent` of the uplink span, if the gateway is tracing this event.

@@ -106,7 +106,7 @@ pub struct Assignment {
     /// model change sent to the gateway.
     pub number: u64,
     pub issued_at: Timestamp,
-    /// The time from which the node rejects the assignment.
+    /// The expiry time, after which the gateway rejects this configuration assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// The document to run, or `None` to run only the local configuration.
@@ -125,7 +125,6 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// Wraps the assignment in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
         Envelope::new(PayloadKind::Assignment, serde_json::to_vec(self).unwrap_or_default())

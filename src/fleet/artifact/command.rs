@@ -44,7 +44,6 @@ pub struct Command {
 }
 
 impl Command {
-    /// Wraps the command in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
         Envelope::new(PayloadKind::Command, serde_json::to_vec(self).unwrap_or_default())

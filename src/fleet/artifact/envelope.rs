@@ -90,7 +90,8 @@ pub enum EnvelopeError {
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Signature {
-    /// An unsigned hint that only selects which keys to try.
+    /// The ID of the signing key. It is not covered by the signature, so it is only a hint for choosing which keys to
+    /// try.
     pub key_id: Option<String>,
     pub bytes: [u8; SIGNATURE_BYTES],
 }

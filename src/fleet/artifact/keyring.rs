@@ -56,7 +56,6 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Wraps the keyring in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
         Envelope::new(PayloadKind::Keyring, serde_json::to_vec(self).unwrap_or_default())

@@ -30,10 +30,8 @@ const PKCS8_HEAD: [u8; 16] =
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The text is not a valid public key.
     #[error("{0}")]
     Public(String),
-    /// The text is not a valid key ID.
     #[error("{0}")]
     Id(String),
     #[error(

@@ -7,7 +7,6 @@ use super::trust::Role;
 use crate::assignment_number::AssignmentNumber;
 use tidegate_common::event::time::Timestamp;
 
-/// The reason why a signed message or one of its envelopes was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("the configuration message is {bytes} bytes, but the limit is {bytes_max}; make the document smaller")]

@@ -17,7 +17,7 @@ pub(crate) const ECHO_MAX: usize = 64;
 pub enum Role {
     /// A root key signs keyrings, which add and revoke other keys.
     Root,
-    /// Signs configuration documents and model manifests.
+    /// An artifact key signs configuration documents and model manifests.
     Artifact,
     /// A controller key signs device commands and the assignments that tell each gateway what to run.
     Controller,

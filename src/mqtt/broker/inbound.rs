@@ -7,7 +7,6 @@ use super::StoreFailure;
 use super::record::{AppMessage, Intent};
 use crate::packet::{PacketId, QoS};
 
-/// The processing state of an incoming PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// A disconnect or crash occurred while this QoS 2 message was being written to disk.
@@ -32,7 +31,7 @@ pub(super) struct IncomingPublish {
     pub stage: Stage,
     /// Hash of the message, used to recognize a retransmission. See [`super::record::digest`].
     pub digest: u64,
-    /// Numeric part of the ID that prevents a QoS 2 message from being stored twice, if one was assigned.
+    /// Numeric part of the deduplication ID of a QoS 2 message, if one has been assigned.
     pub event_number: Option<u64>,
     /// Whether the client already sent this QoS 2 message on an earlier connection, in which case it may already be
     /// stored.

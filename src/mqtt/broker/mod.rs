@@ -156,7 +156,6 @@ pub struct Limits {
     pub deny_subscribe: Arc<[String]>,
 }
 
-/// The origin of a message, which decides whether some subscribers are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The message comes from a local client. That client's subscriptions with the No Local option are skipped.
@@ -204,7 +203,8 @@ pub struct BrokerEffects {
     /// Size in bytes of the next outgoing message, if it was too large for the limit passed to
     /// [`Broker::next_packets`].
     pub needed_bytes: Option<usize>,
-    /// Output for this connection is held back until the queues shrink. The caller must poll again after a delay.
+    /// Whether the caller must poll this connection again after a delay, because its output is paused until the queues
+    /// shrink.
     pub poll_later: bool,
     /// Reason strings for negative acknowledgments, by packet ID.
     pub reason_strings: Vec<(PacketId, &'static str)>,
@@ -218,8 +218,7 @@ pub struct BrokerEffects {
 /// A condition that the caller should log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// All queues together reached their memory limit, so messages were dropped from this client's queue, which was the
-    /// largest.
+    /// Messages were dropped from the largest client queue, because the memory limit shared by all queues was reached.
     Evicted {
         client_id: Arc<str>,
         /// Number of messages evicted since the last notice for this client.
@@ -285,7 +284,6 @@ pub struct RefusedPublish {
     pub why: &'static str,
 }
 
-/// A client action that the broker denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeniedOperation {
     /// The client may not publish to this topic, directly or as a will.
@@ -321,13 +319,14 @@ pub enum PublishOutcome {
     Pending,
 }
 
-/// The reason why an incoming message was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreFailure {
     /// The reason code for MQTT 5.0 clients.
     pub reason: ReasonCode,
-    /// The message itself is unacceptable, so a retry cannot succeed. An MQTT 3.1.1 client is acknowledged anyway, or
-    /// it would resend the message endlessly and block its queue.
+    /// Whether the message itself is invalid, so that a retry cannot succeed.
+    ///
+    /// An MQTT 3.1.1 client gets an acknowledgment anyway, or it would resend the message endlessly and block its
+    /// queue.
     pub is_permanent: bool,
     /// Whether an earlier transmission of this message might already be on disk. Set if the failure occurred before the
     /// duplicate check.
@@ -335,12 +334,10 @@ pub struct StoreFailure {
 }
 
 impl StoreFailure {
-    /// Creates a failure caused by the message itself, which a retry cannot fix.
     pub fn permanent(reason: ReasonCode) -> Self {
         Self { reason, is_permanent: true, may_be_stored: false }
     }
 
-    /// Creates a failure caused by the gateway, after which the client may retry.
     pub fn transient(reason: ReasonCode) -> Self {
         Self { reason, is_permanent: false, may_be_stored: false }
     }

@@ -20,7 +20,7 @@ pub(super) struct OutgoingDelivery {
     pub retain: bool,
     /// The MQTT packet ID. A QoS 2 message gets it when it is queued, and a QoS 1 message when it is first sent.
     pub packet_id: Option<PacketId>,
-    /// Whether the message may have been sent before. Such messages precede all others in a queue.
+    /// Whether the message may already have been sent to the client. Sent messages precede unsent ones in a queue.
     pub sent: bool,
     /// Whether PUBREC has arrived. After that, only PUBREL is sent [MQTT-4.3.3-6].
     pub received: bool,
@@ -244,10 +244,11 @@ impl OutgoingQueue {
         self.queue.iter().take_while(|d| d.sent).filter(|d| d.qos == QoS::AtLeastOnce).last().map(|d| d.id)
     }
 
-    /// Marks the restored messages that may have been sent without a record of it.
+    /// Determines after a restart which queued messages may already have been sent, and marks them as sent.
     ///
     /// Messages are sent in order, and QoS 1 messages are recorded as sent only when the connection ends. If the
-    /// process died before that (`was_connected`), only a QoS 2 message that was never sent shows where sending stopped.
+    /// process died before that (`was_connected`), only a QoS 2 message that was never sent shows where sending
+    /// stopped.
     pub fn infer_sent(&mut self, was_connected: bool) {
         let recorded = self.queue.iter().rfind(|d| !d.is_unseen());
         let possible = self.queue.iter().take_while(|d| was_connected && (d.qos == QoS::AtLeastOnce || d.sent)).last();

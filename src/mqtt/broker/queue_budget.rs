@@ -60,10 +60,10 @@ pub(super) struct QueueBudget {
     /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
     /// guaranteed allowance is not counted.
     pub state_bytes: usize,
-    /// The QoS 1 and 2 queues in eviction order. The largest queue of an offline client sorts last and is evicted from
-    /// first.
+    /// The sessions' QoS 1 and 2 queues, sorted to choose where to drop messages when memory runs out.
     ///
-    /// Each entry is (is offline, bytes, session).
+    /// Each entry is (is offline, bytes, session). Eviction starts with the last entry: the largest queue of an offline
+    /// client.
     queues: BTreeSet<(bool, usize, Slot)>,
     /// QoS 0 queues that count against the budget, ordered by size.
     unreliable: BTreeSet<(usize, Slot)>,

@@ -29,8 +29,9 @@ pub struct AppMessage {
     pub properties: Option<Box<Properties>>,
     /// The time of arrival plus the message expiry interval, if there is one.
     pub expires_at: Option<Millis>,
-    /// The publishing identity, set only if its permissions must be checked again on delivery. See
-    /// [`Broker::publisher`](super::Broker).
+    /// The name of the publisher, set only if its permissions must be checked again on delivery.
+    ///
+    /// See [`Broker::publisher`](super::Broker).
     pub publisher: Option<Arc<str>>,
 }
 
@@ -133,7 +134,8 @@ pub enum BrokerRecord {
         /// Recorded here to make the move atomic.
         moved: Option<(SessionId, MessageId)>,
     },
-    /// The outgoing messages up to `through` count as sent, and get the DUP flag if they are sent after a restart.
+    /// Marks a session's outgoing messages up to ID `through` as sent, so that they are resent with the DUP flag after
+    /// a restart.
     ///
     /// This record must be on disk before a QoS 2 message is first sent: a sent message is bound to its session, while
     /// an unsent one may still expire or be reassigned. For QoS 1 it is written when the connection ends.

@@ -35,7 +35,8 @@ pub(super) struct RetainedMessage {
     /// The value of the broker's message counter when this message was retained, used to tell whether it predates a
     /// subscription.
     pub since: MessageId,
-    /// The identity charged for the message, or `None` for the gateway and anonymous clients.
+    /// The credential whose retained message quota this message counts against. `None` for the gateway and anonymous
+    /// clients.
     pub owner: Option<Arc<str>>,
 }
 
@@ -194,7 +195,6 @@ impl Broker {
         }
     }
 
-    /// Subtracts a removed message from its owner's usage.
     fn release_retained_usage(&mut self, old: &RetainedMessage) {
         let Some(owner) = &old.owner else { return };
         let Some(usage) = self.retained_by.get_mut(owner) else { return };

@@ -67,7 +67,7 @@ impl RetainedDeliveries {
         }
     }
 
-    /// Starts the delivery for `filter`, restarting it if one is in progress.
+    /// Starts sending retained messages to the subscription `filter`, restarting if that is already in progress.
     fn start(&mut self, filter: &str, options: SubscriptionOptions, before: MessageId) {
         self.remove(filter);
         let delivery = RetainedDelivery { options, cursor: Cursor::default(), before, ahead: Vec::new() };
@@ -103,7 +103,6 @@ impl RetainedDeliveries {
     }
 }
 
-/// The result of an attempt to queue the next retained message for a new subscription.
 enum DeliveryStep {
     Queued,
     /// Delivery must continue later, because the client's queue is full or the topic scan reached its work limit for

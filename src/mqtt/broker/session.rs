@@ -127,7 +127,7 @@ pub(super) struct Connection {
     /// Topics with an outgoing alias. The alias is the index plus 1.
     pub aliases_out: Vec<Arc<str>>,
     pub aliases_out_max: u16,
-    /// Whether the session's memory limit allows another outgoing alias.
+    /// Whether the session has enough memory left for another outgoing topic alias.
     pub has_alias_capacity: bool,
     /// QoS 0 messages waiting to be written to the socket.
     pub unreliable: Queue,

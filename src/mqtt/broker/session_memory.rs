@@ -37,7 +37,6 @@ const IDENTITY_SHARE: FairShare = FairShare(3);
 /// Maximum number of characters of a topic or filter in a log line.
 const NAME_CHARS_MAX: usize = 256;
 
-/// The kind of request that was rejected because a limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitKind {
     /// A new session or its will would exceed the memory limit.

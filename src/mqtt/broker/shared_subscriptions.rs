@@ -38,8 +38,9 @@ pub(super) fn member_rank(session: &ClientSession, has_capacity_left: bool, chos
     (!has_capacity_left, class, chosen_already, load, session.shared_turn)
 }
 
-/// The members of a shared subscription that can take over a departed member's messages. They are tried round-robin,
-/// offline ones last.
+/// The remaining members of a shared subscription, to which undelivered messages are reassigned when a client leaves.
+///
+/// They are tried round-robin, offline clients last.
 struct GroupMembers {
     filter: Arc<str>,
     online: VecDeque<(Slot, SubscriptionOptions)>,

@@ -29,7 +29,6 @@ impl Permission {
     }
 }
 
-/// The result of granting or revoking a role's permissions at one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolePermissions {
     pub cluster: String,

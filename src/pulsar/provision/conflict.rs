@@ -49,6 +49,8 @@ pub enum Conflict {
          lane"
     )]
     Partitioned { topic: String, at: String },
+    /// Partitions cannot be added to a replicated topic on this Pulsar version.
+    ///
     /// Pulsar 2.10 would create the new partitions without recording their number, and fail every later attempt.
     #[error(
         "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, but Pulsar {version} \
@@ -124,7 +126,8 @@ pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Co
     all
 }
 
-/// Returns whether the lanes' namespace is replicated on a broker before 3.0.
+/// Returns `true` if partitions cannot be added safely, because the event namespace is replicated and Pulsar is older
+/// than 3.0.
 fn cannot_grow(observed: &Observed) -> bool {
     let lanes = observed.namespaces.get(names::TELEMETRY);
     observed.major_version().is_some_and(|major| major < 3)

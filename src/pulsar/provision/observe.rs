@@ -39,13 +39,11 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Returns the first number of the broker's version, if it is known.
     pub fn major_version(&self) -> Option<u32> {
         self.version.as_ref()?.split('.').next()?.parse().ok()
     }
 }
 
-/// A tenant as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Tenant {
@@ -89,7 +87,6 @@ pub struct AutoTopics {
     pub kind: Option<String>,
 }
 
-/// A backlog quota as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct BacklogQuota {

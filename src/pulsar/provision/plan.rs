@@ -39,15 +39,15 @@ pub struct Step {
     pub change: Change,
 }
 
-/// A human-readable note or warning about one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNote {
     pub cluster: String,
     pub text: String,
 }
 
-/// Returns the steps that lead from `observed` to `desired`, or all conflicts. `observed` has one entry for each of
-/// [`DesiredSetup::clusters`].
+/// Computes the admin requests that bring the Pulsar clusters to the desired setup, or returns all conflicts.
+///
+/// `observed` has one entry for each of [`DesiredSetup::clusters`].
 pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPlan, Vec<Conflict>> {
     assert_eq!(desired.clusters.len(), observed.len(), "expected one observation per cluster");
     let conflicts = conflicts(desired, observed);

@@ -7,7 +7,6 @@ use super::error::LinkError;
 use super::lookup::{BrokerAddress, Lookup};
 use super::requests;
 
-/// The service address and connection settings of a Pulsar cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub connector: Connector,

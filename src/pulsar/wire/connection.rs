@@ -453,7 +453,6 @@ impl Connection {
         frame::command(&mut self.output, command);
     }
 
-    /// Returns the output buffer, so that the caller can append frames.
     pub fn output(&mut self) -> &mut BytesMut {
         &mut self.output
     }

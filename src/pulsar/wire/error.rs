@@ -10,7 +10,6 @@ use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
 
-/// A failure to connect to Pulsar or to complete a request.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(
@@ -80,7 +79,7 @@ pub enum LinkError {
     #[error("the cluster of {broker} has migrated to {to}; set uplink.pulsar to the new cluster (docs/pulsar.md)")]
     Migrated { broker: String, to: Address },
     #[error(
-        "the cluster of {broker} has migrated, but names no new address that this client can use; set uplink.pulsar \
+        "the cluster of {broker} has migrated, but did not provide a usable new address; set uplink.pulsar \
          to the new cluster, or repeat the migration with a service URL for TLS"
     )]
     MigratedWithoutAddress { broker: String },

@@ -14,7 +14,6 @@ const REDIRECTS_MAX: usize = 20;
 /// The address to connect to and, if that is a proxy, the `host:port` of the broker behind it.
 pub type BrokerAddress = (Address, Option<String>);
 
-/// The state of one topic lookup across redirects.
 #[derive(Clone, Debug)]
 pub struct Lookup {
     topic: String,

@@ -30,8 +30,10 @@ fn decode<M: Message + Default>(bytes: &[u8], fields: &Fields) -> Result<M, Deco
     M::decode(bytes).or_else(|e| M::decode(&repair(bytes, fields).ok_or(e)?[..]))
 }
 
-/// Turns a key that is not UTF-8 into Base64, as Java's `keyBytes` would send it. In properties, U+FFFD replaces the
-/// invalid bytes.
+/// Repairs message metadata that contains invalid UTF-8.
+///
+/// An invalid key is encoded as Base64, as Java's `keyBytes` would send it. In properties, U+FFFD replaces the invalid
+/// bytes.
 fn repair(mut bytes: &[u8], fields: &Fields) -> Option<Vec<u8>> {
     let (mut out, mut is_base64) = (Vec::new(), false);
     while !bytes.is_empty() {

@@ -29,8 +29,9 @@ impl MigrationNotice {
         Self { url: url(URL), url_tls: url(URL_TLS) }
     }
 
-    /// Converts the notice into the error that ends the work at `broker`. A client that uses TLS never gets an address
-    /// without it.
+    /// Converts a broker's topic migration notice into an error that holds the new cluster's address.
+    ///
+    /// A TLS client is never redirected to a plaintext address.
     pub fn into_error(self, broker: &str, is_tls: bool) -> LinkError {
         // A service URL may list several hosts.
         let first_host = |url: Option<String>| Address::parse(url?.split(',').next()?).ok();

@@ -160,7 +160,6 @@ pub enum SegmentEnd {
     Torn,
 }
 
-/// The records and damaged ranges that [`scan`] found in a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SegmentContents {
     /// Byte ranges of the records, in order.

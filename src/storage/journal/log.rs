@@ -28,7 +28,6 @@ pub struct LogEnd {
     pub(super) len: u32,
 }
 
-/// The segment files of one journal, owned by its writer thread.
 #[derive(Debug)]
 pub struct Log {
     pub(super) dir: PathBuf,

@@ -15,7 +15,6 @@ use super::frame::{self, Header, HeaderError, SegmentEnd};
 use super::log::{LogEnd, SealedSegment};
 use super::segment;
 
-/// The state of the log as found on disk at startup.
 #[derive(Debug, Default)]
 pub struct RecoveredLog {
     /// Valid and damaged segments, oldest first.

@@ -55,7 +55,6 @@ pub enum Phase {
     Rewriting,
 }
 
-/// The journal's queue and bookkeeping, guarded by one mutex.
 #[derive(Debug, Default)]
 pub struct JournalState {
     pub requests: VecDeque<WriterRequest>,
@@ -71,7 +70,7 @@ pub struct JournalState {
     /// ID of the running compaction. IDs are never reused.
     compaction: Option<u64>,
     compactions_started: u64,
-    /// Size in bytes of the part of the log that compaction will replace, including writes that are still queued.
+    /// Size in bytes of the part of the log that compaction will replace. Includes queued writes.
     old_log_bytes: u64,
     /// Bytes written or queued since the running compaction started.
     new_log_bytes: u64,
@@ -85,7 +84,7 @@ pub struct JournalState {
     pub disk_limit: u64,
     pub segments: usize,
     pub damaged: bool,
-    /// Number of queued appends that wakes the writer thread; 0 if it is awake.
+    /// Queue length at which the sleeping writer thread is woken, or 0 if it is already awake.
     pub wake_at: usize,
     #[cfg(test)]
     pub polls: u64,
@@ -93,7 +92,6 @@ pub struct JournalState {
     pub killed: bool,
 }
 
-/// The state and notifications that journal handles share with the writer thread.
 #[derive(Debug)]
 pub struct SharedJournal {
     pub(super) settings: Settings,

@@ -25,9 +25,7 @@ const RETRY_MAX: Duration = Duration::from_secs(4);
 pub struct Writer {
     shared: Arc<SharedJournal>,
     log: Log,
-    /// Position of the last record written.
     written: u64,
-    /// Position of the last durable record.
     durable: u64,
     /// Deadline for the next sync or sync marker.
     due: Option<Instant>,

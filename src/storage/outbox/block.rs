@@ -86,7 +86,6 @@ pub struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// Returns whether the block holds one part of a split event.
     pub fn is_part(&self) -> bool {
         self.part.1 > 1
     }
@@ -103,7 +102,7 @@ pub enum BlockError {
     Short,
     #[error("the data does not start with the magic bytes of an outbox block")]
     Magic,
-    #[error("the block's checksum is wrong: the bytes were changed after they were written")]
+    #[error("the outbox block's checksum is wrong: the stored data is corrupt")]
     Checksum,
     #[error("the block of stored events belongs to another outbox or lane")]
     Foreign,

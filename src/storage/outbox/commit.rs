@@ -89,7 +89,6 @@ impl AppendRequest {
     }
 }
 
-/// The queue of appends that wait for a lane's committer.
 #[derive(Debug, Default)]
 pub struct Queue {
     /// How long the first append of a commit waits for more to arrive.
@@ -104,7 +103,8 @@ struct QueueState {
     waiting: VecDeque<AppendRequest>,
     bytes: usize,
     closed: bool,
-    /// Number of queued appends that wakes the committer. A wake-up costs more than an append.
+    /// Queue length at which the commit thread is woken. Waking it for every append would cost more than the append
+    /// itself.
     wake_at: usize,
     /// Whether the queued appends should be committed without waiting for more.
     flush_requested: bool,

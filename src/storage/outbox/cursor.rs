@@ -40,7 +40,8 @@ impl Cursor {
         self.confirmed
     }
 
-    /// Confirms all events up to `through`, but not beyond `last`, the last stored event.
+    /// Marks events up to sequence number `through` as confirmed by Pulsar. The position is capped at `last`, the last
+    /// stored event.
     pub fn raise(&mut self, through: Seq, last: Seq) {
         self.confirmed = self.confirmed.max(through.min(last));
         self.pass_gaps();

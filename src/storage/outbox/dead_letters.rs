@@ -70,7 +70,6 @@ pub struct DeadLetter {
     pub bytes: u64,
 }
 
-/// The header of a dead letter file: the reason and timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterInfo {
     pub reason: String,
@@ -130,7 +129,8 @@ pub struct DeadLetterDir {
 }
 
 impl DeadLetterDir {
-    /// Refers to the dead letters under `data_dir`, which need not exist yet. `codec` encodes and decodes their events.
+    /// Creates a handle to the dead letter directory under `data_dir`, which need not exist yet. `codec` encodes and
+    /// decodes the events.
     pub fn of(data_dir: &Path, codec: Codec) -> Self {
         Self { dir: data_dir.join(DIR).join(DEAD_LETTER_DIR), codec }
     }

@@ -18,9 +18,9 @@ use tidegate_common::sys::duration::signed_millis;
 /// takes two entries.
 pub const ENTRIES_MAX: usize = 131_072;
 
-/// Sets each sender's share of the deduplication entries to one quarter.
+/// Divisor that limits each sender to a quarter of the deduplication table when it is full.
 ///
-/// When the table is full, senders above their share lose entries first.
+/// Senders above that limit lose entries first.
 const SHARES: usize = 4;
 
 /// A hash of a sender's name, used to count deduplication entries per sender. The default value means that the sender

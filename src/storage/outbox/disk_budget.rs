@@ -14,9 +14,9 @@ use tidegate_common::sys::files;
 /// instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Divisor of the disk budget that gives the cleanup threshold: above half, delivered events are deleted early.
+/// Delivered events are deleted early once disk usage exceeds the budget divided by this value.
 ///
-/// Below the threshold, they are kept for deduplication.
+/// Below that threshold, they are kept for deduplication.
 const RETENTION_DIVISOR: u64 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,6 @@ impl DiskBudget {
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    /// Returns `bytes` of reserved space to the budget.
     pub fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes.min(self.used()), Ordering::AcqRel);
     }
@@ -99,7 +98,7 @@ impl DiskBudget {
         self.left(free)
     }
 
-    /// Returns the bytes that commits can still use if the file system has `free` bytes left.
+    /// Returns the remaining disk budget in bytes, given that the file system has `free` bytes left.
     fn left(&self, free: Option<u64>) -> u64 {
         let rest = self.headroom.load(Ordering::Relaxed);
         let left = self.max().saturating_sub(rest).saturating_sub(self.used());

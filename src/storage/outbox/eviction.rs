@@ -176,7 +176,6 @@ impl Evictor {
 struct ThinnedSegment {
     summary: SegmentSummary,
     disk: u64,
-    /// Number of the original segment's events that the copy omits.
     lost: u64,
 }
 

@@ -21,7 +21,6 @@ use tidegate_config::edge::{Lane, OnFull};
 /// remains, and the segment's fixed overhead is as large as its data.
 pub const THIN_COUNT_MAX: u8 = 4;
 
-/// The settings of a lane that control eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionPolicy {
     pub on_full: OnFull,

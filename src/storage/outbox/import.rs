@@ -63,12 +63,11 @@ fn finalize_hash(hasher: &blake3::Hasher) -> EventHash {
     name
 }
 
-/// An import of events into the outbox of a stopped gateway.
 pub struct Import {
     pub outbox: Outbox,
     /// Number of events skipped because an earlier release appears to have imported them.
     ///
-    /// That check is less exact: it compares at most subject, source and ID.
+    /// The match compares at most subject, source and ID, so it is not exact.
     pub legacy_matches: u64,
     seen: HashSet<EventHash>,
     legacy_seen: HashSet<EventHash>,

@@ -78,10 +78,8 @@ pub struct Settings {
 pub struct OutboxLane {
     pub name: String,
     pub settings: Settings,
-    /// Provides the acceptance time of events.
     pub clock: Clock,
     pub queue: Queue,
-    /// The disk budget shared with all other lanes.
     pub budget: Arc<DiskBudget>,
     /// Disk usage per sender and device.
     pub usage: LaneUsage,
@@ -102,7 +100,6 @@ pub struct OutboxLane {
     /// Full segments whose databases are still open. Closing one is too slow for the commit path.
     retired: Mutex<Vec<ActiveSegment>>,
     checkpoint: Mutex<CheckpointFile>,
-    /// Whether the lane may have accepted events since it was opened.
     used: AtomicBool,
     /// Number of lines in the loss log file. The lock also serializes writes to that file.
     loss_log_lines: Mutex<usize>,
@@ -319,9 +316,9 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Durably records a range of events as lost, then runs `then`.
+    /// Durably records a range of events as lost, then runs the given callback.
     ///
-    /// The lock is held throughout, so that no other loss is recorded in between.
+    /// The loss log stays locked throughout, so that no other loss is recorded in between.
     pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut loss_log = {

@@ -22,7 +22,6 @@ pub struct ScannedSegment {
     pub disk: u64,
 }
 
-/// The segments, positions and losses found in a lane's directory.
 #[derive(Clone, Debug, Default)]
 pub struct LaneScan {
     /// The lane's segments, oldest first.

@@ -8,13 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::Seq;
 use super::cursor::SeqRange;
 
-/// Maximum number of old entries kept in the log of lost events.
+/// Maximum number of entries that the log of lost events keeps for ranges behind the delivery position.
 ///
-/// Only entries that delivery has already passed count. The undelivered part of a lane has at most one entry per
-/// damaged block.
+/// Ranges ahead of that position do not count toward the limit. They have at most one entry per damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
-/// The reason why acknowledged events will never be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum LossReason {
@@ -96,7 +94,6 @@ fn span(gap: SeqRange) -> u64 {
     (gap.1 - gap.0).saturating_add(1)
 }
 
-/// The record of all events that a lane has lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LossLog {
     losses: Vec<Loss>,

@@ -24,7 +24,6 @@ pub struct OfflineOutbox {
     _lock: Option<DirLock>,
 }
 
-/// Selects the events that [`OfflineOutbox::read`] returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventSelection {
     /// Only the events that still have to be delivered.
@@ -43,7 +42,6 @@ pub struct Damage {
     pub why: String,
 }
 
-/// The result of reading and verifying every event of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     pub segments: u64,

@@ -21,7 +21,6 @@ pub struct RedeliveryWindow {
     ///
     /// At most one is older than the retention period.
     positions: VecDeque<(Instant, Seq)>,
-    /// Time of the last confirmation.
     last: Option<Instant>,
     /// First sequence number of the running redelivery.
     from: Seq,
@@ -75,7 +74,7 @@ impl RedeliveryWindow {
         }
     }
 
-    /// Returns the sequence number at which reading starts, given the `first` unconfirmed one.
+    /// Returns the sequence number to read next: the redelivery position if events are being resent, otherwise `first`.
     pub fn read_start(&self, first: Seq) -> Seq {
         if self.until > 0 { self.from.min(first) } else { first }
     }

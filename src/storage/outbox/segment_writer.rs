@@ -40,8 +40,7 @@ const APPEND_OVERHEAD_BYTES: u64 = 4096;
 pub struct SegmentWriter {
     lane: Arc<OutboxLane>,
     active: Option<ActiveSegment>,
-    /// Bytes of a new segment that were already charged to the disk budget. The first commit does not charge them
-    /// again.
+    /// Bytes of a newly created segment that already count against the disk budget, and must not be counted twice.
     counted: u64,
     /// Bytes of the budget that are reserved for the current commit.
     reserved: u64,

@@ -29,9 +29,9 @@ const NAMES_MAX: usize = 256;
 /// The fair-share rule for disk space: one sender may use at most seven times the space that is still free.
 const SHARE: FairShare = FairShare(7);
 
-/// Divisor that sets the smallest tracked share of a full segment: 1/16.
+/// Senders and devices that use less than 1/16 of a full segment are dropped from its disk usage statistics.
 ///
-/// Senders and devices that use less space are dropped from the statistics, so at most 16 remain.
+/// At most 16 remain.
 const PART_MIN: u64 = 16;
 
 /// Maximum length in bytes of a sender or device name in the disk usage statistics, so that a segment's summary fits
@@ -86,7 +86,6 @@ impl Sampler {
     }
 }
 
-/// The disk usage of each sender and device in one lane.
 #[derive(Debug, Default)]
 pub struct LaneUsage {
     senders: PerSender<AtomicU64>,

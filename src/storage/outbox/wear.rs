@@ -116,7 +116,6 @@ impl WearTracker {
         Self { dir, started: Instant::now(), disk }
     }
 
-    /// Returns the write statistics since the start.
     pub fn read(&self, lanes: &[Arc<OutboxLane>]) -> Wear {
         let sum = |of: fn(&OutboxLane) -> u64| lanes.iter().map(|lane| of(lane)).sum();
         let events = sum(|lane| lane.metrics.committed_bytes.get());

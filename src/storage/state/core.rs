@@ -113,7 +113,6 @@ pub struct Counts {
     pub bytes: u64,
 }
 
-/// The in-memory keys and values of all programs.
 #[derive(Debug)]
 pub struct StateTable {
     limits: Limits,

@@ -41,7 +41,6 @@ struct PendingRequest {
     reply: oneshot::Sender<BaseCommand>,
 }
 
-/// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExchangeError {
     /// The response did not arrive in time, but the connection is still open.

@@ -38,7 +38,7 @@ pub enum SendError {
     /// The connection to the topic's broker failed.
     #[error("{0}")]
     Link(String),
-    #[error("the message to the gateway became outdated before it could be sent and was discarded")]
+    #[error("discarded an unsent message to a gateway because the message is out of date")]
     Stale,
 }
 
@@ -55,7 +55,6 @@ struct Inner {
     brokers: Mutex<HashMap<BrokerAddress, Arc<tokio::sync::Mutex<BrokerLink>>>>,
 }
 
-/// The state of the connection to one broker.
 #[derive(Default)]
 enum BrokerLink {
     #[default]

@@ -72,7 +72,6 @@ impl Entry {
     }
 }
 
-/// The starting point of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     /// The oldest message that the topic still holds.
@@ -169,7 +168,7 @@ impl EntryReader {
         self.connection.queue(&requests::consumer_stats(CONSUMER, request_id));
     }
 
-    /// Returns the error for a topic that has sent nothing for `time` although entries remain.
+    /// Builds the timeout error for a topic that has a backlog but delivered no message for `time`.
     pub fn silent(&self, time: Duration) -> TopicError {
         TopicError::Silent { topic: self.topic.clone(), seconds: time.as_secs() }
     }

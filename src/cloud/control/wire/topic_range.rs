@@ -38,7 +38,7 @@ pub async fn read_all(
     Ok(())
 }
 
-/// A reader that stops at the end that its topic had when it was opened.
+/// A topic reader that ignores messages published after it was opened.
 pub struct TopicRange {
     entries: EntryReader,
     last: Option<EntryId>,

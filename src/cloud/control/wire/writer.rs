@@ -25,7 +25,6 @@ const RECEIPT_MAX: Duration = Duration::from_secs(15);
 /// Producer ID of the single producer on each connection.
 pub(super) const PRODUCER: u64 = 1;
 
-/// The reason why a message got no send receipt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The message was definitely not stored.
@@ -195,9 +194,9 @@ pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64
     append_like(out, sender, publish_time_ms, &like, &message.payload);
 }
 
-/// Like [`append`], but copies the key, properties and event time from `like`.
+/// Appends a send frame with the key, properties and event time copied from `like`.
 ///
-/// A chunk or an encrypted entry was not unpacked, so it also keeps what a consumer needs to unpack it.
+/// Chunked and encrypted entries also keep the metadata that a consumer needs to decode them.
 pub fn append_like(
     out: &mut BytesMut,
     (producer_id, name, sequence_id): (u64, &str, u64),

@@ -138,7 +138,7 @@ impl UpdateAssembler {
         expired
     }
 
-    /// Records that all messages of an entry have been handled.
+    /// Marks a Pulsar entry as fully processed, so that it can be acknowledged later.
     pub fn done(&mut self, at: EntryId) {
         if self.handled.back() < Some(&at) {
             self.handled.push_back(at);

@@ -17,7 +17,6 @@ use tokio_rustls::TlsConnector;
 #[derive(Clone)]
 pub struct Tls(pub Arc<ClientConfig>);
 
-/// TLS connector for one server name.
 pub struct HostConnector(TlsConnector, ServerName<'static>);
 
 pub struct PostgresTlsStream(tokio_rustls::client::TlsStream<Socket>);

@@ -86,7 +86,7 @@ struct Exporter {
 enum ExportError {
     /// A temporary failure: retry the request after the given delay.
     Transient(String, Duration),
-    /// The given number of spans was rejected permanently, and the rest was accepted.
+    /// A permanent failure, with the error message and the number of rejected spans. Any other spans were accepted.
     Permanent(String, usize),
 }
 

@@ -19,7 +19,7 @@ use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
 use tidegate_fleet::artifact::DesiredState;
 use tidegate_pulsar::wire::Address;
 
-/// Rejection reason for a message that could not be written to disk. The message is retried.
+/// Reason code reported to the cloud when a control message cannot be written to disk. The write is retried.
 const NOT_STORED: &str = "not-stored";
 
 /// Retry delay for a control message that could not be written to disk. A full disk regains space as events are

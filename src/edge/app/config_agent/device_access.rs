@@ -42,7 +42,6 @@ pub struct AccessCounts {
     pub rejected: BTreeMap<&'static str, u64>,
 }
 
-/// Source of the current [`AccessCounts`]. Cheap to clone.
 #[derive(Clone)]
 pub struct DeviceAccess(Arc<dyn Fn() -> AccessCounts + Send + Sync>);
 
@@ -95,7 +94,6 @@ fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration
 pub(super) struct ActivitySamples(VecDeque<(Instant, u64)>);
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Returns the time at which the next sample is due.
     pub(super) fn next_sample(&self) -> Instant {
         let every = self.local.config().downlink.trial_timeout / SAMPLES;
         self.recent_activity.0.back().map_or_else(Instant::now, |(at, _)| *at + every)

@@ -35,7 +35,7 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Returns the events that were lost before delivery to Pulsar, per lane, since the on-disk queue was created.
     fn lost(&self) -> Vec<LostEvents>;
 
-    /// Returns the index of the cluster in use, among the clusters of `config`.
+    /// Returns the index of the Pulsar cluster that currently receives events. 0 is the primary cluster.
     fn cluster_of(&self, _config: &EdgeConfig) -> usize {
         0
     }

@@ -35,7 +35,7 @@ pub(super) struct ModelReports {
     changed_at: Option<Instant>,
     /// The model list that could not be saved: its sequence number and the time of the first failure.
     unstored: Option<(AssignmentNumber, Instant)>,
-    /// The address of the cluster that the control link has followed a migration to.
+    /// Address of the new Pulsar cluster after a cluster migration. Models are then downloaded from this address.
     successor: Option<Address>,
 }
 
@@ -67,7 +67,7 @@ impl ModelReports {
         }
     }
 
-    /// Completes when the model agent starts or publishes a new snapshot.
+    /// Waits until the task that installs models has started or has updated its status.
     pub(super) async fn changed(&mut self) {
         if let Some(receiver) = &mut self.starting {
             let agent = receiver.await.ok().flatten();
@@ -85,7 +85,8 @@ impl ModelReports {
         }
     }
 
-    /// Passes assigned models to the model agent. Fails if they cannot be stored.
+    /// Passes the model versions requested by the cloud to the task that installs them. Fails if the list cannot be
+    /// saved.
     async fn assign(&self, number: AssignmentNumber, assigned: &[ModelAssignment]) -> Result<(), String> {
         match &self.models {
             _ if assigned.is_empty() => Ok(()),
@@ -199,7 +200,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Lets model downloads follow a cluster migration. `at` is the address at which the control link read the inbox.
+    /// Redirects model downloads to the new Pulsar cluster after a migration.
+    ///
+    /// `at` is the broker address from which control messages are now read.
     pub(super) fn follow_inbox(&mut self, at: &Address) {
         let is_configured = self.settings.as_ref().is_none_or(|settings| settings.addresses.contains(at));
         let successor = (!is_configured).then(|| at.clone());

@@ -89,7 +89,6 @@ impl<G: Reconfigurable> Drop for RunningConfig<G> {
     }
 }
 
-/// Describes a configuration source for log messages.
 pub(super) fn describe(source: &ConfigSource) -> String {
     match source.digest() {
         None => "the local configuration".to_owned(),

@@ -11,7 +11,7 @@ use super::{ConfigAgent, disk_jobs, policy, trial_of};
 use crate::app::run_blocking;
 use tidegate_downlink::agent::{ConfigStore, StartupConfig, choose_startup_config, open_inbox};
 
-/// Delay before the first retry. It doubles up to [`WAIT_MAX`].
+/// Initial delay before retrying to open the configuration store. It doubles up to [`WAIT_MAX`].
 const WAIT_FIRST: Duration = Duration::from_secs(5);
 
 /// Maximum retry delay, which bounds the time to notice that a disk has free space again or was repaired.
@@ -48,7 +48,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     async fn resume(&mut self, startup: StartupConfig, store: ConfigStore) -> Result<(), String> {
         let settled = startup.machine.record().settled;
         let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
-        tracing::info!(dir = %store.dir().display(), "the configuration directory is usable again; configuration pushed from the cloud is accepted again");
+        tracing::info!(dir = %store.dir().display(), "the configuration directory is usable again; the gateway can now accept configuration from the cloud");
         let store = Arc::new(store);
         self.jobs = disk_jobs::start(&self.tasks, Some(store.clone()), self.inputs.clone());
         (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);

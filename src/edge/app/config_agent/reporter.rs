@@ -37,7 +37,7 @@ pub enum ReportKind {
     /// Whether a pushed configuration was kept or reverted, with the report's sequence number. Resent until
     /// acknowledged.
     Decision(u64),
-    /// The outcome of a model assignment, with its sequence number. Repeated until acknowledged.
+    /// The result of installing a model, with the report's sequence number. Resent until acknowledged.
     Model(u64),
     Rejection,
     LostEvents,
@@ -144,7 +144,6 @@ async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Builds a report with the gateway's current state and `what` as its body.
     pub(super) fn report(&self, what: ReportBody) -> GatewayReport {
         let (committed, trial) = status::running(self.machine.record());
         let node = &self.local.config().node;

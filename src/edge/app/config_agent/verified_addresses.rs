@@ -86,7 +86,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if is_new && (self.running.trial.is_none() || self.connection.notified) {
             let allowed = self.allowlist();
             if let Err(reason) = self.edge.set_allowlist(allowed).await {
-                tracing::error!(reason, "cannot enable event delivery to a newly verified Pulsar address");
+                tracing::error!(reason, "cannot update the list of Pulsar addresses that events may be sent to");
             }
             self.save_verified_addresses().await;
         }

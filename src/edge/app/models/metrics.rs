@@ -33,7 +33,7 @@ impl ModelMetrics {
         self.outcomes.get_or_create(&Outcome { outcome: report.outcome.text() }).inc();
     }
 
-    /// Updates the gauges. Label cardinality is bounded, because model names come from a limited number of directories.
+    /// Updates the per-model gauges. Label cardinality is bounded, because the number of models on disk is limited.
     pub fn export(&self, present: &[ModelStatus]) {
         for model in present {
             let version = i64::try_from(model.version.unwrap_or(0)).unwrap_or(i64::MAX);

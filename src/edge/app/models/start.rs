@@ -34,8 +34,9 @@ impl inference::ModelVerifier for StoreVerifier {
     }
 }
 
-/// Calls `start`, and keeps retrying in the background if it fails, because nobody is on site to restart the gateway.
-/// Blocks on disk I/O.
+/// Starts the task that installs models. Blocks on disk I/O.
+///
+/// A failed `start` is retried in the background, because nobody is on site to restart the gateway.
 pub fn start_with_retry(
     tasks: &Tasks,
     start: impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static,
@@ -114,7 +115,7 @@ pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dy
                 model = model.name,
                 topic,
                 reason,
-                "cannot publish the active model version as a retained message"
+                "cannot publish the active model version as a retained MQTT message"
             );
         }
     }
@@ -129,7 +130,7 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
-        tracing::error!(%reason, path = %record.display(), "cannot save the restart counter that detects when a new model crashes the gateway");
+        tracing::error!(%reason, path = %record.display(), "cannot save the restart counter used to detect crashes caused by a new model");
     }
     desired
 }

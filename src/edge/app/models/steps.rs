@@ -22,13 +22,12 @@ use tidegate_models::store::{Files, ModelStore, StoreError, Version};
 /// Maximum time for which a new model version is observed on live events before it counts as healthy.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 
-/// Reason code for a version whose answers differ from those in its manifest.
+/// Reason code reported when a model's outputs for its test inputs differ from the expected outputs in its manifest.
 const SELF_TEST: &str = "self-test";
 
 #[derive(Clone)]
 pub struct StepContext {
     pub store: SharedStore,
-    /// Hook and health check settings for each model.
     pub hooks: Vec<Model>,
     /// Bandwidth limit for model downloads.
     pub fetch_budget: SharedFetchBudget,
@@ -37,24 +36,20 @@ pub struct StepContext {
     pub others_waiting: watch::Sender<bool>,
     pub trust: watch::Receiver<Arc<TrustStore>>,
     pub inference: Inference,
-    /// Publishes to the gateway's embedded MQTT broker.
     pub publisher: Arc<dyn Publisher>,
 }
 
 pub enum StepOutcome {
     Fetched,
-    /// The model version is now active, in shadow mode or switched off, as the cloud requested.
     Done,
     /// The version failed to activate or is unhealthy, and must be reverted.
     Failing {
-        /// Machine-readable reason code.
         reason: &'static str,
-        /// Human-readable explanation.
         detail: String,
     },
     /// The previous version is active again.
     Reverted,
-    /// The step failed without changing anything.
+    /// The download, activation or revert failed and left the installed models unchanged.
     Failed(FetchError),
 }
 

@@ -20,11 +20,8 @@ use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, Rejection, TrustS
 /// A command from the cloud that was permanently rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedCommand {
-    /// The raw message as received.
     pub bytes: Bytes,
-    /// Machine-readable reason code.
     pub reason: &'static str,
-    /// Human-readable explanation.
     pub detail: String,
 }
 

@@ -25,7 +25,9 @@ pub async fn run(command: &[String], time: Duration) -> Result<(), String> {
     run_with(command, &[], time, "downlink.health_timeout").await
 }
 
-/// Like [`run`], with extra environment variables. `key` names the timeout's configuration key in error messages.
+/// Runs `command` with a timeout and extra environment variables. See [`run`] for details.
+///
+/// `key` is the name of the timeout setting, for error messages.
 pub async fn run_with(
     command: &[String],
     variables: &[(&str, String)],

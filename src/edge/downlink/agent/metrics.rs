@@ -19,7 +19,6 @@ struct RejectionLabels {
 }
 
 tidegate_common::metrics! {
-    /// Metrics for pushed configuration. Clones share their values.
     pub struct ConfigMetrics {
         pub committed: Gauge = "downlink_committed_number", "Number of the committed assignment, or 0 if there is none";
         pub on_trial: Gauge = "downlink_on_trial", "1 while a pushed configuration is on trial or waiting for one";

@@ -19,11 +19,10 @@ pub struct StartupConfig {
     /// If a restart interrupted a test, this is the last good configuration. The new one is applied once the gateway is
     /// running.
     pub config: EdgeConfig,
-    /// Source of the configuration that should run after startup.
     pub source: ConfigSource,
     /// Whether the configuration from `source` is still being tested and can be reverted.
     pub on_trial: bool,
-    /// ID with which the caller tells the state machine that this configuration is running.
+    /// Identifies this configuration load. Pass it back to the state machine once the configuration has been applied.
     pub generation: u64,
     /// Non-fatal problems found while loading the configuration.
     pub warnings: Vec<Warning>,

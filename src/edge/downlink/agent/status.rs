@@ -40,7 +40,8 @@ pub struct Snapshot {
     pub keys: BTreeMap<&'static str, Vec<String>>,
     /// Version of the list of trusted signing keys (keyring) received from the cloud, or 0 if there is none.
     pub keyring_version: u64,
-    /// Revocation counter from the signed key list. Configuration messages with a different value are rejected.
+    /// Counter that an operator increases to revoke all earlier configuration messages. Messages with a different value
+    /// are rejected.
     pub epoch: u64,
     /// Sequence number of the last configuration message accepted from the cloud, even if that configuration was later
     /// reverted.
@@ -96,17 +97,13 @@ pub struct Decision {
     /// Machine-readable failure reason. Absent if the configuration was kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'static str>,
-    /// Human-readable explanation.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
 
-/// The reason why a pushed message or command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RejectionStatus {
-    /// Machine-readable reason code.
     pub reason: String,
-    /// Human-readable explanation.
     pub detail: String,
 }
 
@@ -121,7 +118,7 @@ struct Inner {
 }
 
 impl Status {
-    /// Sets the control link whose current status is included in every snapshot.
+    /// Registers the connection to the cloud, so that its state is included in the status.
     pub fn set_link(&self, link: Link) {
         self.lock().link = Some(link);
     }

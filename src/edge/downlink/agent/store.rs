@@ -59,7 +59,6 @@ const RESERVE_BYTES: u64 = 2 << 20;
 /// Permissions of the directory: owner only, because documents may contain tokens and passwords.
 const DIR_MODE: u32 = 0o700;
 
-/// Error from opening the store for pushed configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(

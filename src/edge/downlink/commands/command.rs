@@ -122,7 +122,6 @@ pub struct FinishedCommand {
     pub id: Arc<str>,
     pub seq: u64,
     pub name: String,
-    /// Hash of the original command's content.
     pub digest: CommandHash,
     pub created: Millis,
     pub expires: Millis,

@@ -155,7 +155,7 @@ pub struct Counts {
     pub waiting: usize,
     /// Number of finished commands that are still remembered.
     pub closed: usize,
-    /// Number of finished commands whose result event is not stored yet.
+    /// Number of finished commands whose result has not been queued for delivery to the cloud yet.
     pub unreported: usize,
     pub configs: usize,
     /// Number of devices that have a command or a configuration.
@@ -173,7 +173,7 @@ pub struct CommandQueue {
     deadlines: BTreeMap<(Millis, u64), Key>,
     /// Finished commands with their expiry times, oldest first. Kept to detect duplicates and answer status queries.
     remembered: BTreeMap<(Millis, u64), (Millis, Key)>,
-    /// Finished commands whose result event is not stored yet.
+    /// Finished commands whose result has not been queued for delivery to the cloud yet.
     unreported: BTreeMap<u64, Key>,
     claims: BTreeMap<Key, PendingResult>,
     next_seq: u64,
@@ -256,7 +256,6 @@ impl CommandQueue {
         self.devices.get(device).and_then(|d| d.ids.get(id)).copied().unwrap_or(0)
     }
 
-    /// Returns the state of a command, or `None` if it is unknown.
     pub fn state(&self, device: &str, id: &str) -> Option<CommandState> {
         let device = self.devices.get(device)?;
         let seq = device.ids.get(id)?;
@@ -350,7 +349,7 @@ impl CommandQueue {
         self.unreported.iter().take(max).filter_map(closed).collect()
     }
 
-    /// Records that the result event of an expired or canceled command has been stored.
+    /// Records that the event telling the cloud about an expired or canceled command is now on disk.
     pub fn mark_reported(&mut self, closed: &FinishedCommand) -> Option<CommandRecord> {
         let (device, id) = self.unreported.remove(&closed.seq)?;
         let entry = self.devices.get_mut(&device)?.closed.get_mut(&closed.seq)?;

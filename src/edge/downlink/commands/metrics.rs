@@ -41,7 +41,6 @@ impl Transport {
 }
 
 tidegate_common::metrics! {
-    /// Metrics for device commands. Clones share their values.
     pub struct CommandMetrics {
         waiting: Gauge = "commands_waiting", "Commands waiting for the device's answer";
         unreported: Gauge = "commands_unreported", "Finished commands whose result event is not in the outbox yet";

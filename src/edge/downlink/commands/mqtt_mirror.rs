@@ -33,7 +33,7 @@ const NO_DATA: Bytes = Bytes::from_static(b"null");
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
     pub topic: String,
-    /// Must not be empty, because an empty payload clears the topic.
+    /// The message body. It must not be empty, because an empty payload clears the topic's retained message.
     pub payload: Bytes,
     pub content_type: Option<String>,
     /// The MQTT 5.0 user properties.

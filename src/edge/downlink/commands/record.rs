@@ -29,25 +29,33 @@ pub enum CommandRecord {
         device: Arc<str>,
         id: Arc<str>,
         outcome: Outcome,
-        /// Time at which the command finished.
         closed: Millis,
         /// Whether the result event has been stored in the outbox.
         reported: bool,
     },
     /// The result event of an expired or canceled command was stored in the outbox.
-    Reported { device: Arc<str>, id: Arc<str> },
+    Reported {
+        device: Arc<str>,
+        id: Arc<str>,
+    },
     /// The full state of a finished command. Written only by compaction.
     Closed(Arc<FinishedCommand>),
-    /// A device's configuration was set.
     Config(Arc<Config>),
-    /// A device's configuration was removed.
-    NoConfig { device: Arc<str> },
+    NoConfig {
+        device: Arc<str>,
+    },
     /// A periodic clock reading, saved so that commands still expire if the wall clock resets at a restart.
     Time(TimeSample),
     /// A pending command was published over MQTT, so it need not be sent to subscribers again after a restart.
-    Published { device: Arc<str>, id: Arc<str> },
+    Published {
+        device: Arc<str>,
+        id: Arc<str>,
+    },
     /// A version of a device's configuration was published over MQTT.
-    ConfigPublished { device: Arc<str>, version: u64 },
+    ConfigPublished {
+        device: Arc<str>,
+        version: u64,
+    },
     /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud or from
     /// older Tidegate versions.
     Sender {

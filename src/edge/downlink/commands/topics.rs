@@ -13,7 +13,7 @@ const RESULT: &str = "result";
 /// Specifies who may publish on an MQTT topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicOwner<'a> {
-    /// The topic is unrelated to commands, so no extra restriction applies.
+    /// Any client may publish on the topic, subject to its normal permissions. The topic is not reserved for commands.
     Anybody,
     /// The gateway publishes here on behalf of operators, to deliver commands or configuration to a device.
     Gateway,

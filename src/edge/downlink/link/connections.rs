@@ -63,7 +63,6 @@ impl Connections {
         self.0.retain(|w| w.finishing.is_none_or(|(until, _)| until > now));
     }
 
-    /// Waits until all closing connections are closed.
     pub async fn finished(&mut self) {
         std::future::poll_fn(|cx| {
             self.poll_finishing(cx);

@@ -67,7 +67,6 @@ impl LinkChannel {
 pub enum Input {
     /// A timer tick, passed in when the time from [`LinkCore::deadline`] is reached.
     Time,
-    /// A connection was established.
     Up(u64),
     /// A connection failed to open or was lost.
     Lost(u64, LinkError),
@@ -96,7 +95,6 @@ pub enum Effect {
     Drop(u64),
     /// Flush a connection's output, then close it.
     Finish(u64),
-    /// Send a Pulsar protocol command on a connection.
     Send(u64, Box<BaseCommand>),
     /// Respond to an authentication challenge with the current token.
     Token(u64),
@@ -115,7 +113,7 @@ pub enum Effect {
     Empty(Address),
     /// Hand a device command received from Pulsar to the application.
     Command(Bytes, Key),
-    /// A message was skipped because it cannot be unpacked.
+    /// Report that a message from the cloud was skipped because it could not be decoded.
     Unreadable(LinkChannel, EntryError),
 }
 
@@ -129,7 +127,7 @@ struct BrokerConnection {
 
 #[derive(Debug)]
 enum ChannelState {
-    /// The channel is closed, and the next attempt to open it starts at the given time.
+    /// The producer or consumer is closed, and will be reopened at the given time.
     Waiting(Instant),
     /// The topic lookup or the request to open the channel is in progress.
     Opening(Step),
@@ -140,7 +138,6 @@ enum ChannelState {
 #[derive(Debug)]
 struct ChannelSlot {
     topic: String,
-    /// The service address used for the most recent lookup.
     service: Option<Address>,
     state: ChannelState,
     backoff: Backoff,
@@ -158,7 +155,6 @@ struct SentReport {
 #[derive(Debug)]
 pub struct LinkCore {
     settings: Settings,
-    /// Attempt counter, which selects the next address to try.
     attempt: usize,
     connections: Vec<BrokerConnection>,
     slots: [ChannelSlot; 3],
@@ -172,7 +168,6 @@ pub struct LinkCore {
     skipped: Option<Key>,
     search: LastMessageSearch,
     sent: VecDeque<SentReport>,
-    /// The last sequence ID sent by the report producer.
     last_seq: u64,
     /// Random value that makes reader names unique across process restarts.
     seed: u64,
@@ -313,7 +308,8 @@ impl LinkCore {
         }
     }
 
-    /// Closes connections that no channel uses, and emits [`Effect::Connected`] when the link has come up.
+    /// Closes broker connections that no producer or consumer uses. Emits [`Effect::Connected`] once the gateway is
+    /// connected.
     fn close_unused(&mut self, out: &mut Vec<Effect>) {
         let used: Vec<u64> = self.slots.iter().filter_map(|s| s.state.wire()).collect();
         self.connections.retain(|wire| {
@@ -384,7 +380,7 @@ impl LinkCore {
         out.push(Effect::Failed(None, error));
     }
 
-    /// Closes a channel at the broker and schedules a retry, leaving the other channels open.
+    /// Closes a failed producer or consumer and schedules its reopening. The others stay open.
     fn fail(&mut self, channel: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         self.close_channel(channel, out);
         self.schedule_retry(channel, error, now, out);

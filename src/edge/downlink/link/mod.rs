@@ -111,7 +111,7 @@ pub enum LinkEvent {
     /// The newest message on the gateway's desired-state topic. It is delivered again after every reconnect.
     Inbox {
         generation: u64,
-        /// The configured address at which the message was read.
+        /// The Pulsar address from which the message was read.
         at: Address,
         /// The raw message, not yet verified.
         bytes: Bytes,
@@ -129,7 +129,6 @@ pub enum LinkEvent {
         generation: u64,
         /// Machine-readable reason code.
         reason: &'static str,
-        /// Human-readable explanation.
         detail: String,
     },
 }
@@ -175,7 +174,6 @@ pub enum ReportError {
     Off,
     #[error("the control link is down: {0}")]
     Down(String),
-    /// The broker rejected the report.
     #[error("{0}")]
     Rejected(String),
     #[error("cannot send another status report: {REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
@@ -188,7 +186,6 @@ pub enum ReportError {
     Stopped,
 }
 
-/// A report passed to the link's task, with the channel for its result.
 struct ReportRequest {
     bytes: Vec<u8>,
     answer: oneshot::Sender<Result<(), ReportError>>,

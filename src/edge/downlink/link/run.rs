@@ -26,7 +26,6 @@ use tidegate_pulsar::wire::connection::{Event, auth_response};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::{Address, Connection, Frame, LinkError};
 
-/// Channels that connect the link's task to its [`Link`](super::Link) handles and to the event receiver.
 pub(super) struct TaskChannels {
     pub target: watch::Receiver<LinkTarget>,
     pub reports: mpsc::Receiver<ReportRequest>,
@@ -50,10 +49,9 @@ const LOGGED_MAX: usize = 16;
 
 struct Task {
     core: Option<LinkCore>,
-    /// The link settings from the configuration. After a cluster migration, `core` also has the new cluster's address.
+    /// The Pulsar settings from the configuration file. They keep the original address after a cluster migration.
     configured: Option<Settings>,
-    /// Incremented whenever the state machine in `core` is replaced, so that acknowledgments meant for the old one are
-    /// ignored.
+    /// Generation number of the connection state machine, used to ignore acknowledgments meant for a replaced one.
     epoch: u64,
     generation: u64,
     address_changes: u64,
@@ -415,7 +413,7 @@ impl Task {
         if repeated {
             tracing::debug!(?part, class, "control link failed again: {text}");
         } else {
-            tracing::warn!(?part, class, "control link failed and will retry: {text}");
+            tracing::warn!(?part, class, "control link failed and will be retried: {text}");
         }
         text
     }

@@ -24,7 +24,9 @@ use super::{Action, AssignmentNumber, Millis};
 /// Maximum delay between attempts to reconnect with older Pulsar settings during a long outage.
 pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Maximum time that one update adds to the offline duration. This keeps a system suspend from counting as an outage.
+/// Longest gap between two clock readings that counts as offline time.
+///
+/// The cap keeps a system suspend from counting as a Pulsar outage.
 const STEP_MS_MAX: Millis = 60_000;
 
 /// An in-progress attempt to reconnect to Pulsar with fallback settings.
@@ -39,9 +41,7 @@ pub(super) struct FallbackLink {
 /// earlier one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkLoss {
-    /// Time at which the offline duration was last updated.
     counted_until: Millis,
-    /// The offline time that was last written to disk.
     saved_ms: Millis,
     pub fallback: Option<FallbackLink>,
 }

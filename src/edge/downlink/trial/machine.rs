@@ -20,7 +20,7 @@ pub struct Machine {
     pub(super) link_loss: LinkLoss,
     pub(super) pending: Option<OfferedConfig>,
     pub(super) actions: Vec<Action>,
-    /// Counter that assigns unique IDs to Pulsar test messages, health checks and attempts to apply a configuration.
+    /// Next unique ID for a Pulsar test message, a health check or an attempt to apply a configuration.
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
@@ -55,7 +55,7 @@ pub(super) enum Phase {
     Committing(u64),
     /// The new configuration timed out, and the old one is running again to rule out a network outage.
     Watching {
-        /// Deadline for the old configuration to reach Pulsar. Missing it indicates a network outage.
+        /// Deadline for reconnecting to Pulsar with the old configuration. If it passes, a network outage is assumed.
         until: Millis,
     },
     /// Neither the old nor the new configuration could reach Pulsar, so the test will be repeated later.
@@ -70,7 +70,7 @@ pub(super) enum Phase {
 pub(super) struct Disk {
     /// Incremented on every change to the [`TrialRecord`], to detect unsaved changes.
     revision: u64,
-    /// The newest revision that is durable.
+    /// The newest revision of the state file that has been synced to disk.
     durable: u64,
     writing: Option<u64>,
     /// Reports with a sequence number below this value have been saved to disk.
@@ -80,7 +80,6 @@ pub(super) struct Disk {
     retry: Option<Millis>,
 }
 
-/// The running configuration and the checks that it has passed so far.
 #[derive(Debug)]
 pub(super) struct Running {
     pub generation: u64,
@@ -255,8 +254,10 @@ impl Machine {
         self.resend_last |= decided.is_some_and(|last| !self.record.reports.contains(last));
     }
 
-    /// Starts the checks that are due, then commits, reverts or retries the new configuration according to the check
-    /// results and timeouts.
+    /// Advances the test of a new configuration.
+    ///
+    /// Starts the checks that are due. Then commits, reverts or retries the configuration, depending on results and
+    /// timeouts.
     fn advance(&mut self, now: Millis) {
         if self.needs_proof() {
             let health = self.policy.health && self.running.candidate;

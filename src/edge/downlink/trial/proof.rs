@@ -10,7 +10,7 @@ pub(super) struct Evidence {
     pub connected: bool,
     /// Whether Pulsar has acknowledged a test message (probe) sent with this configuration.
     pub acknowledged: bool,
-    /// The health command succeeded.
+    /// Whether the configured health check command has succeeded with this configuration.
     pub healthy: bool,
     /// ID of the first test message sent with this configuration. Results for lower IDs belong to an earlier
     /// configuration and are ignored.

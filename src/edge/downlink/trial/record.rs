@@ -121,7 +121,7 @@ pub struct Candidate {
     pub attempts: u8,
     /// Number of attempts to test this configuration that started while the gateway was offline.
     pub offline_attempts: u8,
-    /// Whether Pulsar was connected when the current test of this configuration began. Cleared by a process restart.
+    /// Whether the gateway was connected to Pulsar when it began testing this configuration. Cleared on restart.
     pub grounded: bool,
     /// Time spent on the current attempt to test this configuration, in milliseconds.
     pub used_ms: u64,
@@ -129,7 +129,6 @@ pub struct Candidate {
     pub failure: Option<Failure>,
 }
 
-/// The reason why a configuration failed, with a human-readable detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub reason: ConfigFailureReason,
@@ -173,8 +172,8 @@ pub struct Report {
 pub struct TrialRecord {
     /// The last accepted configuration, which runs whenever no new one is being tested.
     pub committed: Config,
-    /// Highest configuration sequence number handled so far, including one being tested. Only higher numbers are
-    /// accepted.
+    /// Highest sequence number of any configuration received from the cloud. A new configuration must have a higher
+    /// one.
     pub settled: AssignmentNumber,
     /// The new configuration that is being tested, or is waiting to be tested again.
     pub candidate: Option<Candidate>,

@@ -60,7 +60,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(30);
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Address and options for connecting to the remote broker.
 pub struct Target {
     /// The configured `bridge.url`, used in error messages.
     pub url: String,
@@ -86,11 +85,11 @@ pub struct Connection {
     pub session_present: bool,
     keep_alive: Option<Duration>,
     ping_due: Instant,
-    /// Time from which the keep-alive timeout is measured: when data last arrived, a packet was processed, or reading
-    /// was paused.
+    /// Time of the last activity on the connection, from which the keep-alive timeout is measured.
+    ///
+    /// Receiving data, processing a packet and pausing reads all count as activity.
     last_activity: Instant,
     pings_outstanding: u32,
-    /// Start of the current wait for a ping response.
     ping_sent: Instant,
     /// Number of QoS 0 messages since the last ping or ping response.
     qos0_count: u32,

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-/// Reason why a bridge cannot connect or lost its connection.
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
     #[error("cannot use bridge.password_file {}: {reason}", path.display())]
@@ -18,10 +17,8 @@ pub enum BridgeError {
          broker's certificate matches the host name"
     )]
     Handshake { url: String, reason: String },
-    /// The broker sent a CONNACK with a failure code.
     #[error("the MQTT broker {url} rejected the connection: {reason}; {remedy}")]
     Rejected { url: String, reason: String, remedy: &'static str },
-    /// An established connection was lost.
     #[error("the connection to {url} ended: {reason}")]
     Lost { url: String, reason: String },
     /// The keep-alive timeout expired without any data from the broker.

@@ -100,7 +100,7 @@ impl BridgeManager {
             if !ended {
                 tracing::warn!(
                     bridge = bridge.name,
-                    "the bridge did not stop within {STOP_TIMEOUT:?}; it will not acknowledge any more messages"
+                    "the MQTT bridge did not stop within {STOP_TIMEOUT:?}; it will not acknowledge any more messages"
                 );
             }
             self.statuses.remove(&bridge.name);

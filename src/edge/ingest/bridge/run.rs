@@ -50,7 +50,6 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 /// The reconnect must happen eventually, because the broker resends dropped messages only on a new connection.
 const CATCH_UPS_MAX: u32 = 15;
 
-/// Configuration and shared handles of one bridge's task.
 pub struct BridgeContext {
     pub bridge: Arc<Bridge>,
     pub node: String,

@@ -34,7 +34,6 @@ pub struct BridgeStatus {
     pub warning: Option<String>,
 }
 
-/// Shared map from bridge name to [`BridgeStatus`]. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct BridgeStatuses(Arc<Mutex<BTreeMap<String, BridgeStatus>>>);
 

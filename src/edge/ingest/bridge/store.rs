@@ -27,8 +27,9 @@ use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, 
 /// acknowledgment.
 const ROUND_MAX: usize = 1024;
 
-/// Size of a round's events, in bytes, at which its remaining messages wait for the next round. Decoding can make a
-/// message hundreds of times larger, so the limit on unstored messages does not bound this memory.
+/// Maximum size of the decoded events in one outbox write, in bytes. Remaining messages wait for the next write.
+///
+/// Decoding can make a message hundreds of times larger, so the limit on unstored messages does not bound this memory.
 const ROUND_BYTES_MAX: usize = 8 << 20;
 
 /// Number of pending messages that triggers an immediate disk commit, without waiting for `outbox.commit_wait`.
@@ -47,9 +48,11 @@ pub struct StoreJob {
     pub message: AppMessage,
     /// ID of the resulting event. It makes retried appends idempotent.
     pub event_id: EventId,
-    /// Whether the message is live or a replay. The writer sets it.
+    /// Whether the message is new or a replay from the remote broker. Set by [`BridgeWriter`].
     pub arrival: Option<Arrival>,
-    /// The lane and the events of the first attempt, if later messages could change them. The writer sets it.
+    /// Cached outbox lane and decoded events, reused if the write is retried.
+    ///
+    /// Set by [`BridgeWriter`] when later messages could change how this one is decoded.
     pub decoded: Option<(String, Vec<Event>)>,
 }
 
@@ -113,7 +116,7 @@ impl BridgeWriter {
         Ok(())
     }
 
-    /// Classifies new messages, and publishes them to local subscribers without waiting for the disk.
+    /// Detects replayed messages, and publishes messages to local MQTT subscribers without waiting for the disk.
     async fn admit(&self, jobs: &mut [StoreJob]) {
         for job in jobs.iter_mut() {
             let arrival = self.replays.arrive(&job.message);
@@ -282,7 +285,9 @@ struct InFlightStores {
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,
     rejected: Vec<StoreJob>,
-    /// Messages beyond [`ROUND_BYTES_MAX`]. They are not decoded yet, and are retried as if the outbox were busy.
+    /// Messages postponed because the current write reached [`ROUND_BYTES_MAX`].
+    ///
+    /// They are not decoded yet, and are retried as if the outbox were busy.
     postponed: Vec<StoreJob>,
     failed: Option<AppendError>,
 }

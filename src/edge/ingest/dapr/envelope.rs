@@ -48,7 +48,6 @@ pub struct PublishCall {
     /// configuration.
     pub subject: Option<String>,
     pub mapped: DaprMapping,
-    /// Arrival time of the call.
     pub now: Timestamp,
 }
 

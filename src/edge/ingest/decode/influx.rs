@@ -18,16 +18,17 @@ const BUCKET_EXTENSION: &str = "influxbucket";
 /// Maximum size of the JSON from one request, in bytes. It is twice the default of `http.max_body`.
 const JSON_BYTES_MAX: usize = 32 << 20;
 
-/// Number of lines by which a `text/plain` body is recognized.
+/// Number of lines to inspect when detecting InfluxDB line protocol in a `text/plain` body.
 const SAMPLE_LINES: usize = 8;
 
-/// Minimum length of a timestamp by which a `text/plain` body is recognized. Nanoseconds have had 18 digits since 1973.
+/// Minimum number of timestamp digits for a `text/plain` body to be detected as InfluxDB line protocol.
+///
+/// Unix time in nanoseconds has had at least 18 digits since 1973.
 const TIMESTAMP_DIGITS_MIN: usize = 18;
 
-/// Maximum length of a tag `host` that becomes the subject, which is that of a DNS name.
+/// Maximum length in bytes of a `host` tag that is used as the event subject. Equals the limit for a DNS name.
 const HOST_BYTES_MAX: usize = 253;
 
-/// The query parameters of an InfluxDB write.
 #[derive(Debug)]
 pub struct InfluxOptions {
     /// The unit of the timestamps, in nanoseconds.
@@ -81,7 +82,9 @@ pub fn is_line_protocol(body: &[u8]) -> bool {
     valid > 0 && 2 * valid >= sampled && !has_comment(body)
 }
 
-/// A `#` may also be part of a name or value. One that is in no line belongs to a comment.
+/// Returns whether an InfluxDB line protocol body contains a comment.
+///
+/// A `#` may also be part of a name or value, so only those outside data lines count.
 fn has_comment(body: &[u8]) -> bool {
     let count = |text: &[u8]| memchr::memchr_iter(b'#', text).count();
     let total = count(body);

@@ -16,7 +16,7 @@ pub struct Peek {
     pub has_specversion: bool,
 }
 
-/// Returns `body` without the closing zero bytes of a C string and without a byte order mark (RFC 8259 §8.1).
+/// Strips trailing NUL bytes (C string terminators) and a leading byte order mark (RFC 8259 §8.1) from `body`.
 pub fn trim(body: &Bytes) -> Bytes {
     let start = if body.starts_with("\u{feff}".as_bytes()) { "\u{feff}".len() } else { 0 };
     let end = body.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);

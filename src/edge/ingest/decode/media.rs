@@ -11,8 +11,9 @@ pub use tidegate_common::event::data::{essence, is_json};
 pub enum Format {
     /// JSON data of a single event. Holds the content type as it was sent.
     Plain(String),
-    /// `text/plain`, which many programs send for any body, so that the bytes decide. Holds the content type as it was
-    /// sent.
+    /// A `text/plain` body, whose real format is detected from its content. Holds the original content type.
+    ///
+    /// Many programs send `text/plain` for any body.
     Text(String),
     /// Influx line protocol on one of InfluxDB's write endpoints, whatever the content type.
     Influx(InfluxOptions),

@@ -19,7 +19,6 @@ pub struct DecodePermits {
     per_sender: PerSender<Semaphore>,
 }
 
-/// Permission to decode one body, released when dropped.
 #[derive(Debug)]
 pub struct DecodePermit {
     _global: OwnedSemaphorePermit,

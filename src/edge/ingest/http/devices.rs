@@ -17,7 +17,7 @@ use crate::ingest::url;
 /// Maximum number of devices in one response. The `name` filter finds the others.
 const LISTED_MAX: usize = 500;
 
-/// Maximum number of MQTT sessions to inspect, because the broker is locked meanwhile.
+/// Maximum number of MQTT sessions to inspect for the device list. The broker stays locked during the scan.
 const CLIENTS_MAX: usize = 20_000;
 
 #[derive(Debug, Default, Serialize)]

@@ -41,7 +41,6 @@ const INLINE_GZIP_BYTES_MAX: usize = 1 << 10;
 /// Memory overhead of one event beyond its encoded size, charged to the memory budget.
 const EVENT_BYTES: usize = size_of::<Event>();
 
-/// The endpoint that an event POST addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     Events,
@@ -142,7 +141,6 @@ async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> R
 }
 
 pub(super) struct RequestTrace {
-    /// Time at which the request arrived.
     pub started: Instant,
     /// The request's trace context, used for events without their own.
     pub trace: Option<TraceContext>,

@@ -28,7 +28,6 @@ struct RingSpec {
     points: usize,
 }
 
-/// One sample of a lane's counters and link state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Point {
     at_s: u64,

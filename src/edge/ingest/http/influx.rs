@@ -6,9 +6,10 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use super::problem::{self, FullResponse};
 use crate::ingest::rejection::Rejection;
 
-/// Renders a rejection for InfluxDB's clients, which show the key `error` (version 1) or `message` (version 2).
+/// Builds an error response in the format that InfluxDB clients expect.
 ///
-/// Telegraf's output for version 1 drops its batch after any 4xx status, so 429 becomes 503.
+/// They display the key `error` (version 1) or `message` (version 2). Telegraf's output for version 1 drops its batch
+/// after any 4xx status, so 429 becomes 503.
 pub fn respond(rejection: &Rejection) -> FullResponse {
     let (mut response, detail) = (problem::respond(rejection), &*rejection.detail);
     if response.status() == StatusCode::TOO_MANY_REQUESTS {

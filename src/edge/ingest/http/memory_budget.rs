@@ -35,7 +35,6 @@ pub enum Exhausted {
 }
 
 impl MemoryBudget {
-    /// Creates a budget of `max` bytes that reports its usage to `gauge`.
     pub fn new(max: u64, gauge: Gauge) -> Self {
         Self(Arc::new(Inner { max, used: AtomicU64::new(0), gauge, senders: PerSender::default() }))
     }

@@ -23,7 +23,6 @@ pub struct ReasonLabel {
 const DURATION_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 30.0];
 
 tidegate_common::metrics! {
-    /// Metrics of the HTTP listener. Clones share their values.
     pub struct HttpMetrics {
         requests: Family<Code, Counter> = "http_requests", "HTTP responses by status code";
         refused: Family<ReasonLabel, Counter> = "http_refused",

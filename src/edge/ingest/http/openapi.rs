@@ -27,7 +27,8 @@ struct Operation {
     rejections: &'static str,
 }
 
-/// A name, a schema name and a description. A name that starts with a capital letter is a header.
+/// An OpenAPI parameter as (name, schema name, description). Capitalized names are headers; the rest are query
+/// parameters.
 type Parameter = (&'static str, &'static str, &'static str);
 
 /// Special value of the `body` field for operations that accept events in any supported content type.
@@ -275,7 +276,9 @@ const SCHEMAS: &Schemas = &[
     ("Ready", "ready: boolean, warnings*: [string]"),
 ];
 
-/// Returns the schemas of strings with a format. A `maxLength` counts characters, while the gateway counts bytes.
+/// Returns the JSON schemas of the API's restricted string types.
+///
+/// Note that `maxLength` counts characters, while the gateway counts bytes.
 fn string_formats() -> Value {
     let string = |pattern: &str, max: usize, text: &str, example: &str| {
         let text = format!("{text}. At most {max} bytes");
@@ -300,8 +303,9 @@ fn string_formats() -> Value {
     })
 }
 
-/// Returns the content of the command stream. OpenAPI 3.1 cannot describe the items of a stream, so this uses the
-/// extension that stands for `itemSchema` of 3.2.
+/// Returns the OpenAPI `content` object for the Server-Sent Events stream of device commands.
+///
+/// OpenAPI 3.1 cannot describe the items of a stream, so this uses an extension equivalent to `itemSchema` in 3.2.
 fn command_stream() -> Value {
     let text = "Server-Sent Events without end. Each event has the name \"command\", the command's ID as its id, and a \
                 Command in JSON as its data. An idle stream carries a comment every 15 s";

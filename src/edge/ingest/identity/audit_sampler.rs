@@ -39,7 +39,7 @@ pub struct AuditSampler {
     summaries: usize,
 }
 
-/// How many repeats of a denied request were left out of the audit log by rate limiting.
+/// The number of repeats of a denied request that rate limiting omitted from the audit log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SuppressedCount {
     pub key: Key,

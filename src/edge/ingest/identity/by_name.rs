@@ -45,7 +45,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns `true` if the device `owner` may currently use the subject of another device.
+    /// Returns `true` if the device `owner` is currently allowed to send events with the CloudEvents subject `subject`.
     pub fn may_speak_for(&self, owner: &str, subject: &str) -> bool {
         let state = self.state();
         match state.current_access(owner) {
@@ -61,7 +61,7 @@ impl Authenticator {
         self.record_denial_metrics(WILL);
         let device = Some(&**owner).filter(|name| !name.is_empty());
         self.0.audit.record(&Entry { reason: WILL, device, what: Some(topic), ..Entry::default() });
-        tracing::warn!(%owner, %client_id, %topic, "did not publish a client's will because the client is no longer \
+        tracing::warn!(%owner, %client_id, %topic, "dropped an MQTT will message because the client is no longer \
              allowed to publish to the topic");
     }
 }
@@ -96,7 +96,7 @@ impl Authority for Authenticator {
 
 /// The result of looking up a client's current permissions by name, without checking its credentials.
 enum CurrentAccess {
-    /// The identity would be denied at login.
+    /// The client is not allowed to log in.
     Denied,
     /// The identity has these permissions. The flag is `true` for an operator.
     Granted(Arc<Permissions>, bool),

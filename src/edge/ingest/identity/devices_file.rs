@@ -34,10 +34,11 @@ const PROBLEMS_MAX: usize = 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// May send events and receive commands.
+    /// An ordinary device, which may send events and receive commands.
     #[default]
     Device,
-    /// May also send commands to devices and read the gateway's status.
+    /// An administrator, who may send commands to devices and read the gateway's status, in addition to having device
+    /// permissions.
     Operator,
 }
 
@@ -220,7 +221,7 @@ struct Check<'a> {
     warnings: BTreeMap<&'static str, String>,
     /// Byte offset of the device entry that uses each name, token or certificate name, for reporting duplicates.
     seen: HashMap<Key, usize>,
-    /// Byte offset and name of the device entry that is being checked.
+    /// Byte offset in the file of the device entry that is being validated.
     at: usize,
     name: String,
 }

@@ -42,7 +42,6 @@ struct NameRecord {
     names: Names,
 }
 
-/// The contents of a devices file, plus the names that have been removed from it.
 pub struct LoadedDevices {
     pub devices: Vec<Device>,
     /// Names that an earlier devices file listed and this one does not.

@@ -74,7 +74,6 @@ impl Directory {
         listed.device.tokens.iter().any(|kept| secrets::constant_time_eq(kept, &hash)).then_some(listed)
     }
 
-    /// Returns the device whose certificate name is `name`.
     pub fn with_certificate(&self, name: &str) -> Option<&Arc<DeviceEntry>> {
         let by_device_name = || self.0.by_name.get(name).filter(|listed| listed.device.certificate.is_none());
         self.0.by_certificate.get(name).or_else(by_device_name)

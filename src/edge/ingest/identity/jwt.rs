@@ -93,7 +93,7 @@ pub enum JwtError {
     #[error("the token is not valid yet; check the clocks of the issuer and of this gateway")]
     Early,
     /// The signature is valid, but a claim is missing or wrong.
-    #[error("the JWT was rejected because the token {0}")]
+    #[error("invalid JWT: the token {0}")]
     Claim(String),
 }
 

@@ -51,7 +51,6 @@ use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_mqtt::broker;
 use tidegate_mqtt::permissions::Permissions;
 
-/// The credentials that a client presents, together with its address.
 #[derive(Clone, Copy)]
 pub struct PresentedCredentials<'a> {
     pub peer: IpAddr,
@@ -133,7 +132,6 @@ impl Denied {
     }
 }
 
-/// An action that an authenticated client was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeniedAction<'a> {
     /// Publishing to this topic is not permitted.

@@ -16,9 +16,10 @@ impl<'a> PresentedCredentials<'a> {
         self.bearer.map(str::as_bytes).or(self.secret).filter(|secret| !secret.is_empty())
     }
 
-    /// Moves the user name into the place of the password, if it came alone and is a token.
+    /// Treats the user name as the password if it is a token and the client sent no password.
     ///
-    /// Other user names stay, because many clients send one next to a certificate, or to a gateway in open mode.
+    /// Other user names are left unchanged. Many clients send one along with a certificate, or to a gateway in open
+    /// mode.
     pub(super) fn with_user_as_token(self, state: &AuthSnapshot) -> Self {
         let is_token = |user: &&str| {
             state.directory.with_token(user.as_bytes()).is_some()

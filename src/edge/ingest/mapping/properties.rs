@@ -15,11 +15,14 @@ use tidegate_mqtt::packet::Properties;
 /// Maximum number of user properties of one message that become attributes.
 pub const USER_PROPERTIES_MAX: usize = 16;
 
-/// Number of attributes that the properties leave free, for [`OMITTED`], `retained`, the four attributes of models and
-/// the lane of an exported event.
+/// Number of CloudEvent attributes reserved for the gateway when MQTT properties are converted to attributes.
+///
+/// They are [`OMITTED`], `retained`, four attributes for model results, and the lane of an exported event.
 const ATTRIBUTES_KEPT_FREE: usize = 7;
 
-/// Maximum number of characters taken from a property's name. [`USER_PREFIX`] and a number still fit behind it.
+/// Length to which an MQTT property name is truncated when it becomes a CloudEvent attribute name.
+///
+/// This leaves room for [`USER_PREFIX`] and a number.
 const NAME_CHARS_MAX: usize = 56;
 
 /// Prefix for a property whose own name is reserved or has no letters and digits.

@@ -8,7 +8,7 @@ enum TemplatePart {
     Text(Box<str>),
     /// The text that the filter's level at this zero-based position matches.
     Level(usize),
-    /// The same text, with each `/` replaced by `.`.
+    /// The text matched by the topic filter level at this index, with each `/` replaced by `.`.
     DottedLevel(usize),
     /// The whole topic, with each `/` replaced by `.`.
     Topic,
@@ -48,7 +48,7 @@ impl Template {
         Self(parts.into())
     }
 
-    /// Makes a name that matches several levels expand with `.` between them, as event types are written.
+    /// Makes placeholders that match several topic levels expand with dots, so that `a/b` becomes the event type `a.b`.
     pub fn with_dots(mut self) -> Self {
         for part in &mut self.0 {
             if let TemplatePart::Level(level) = *part {

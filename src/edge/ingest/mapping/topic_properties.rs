@@ -22,7 +22,6 @@ const SYSTEM_NAMES: [(&str, &str); 6] = [
     ("$.on", "outputname"),
 ];
 
-/// The decoded properties of one topic.
 #[derive(Debug, Default)]
 pub struct TopicProperties {
     pub content_type: Option<String>,
@@ -52,7 +51,9 @@ impl TopicProperties {
         Some(parsed)
     }
 
-    /// Sets the time of `event` unless it has its own, and adds the other properties as [`properties::attach`] does.
+    /// Copies the properties encoded in an MQTT topic to `event`, using [`properties::attach`].
+    ///
+    /// A timestamp that the sender set on the event is kept.
     pub fn attach(&self, event: &mut Event, bytes_max: u64) {
         if let Some(time) = self.time.filter(|_| event.time_is_ours) {
             (event.time, event.time_is_ours) = (time, false);

@@ -48,7 +48,6 @@ pub struct ForwardingRules {
     decoders: Arc<Decoders>,
 }
 
-/// The events of one message, and their lane.
 pub struct MessageEvents<'r> {
     pub writer: &'r OutboxWriter,
     /// Never empty. If there are several, each fits the lane, so a batch takes either all of them or none.
@@ -86,7 +85,6 @@ enum SubjectRule {
     Authorize(Authenticator, Identity, Version),
 }
 
-/// The reason why a message was not stored in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct ForwardError {
@@ -251,9 +249,9 @@ impl MessageOrigin {
         Self { user_hash, ..self }
     }
 
-    /// Puts the sender's name in front of a `subject` that it may not use.
+    /// Prefixes a CloudEvent `subject` with the sender's name if the sender is not authorized to use that subject.
     ///
-    /// The event is kept, each subject stays in order, and no other device's events are mixed with it.
+    /// This keeps the event and its order, without mixing it with another device's events.
     fn confine(&self, subject: &mut String) {
         let is_permitted = match &self.subject_rule {
             _ if self.device.is_empty() || self.device == *subject => true,
@@ -267,8 +265,9 @@ impl MessageOrigin {
         }
     }
 
-    /// Returns the origin of one bridged message. A replay is marked, or stays local if it is known or its mapping
-    /// skips it.
+    /// Returns this origin, flagged if the bridged message is a retained message that the remote broker sent again.
+    ///
+    /// Events from such replays are marked. They are not forwarded if they are duplicates or their mapping skips them.
     pub fn of_arrival(&self, arrival: Option<&Arrival>) -> Cow<'_, Self> {
         match arrival {
             Some(arrival) if arrival.age != Age::Live => Cow::Owned(Self { age: arrival.age, ..self.clone() }),
@@ -438,7 +437,9 @@ impl ForwardingRules {
         }
     }
 
-    /// Builds the events for `message`. Only `describing` can set its content type or make it a CloudEvent.
+    /// Converts an MQTT message into CloudEvents.
+    ///
+    /// The content type and CloudEvents encoding are detected only from the MQTT properties in `describing`.
     fn build_events(
         &self,
         origin: &MessageOrigin,

@@ -121,7 +121,7 @@ impl SharedBroker {
             let days = downtime_ms / 86_400_000;
             tracing::warn!(
                 days,
-                "the system clock might be wrong because it shows an implausibly long downtime; the downtime is not \
+                "the gateway's downtime is implausibly long, so the system clock might be wrong; the downtime is not \
                  counted toward MQTT session expiry"
             );
         }
@@ -345,9 +345,8 @@ fn log_notice(notice: &Notice) {
             %client_id,
             %owner,
             sessions,
-            "removed the MQTT session that was offline longest because there are too many sessions \
-             (mqtt.max_sessions) or one identity has too many overlapping subscriptions (100 times \
-             identity.max_connections)"
+            "reached the limit on MQTT sessions or overlapping subscriptions, so the session that was offline \
+             longest was removed; check mqtt.max_sessions and identity.max_connections"
         ),
         Notice::SessionExpired { client_id, messages } => tracing::warn!(
             %client_id,
@@ -377,7 +376,6 @@ impl LockedState {
     }
 }
 
-/// An error from writing broker records to the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
     /// The journal rejected the records.

@@ -12,7 +12,6 @@ use tokio::sync::futures::Notified;
 
 use tidegate_mqtt::packet::ReasonCode;
 
-/// The signals that were raised since the last poll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingSignals {
     /// The broker has packets for this connection.

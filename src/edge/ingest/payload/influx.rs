@@ -15,7 +15,8 @@ use std::collections::HashSet;
 use super::json::{JsonWriter, Result};
 use tidegate_common::sys::text::truncate;
 
-/// Maximum number of tags, and of fields, in one line. It bounds the memory that finds duplicate keys.
+/// Maximum number of tags or fields in one line of InfluxDB line protocol. Limits the memory used to detect duplicate
+/// keys.
 const KEYS_MAX: usize = 10_000;
 
 /// Maximum size of one line as JSON, which is the highest value of `outbox.max_event`.
@@ -32,7 +33,6 @@ pub struct Line<'a> {
     pub point: Result<Point<'a>>,
 }
 
-/// A valid line.
 pub struct Point<'a> {
     pub json: Vec<u8>,
     /// Time since the Unix epoch, in the sender's precision.
@@ -73,7 +73,6 @@ pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
     })
 }
 
-/// The input that is not parsed yet.
 struct Parser<'a>(&'a str);
 
 impl<'a> Parser<'a> {
@@ -146,7 +145,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Parses the rest of the line behind the fields.
+    /// Parses the optional timestamp at the end of a line.
     fn timestamp(&mut self) -> Result<Option<i64>> {
         let (tail, rest) = self.0.split_at(self.0.find('\n').unwrap_or(self.0.len()));
         let timestamp = match tail.trim_ascii() {
@@ -160,7 +159,7 @@ impl<'a> Parser<'a> {
         Ok(timestamp)
     }
 
-    /// Takes the text in front of the first ASCII byte that `is_end` accepts. A backslash escapes the bytes in
+    /// Consumes input up to the first ASCII byte for which `is_end` returns `true`. A backslash escapes the bytes in
     /// `escaped`.
     fn until(&mut self, is_end: impl Fn(u8) -> bool, escaped: &[u8]) -> Cow<'a, str> {
         let (text, bytes) = (self.0, self.0.as_bytes());

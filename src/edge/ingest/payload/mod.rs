@@ -44,7 +44,7 @@ pub struct MessageContext<'a> {
     /// The name of the device or bridge.
     pub sender: &'a str,
     pub is_bridged: bool,
-    /// Changes a subject that the payload names into one that the sender may use.
+    /// Callback that rewrites a CloudEvent subject from the payload if the sender is not authorized to use it.
     pub confine: &'a dyn Fn(&mut String),
     pub now: Timestamp,
     pub precision: Precision,
@@ -58,7 +58,7 @@ impl MessageContext<'_> {
     }
 }
 
-/// The state of the decoders, which outlives changes of the configuration.
+/// Payload decoder state that is kept across configuration reloads.
 #[derive(Default)]
 pub struct Decoders {
     pub sparkplug: Arc<Sparkplug>,
@@ -91,7 +91,11 @@ impl Decoders {
         let topic = &*context.message.topic;
         let error = events.iter().flat_map(|event| &event.extensions).find(|(name, _)| name == ERROR_EXTENSION);
         if let Some((_, reason)) = error.filter(|_| self.errors.should_log(topic)) {
-            tracing::warn!(topic, reason, "cannot fully decode a payload; it is stored with the attribute decodeerror");
+            tracing::warn!(
+                topic,
+                reason,
+                "cannot fully decode a payload; storing the event with a `decodeerror` attribute"
+            );
         }
         events
     }

@@ -24,13 +24,18 @@ use tidegate_mqtt::broker::record::AppMessage;
 pub use table::{Age, Arrival};
 use table::{Evidence, FILE_BYTES_MAX, Table, Unsaved, Value};
 
-/// Name of the table's file in the data directory.
+/// Name of the file in the data directory that records the last value of each bridged MQTT topic.
 const FILE: &str = "bridge-values";
 
-/// Interval at which the table is checked for changes. Replays are saved at the next check.
+/// Interval for checking whether the last values of bridged topics need saving.
+///
+/// Values from replayed retained messages are saved at the next check.
 const SAVE_CHECK: Duration = Duration::from_secs(1);
 
-/// Minimum time between two saves of live values. Together with [`SAVE_BYTES_PER_S`], it limits the wear of the disk.
+/// Minimum interval between saves of the last values of bridged topics. Limits disk wear, together with
+/// [`SAVE_BYTES_PER_S`].
+///
+/// It applies only to changes from live messages.
 const SAVE_PAUSE: Duration = Duration::from_secs(60);
 const SAVE_BYTES_PER_S: usize = 256;
 
@@ -52,7 +57,7 @@ impl LastValues {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Table::default(),
             read => read.ok().and_then(|file| Table::decode(&file)).unwrap_or_else(|| {
                 let path = path.display();
-                tracing::warn!(%path, "cannot read the last values of bridges; retained messages may be stored again");
+                tracing::warn!(%path, "cannot read the file used to deduplicate retained messages from MQTT bridges; some may be stored twice");
                 Table::default()
             }),
         };
@@ -63,7 +68,6 @@ impl LastValues {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the detector for the `[[bridge]]` called `name`.
     pub fn of_bridge(&self, name: &str) -> ReplayDetector {
         let reader = self.0.next_reader.fetch_add(1, Ordering::Relaxed);
         ReplayDetector { values: self.clone(), sender: format!("\0{name}\0"), reader }
@@ -100,7 +104,7 @@ impl LastValues {
         let (path, bytes) = (self.0.path.clone(), file.len());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files::replace(&path, &file)).await {
             let path = self.0.path.display();
-            tracing::warn!(%path, %error, "cannot save the last values of bridges; retained messages may be stored again");
+            tracing::warn!(%path, %error, "cannot save the file used to deduplicate retained messages from MQTT bridges; some may be stored twice");
             let mut table = self.table();
             table.unsaved = table.unsaved.max(Unsaved::LiveValues);
         }
@@ -108,7 +112,7 @@ impl LastValues {
     }
 }
 
-/// The classifier for the messages of one `[[bridge]]`.
+/// Detects retained messages that the remote broker of one `[[bridge]]` sends again after a reconnect.
 pub struct ReplayDetector {
     values: LastValues,
     /// The prefix that separates this sender's topics from those of others.
@@ -117,7 +121,8 @@ pub struct ReplayDetector {
 }
 
 impl ReplayDetector {
-    /// Classifies a message. Call it once per message, in order of arrival.
+    /// Determines whether a bridged message is new or a replayed retained message. Call it once per message, in order
+    /// of arrival.
     pub fn arrive(&self, message: &AppMessage) -> Arrival {
         let value = Value::new(self.sender.as_bytes(), message);
         let evidence = if message.retain { Evidence::Replay } else { Evidence::Live };
@@ -125,7 +130,7 @@ impl ReplayDetector {
     }
 }
 
-/// Marks an event as a replay, unless it has no room for another attribute.
+/// Adds the attribute that marks an event as coming from a replayed retained message, if the event has room for it.
 pub fn mark(event: &mut Event) {
     event.extensions.retain(|(name, _)| name != RETAINED);
     if event.extensions.len() < EXTENSIONS_MAX {

@@ -40,7 +40,8 @@ impl Value {
     }
 }
 
-/// What a message's retain flag and time of arrival say about whether it is a replay.
+/// Whether a bridged message appears to be live or a replayed retained message, judging by its retain flag and arrival
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Evidence {
     Live,
@@ -55,11 +56,10 @@ pub enum Age {
     Live,
     /// The message is a retained value of unknown age that is not stored yet.
     Replay,
-    /// The message is a replay of the last value of its topic.
+    /// A replayed retained message that duplicates the last value received on its topic.
     Known,
 }
 
-/// A message as the table has classified it.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     pub value: Value,
@@ -77,7 +77,6 @@ impl Arrival {
     }
 }
 
-/// The most urgent kind of change that is not saved yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unsaved {
     #[default]
@@ -88,11 +87,14 @@ pub enum Unsaved {
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// The last payload that reached the outbox. Only this one is saved, or a crash could suppress an unstored value.
+    /// Hash of the topic's last payload that was stored in the outbox.
+    ///
+    /// Only this hash is persisted. Otherwise, a value that was never stored could be skipped as a duplicate after a
+    /// crash.
     stored: u64,
     changes: u32,
     is_retained: bool,
-    /// The bridge task to which `seen` applies.
+    /// ID of the bridge task that received the topic's most recent message.
     reader: u64,
     /// The last payload that arrived, which may still be in flight to the outbox.
     seen: u64,
@@ -105,7 +107,9 @@ pub struct Table {
 }
 
 impl Table {
-    /// Classifies a message. Call it once per message, in order of arrival. `reader` must not be 0.
+    /// Determines whether a bridged message is new or a replayed retained message.
+    ///
+    /// Call it once per message, in order of arrival. `reader` must not be 0.
     pub fn arrive(&mut self, reader: u64, value: Value, evidence: Evidence) -> Arrival {
         if self.entries.len() >= TOPICS_MAX && !self.entries.contains_key(&value.topic) {
             self.evict();
@@ -136,7 +140,7 @@ impl Table {
         }
     }
 
-    /// Forgets a quarter of the topics. Those that are known to be retained go last.
+    /// Evicts a quarter of the topics, starting with those not known to have a retained message.
     fn evict(&mut self) {
         let mut excess = TOPICS_MAX / 4;
         for is_retained in [false, true] {

@@ -89,7 +89,6 @@ impl SharedFetchBudget {
     }
 }
 
-/// Reason why a model download did not complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchError {
     /// The model version is unacceptable, for example because of an invalid signature, and is not retried.

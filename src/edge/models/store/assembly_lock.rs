@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tidegate_fleet::manifest::ModelName;
 
-/// A model name and version number.
 pub type Version = (ModelName, u64);
 
 /// The model versions that are currently being written to disk, tracked to prevent concurrent writers. Clones share the

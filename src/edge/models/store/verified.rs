@@ -8,7 +8,6 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
 use tidegate_fleet::self_test::SelfTest;
 
-/// Error returned when a model file fails the checks made before it is loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
     #[error("the model has not been verified against its signed manifest")]

@@ -17,8 +17,8 @@ const OVERTAKEN: &str = "the broker rejected the event earlier and then stored l
      although it was never stored";
 
 impl DeliverySession<'_> {
-    /// Handles a send error from the broker. Dead-letters the event if it is rejected for good, and otherwise returns
-    /// `error`.
+    /// Handles a send error from the broker. Dead-letters the event if the rejection is permanent, and otherwise
+    /// returns `error`.
     pub(super) fn handle_send_error(
         &mut self,
         partition: usize,

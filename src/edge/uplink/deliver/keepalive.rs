@@ -24,7 +24,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// Multiplier that turns the latency of the last Pulsar send receipt into a timeout for the next response.
+/// Safety factor for the broker response timeout, which is derived from the latency of the last send receipt.
 ///
 /// Up to this many times more data can be in flight than when that latency was measured.
 const SLOWDOWN_MAX: u32 = 4;
@@ -36,7 +36,7 @@ const SLOWDOWN_MAX: u32 = 4;
 const PING_BURST_MIN: usize = 4;
 const PING_BURST_WINDOW: Duration = Duration::from_secs(10);
 
-/// How long the warning about a second gateway with the same identity stays active after the last sign of that gateway.
+/// How long the duplicate identity warning stays active after a second gateway was last seen using this gateway's name.
 const DUPLICATE_IDENTITY_EXPIRY: Duration = Duration::from_secs(60);
 
 /// Time to wait for outstanding receipts when stopping.

@@ -27,11 +27,12 @@ type ConnectError = (ProtocolViolation, Option<Version>);
 /// The protocol level of MQTT 3.1, whose packets have the layout of 3.1.1.
 const LEVEL_3_1: u8 = 3;
 
-/// The bit of the protocol level that marks a bridge (mosquitto's `try_private`). In mosquitto 2.0.11, bridges of 5.0 do
-/// not set it.
+/// The flag in CONNECT's protocol level byte that marks the client as a bridge (mosquitto's `try_private`).
+///
+/// Mosquitto 2.0.11 does not set it on MQTT 5.0 bridges.
 const BRIDGE: u8 = 0x80;
 
-/// Decodes a CONNECT, and returns with it whether the client speaks MQTT 3.1.
+/// Decodes a CONNECT packet. The returned flag is `true` if the client uses MQTT 3.1.
 pub(super) fn connect(packet: &mut PacketReader<'_>) -> Result<(Connect, bool), ConnectError> {
     let (version, level) = protocol(packet)?;
     let is_v31 = level & !BRIDGE == LEVEL_3_1;

@@ -27,7 +27,7 @@ enum Stage {
     /// The reader is at the end of the topic, so every arriving message is the newest.
     #[default]
     Live,
-    /// The reader started at the last message ID that the broker reported, and that message has not arrived yet.
+    /// The reader is waiting for the topic's last message, whose ID the broker has reported.
     AwaitingLast,
     /// The reader was rewound, so arriving messages may be old.
     Rewound,
@@ -49,7 +49,7 @@ pub struct LastMessageSearch {
 }
 
 impl LastMessageSearch {
-    /// Returns the reader's start position, given the last message ID if the broker returned one.
+    /// Returns the position at which to start reading the topic. `last` is the topic's last message ID, if known.
     pub fn start(&mut self, last: Option<MessageIdData>) -> Start {
         match last {
             Some(last) => {

@@ -36,7 +36,7 @@ pub struct Step {
     /// The service address at which the lookup started.
     service: BrokerAddress,
     phase: OpenPhase,
-    /// ID and send time of this step's request. `None` until the connection is up.
+    /// ID and send time of the pending request to the broker. `None` until the connection is established.
     request: Option<(u64, Instant)>,
 }
 
@@ -50,7 +50,6 @@ enum OpenPhase {
     ReaderAt { id: u64, start: Start },
 }
 
-/// The next action in opening a consumer or producer, chosen from the broker's response.
 enum NextStep {
     At(BrokerAddress, OpenPhase),
     Here(OpenPhase),

@@ -35,7 +35,6 @@ struct UnackedEntry {
     permits: i32,
 }
 
-/// Classification of an entry that has arrived from the broker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum EntryStatus {
     /// The entry is not a redelivery, so its commands must be processed.
@@ -66,7 +65,7 @@ pub struct UnackedCommands {
     acked: VecDeque<Key>,
     /// Time at which to request redelivery of entries that were not stored.
     redeliver_at: Option<Instant>,
-    /// Flow permits used by the entries that await redelivery.
+    /// Pulsar flow permits to return to the broker with the next redelivery request.
     owed: i32,
 }
 

@@ -22,7 +22,6 @@ struct Consumer {
     next: u64,
 }
 
-/// A connection, as seen by the network and the brokers.
 #[derive(Debug)]
 struct SimConnection {
     address: BrokerAddress,
@@ -61,7 +60,6 @@ pub struct World {
     /// Device commands that have been delivered and are still being processed.
     pub processing: Vec<Key>,
     taken: BTreeSet<u64>,
-    /// Commands stored since the simulated process last started.
     done: BTreeSet<u64>,
     /// Index of the last desired-state message that the gateway received.
     pub last_received: Option<u64>,

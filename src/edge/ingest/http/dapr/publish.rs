@@ -19,7 +19,6 @@ use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::trace;
 use tidegate_common::event::{Event, Timestamp};
 
-/// An entry of a bulk publish that was not stored.
 #[derive(Clone, Debug, Serialize)]
 pub struct FailedEntry {
     #[serde(rename = "entryId")]

@@ -181,12 +181,20 @@ impl Connection {
         // The topic is not part of the key, because some clients put a request ID into every topic.
         if self.shared.refused_topics.should_log(&format!("{client} {why}")) {
             let topic: String = message.topic.chars().take(TOPIC_CHARS_MAX).collect();
-            tracing::warn!(client, topic, why, "dropped an MQTT message because of its topic");
+            tracing::warn!(
+                client,
+                topic,
+                why,
+                "dropped an MQTT message because publishing to its topic is not allowed"
+            );
         }
         self.count_unstored(message.qos, ForwardErrorKind::Topic, message.qos != QoS::AtMostOnce);
     }
 
-    /// Counts a message as lost if `is_answered` and the client cannot tell the answer from success, else as rejected.
+    /// Updates the metrics for a message that was not stored in the outbox.
+    ///
+    /// It counts as lost if it was acknowledged over MQTT 3.1.1, which cannot report failure. Otherwise it counts as
+    /// rejected.
     fn count_unstored(&self, qos: QoS, kind: ForwardErrorKind, is_answered: bool) {
         let is_lost = is_answered && self.decoder.version() == Some(Version::V311);
         let outcome = if is_lost { MessageOutcome::Lost(kind) } else { MessageOutcome::Rejected(kind) };

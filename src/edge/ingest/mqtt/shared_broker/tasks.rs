@@ -237,7 +237,7 @@ impl WillForwarder {
             Ok(true) => MessageOutcome::Forwarded,
             Ok(false) => MessageOutcome::Local,
             Err(refused) => {
-                tracing::warn!(topic = %message.topic, reason = %refused, "cannot store a will in the outbox; it is not forwarded upstream");
+                tracing::warn!(topic = %message.topic, reason = %refused, "cannot store an MQTT will message in the outbox; it will not be sent to Pulsar");
                 MessageOutcome::Rejected(refused.kind)
             }
         };

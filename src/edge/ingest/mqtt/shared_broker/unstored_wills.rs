@@ -25,7 +25,7 @@ impl UnstoredWills {
         });
     }
 
-    /// Removes wills that are stored or given up.
+    /// Stops tracking will messages that have been stored or dropped.
     pub(super) fn remove<'a>(&self, wills: impl IntoIterator<Item = &'a LastWill>) {
         self.0.send_modify(|counts| {
             for key in wills.into_iter().map(key) {

@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 use super::proto::{self, METRICS, Metric, Scalar};
 use crate::ingest::payload::json::Result;
 
-/// Memory for the births of all edge nodes, in bytes. It holds about 170,000 metrics with names of 30 bytes.
+/// Memory limit in bytes for cached Sparkplug birth messages. Fits about 170,000 metrics with 30-byte names.
 pub const BYTES_MAX: usize = 16 << 20;
 
-/// Memory that a metric takes besides its name.
+/// Memory overhead of one Sparkplug metric definition in bytes, excluding its name.
 const METRIC_BYTES: usize = 64;
 
-/// Memory that a birth takes besides its metrics and the name of its device.
+/// Memory overhead of one Sparkplug birth message in bytes, excluding its metrics and device name.
 const BIRTH_BYTES: usize = 192;
 
-/// Fixed charge for an edge node. It covers a key and an owner of the greatest length, and the node's file.
+/// Memory overhead of one Sparkplug edge node in bytes. Covers a maximum-length key and owner name, and the node's
+/// file.
 const NODE_BYTES: usize = 4096;
 
 /// Separates the name of a template from the name of its member.
@@ -104,14 +105,14 @@ pub fn session_number(payload: &Bytes) -> Option<u64> {
     }
 }
 
-/// The births of an edge node and its devices.
+/// The cached Sparkplug birth messages of an edge node and its devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// The sender to which the memory is charged.
     pub owner: String,
-    /// See [`session_number`].
+    /// The `bdSeq` number of the node's NBIRTH message, which identifies its MQTT session.
     pub session: Option<u64>,
-    /// Births by device. The node's own has an empty name.
+    /// Sparkplug birth messages by device name. The edge node's own message is stored under the empty string.
     births: BTreeMap<String, Arc<Birth>>,
     births_bytes: usize,
 }
@@ -121,7 +122,6 @@ impl Node {
         self.births.iter().map(|(device, birth)| (device.as_str(), &**birth))
     }
 
-    /// Replaces or removes the birth of `device`.
     pub fn set(&mut self, device: &str, birth: Option<Arc<Birth>>) {
         let bytes = |birth: Option<&Arc<Birth>>| birth.map_or(0, |birth| device.len() + birth.bytes);
         self.births_bytes = self.births_bytes + bytes(birth.as_ref()) - bytes(self.births.remove(device).as_ref());
@@ -133,10 +133,11 @@ impl Node {
     }
 }
 
-/// The known edge nodes. At the limit, the sender with the most memory loses the node that was silent the longest.
+/// Cache of Sparkplug birth messages by edge node.
+///
+/// When it is full, it evicts the least recently used node of the sender that uses the most memory.
 #[derive(Debug, Default)]
 pub struct Births {
-    /// Each node with the value of `uses` at its last use.
     nodes: HashMap<String, (Arc<Node>, u64)>,
     uses: u64,
     bytes: usize,
@@ -150,13 +151,14 @@ impl Births {
         node.births.get(device).cloned()
     }
 
-    /// Returns the birth of `device` in the most recently used node whose key starts with `prefix`.
+    /// Looks up the Sparkplug birth message of `device` in the most recently used node whose key starts with `prefix`.
     pub fn last_used(&self, prefix: &str, device: &str) -> Option<Arc<Birth>> {
         let nodes = self.nodes.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry);
         nodes.max_by_key(|(_, used)| *used)?.0.births.get(device).cloned()
     }
 
-    /// Applies `change` to the node `key`, or to a new one. A node without births is removed.
+    /// Applies `change` to the edge node `key`, creating it if needed. A node left without Sparkplug birth messages is
+    /// removed.
     pub fn change(&mut self, key: &str, change: impl FnOnce(&mut Node)) {
         let mut node = self.remove(key).unwrap_or_default();
         change(Arc::make_mut(&mut node));
@@ -180,7 +182,8 @@ impl Births {
         Some(node)
     }
 
-    /// Frees a sixteenth of the memory, so that a flood of births does not cause a search for each of them.
+    /// Evicts cached Sparkplug birth messages to free 1/16 of the memory. Evicting in bulk avoids a search for every
+    /// new message.
     fn evict(&mut self) {
         let mut by_age: Vec<_> = self.nodes.iter().map(|(key, (node, used))| (*used, key, node)).collect();
         by_age.sort_unstable_by_key(|(used, ..)| std::cmp::Reverse(*used));

@@ -34,14 +34,14 @@ use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::QoS;
 use topic::Topic;
 
-/// Subdirectory of the data directory that holds the births.
+/// Subdirectory of the data directory in which Sparkplug birth messages are saved.
 const DIR: &str = "sparkplug";
 
-/// Maximum average rate of writing births to disk, in bytes per second. It limits the flash wear from a node that
-/// keeps reconnecting.
+/// Maximum average rate of saving Sparkplug birth messages, in bytes per second. Limits flash wear when a node keeps
+/// reconnecting.
 const SAVE_BYTES_PER_S: usize = 64 << 10;
 
-/// Minimum time between two rebirth requests to one edge node, in milliseconds. A birth can be large.
+/// Minimum interval between Sparkplug rebirth requests to one edge node, in milliseconds. Birth messages can be large.
 const REBIRTH_INTERVAL_MS: u64 = 30_000;
 
 /// Maximum number of edge nodes that are asked for a rebirth within [`REBIRTH_INTERVAL_MS`].
@@ -50,7 +50,6 @@ const REBIRTHS_MAX: usize = 1024;
 const LACKS_BIRTH: &str =
     "no known birth message defines the name or data type of a metric; make the edge node send its births again";
 
-/// The Sparkplug B decoder of a gateway.
 #[derive(Default)]
 pub struct Sparkplug {
     births: Mutex<Births>,
@@ -63,7 +62,9 @@ pub struct Sparkplug {
 }
 
 impl Sparkplug {
-    /// Loads the saved births with blocking I/O. From then on, changes are saved and `broker` delivers rebirth requests.
+    /// Loads saved Sparkplug birth messages with blocking I/O, and starts the task that saves changes.
+    ///
+    /// Rebirth requests are published through `broker`.
     pub fn start(self: &Arc<Self>, tasks: &Tasks, data_dir: &Path, broker: SharedBroker) {
         let saved = SavedBirths::load(data_dir.join(DIR), &mut lock(&self.births));
         *lock(&self.saved) = Some(saved);
@@ -84,7 +85,8 @@ impl Sparkplug {
         });
     }
 
-    /// Writes the changed births to disk, and returns the bytes written. Call it once more after the last message.
+    /// Saves changed Sparkplug birth messages to disk, and returns the number of bytes written. Call it once more at
+    /// shutdown.
     pub async fn save(self: &Arc<Self>) -> usize {
         let this = self.clone();
         let save = move || {
@@ -92,7 +94,7 @@ impl Sparkplug {
             let nodes = lock(&this.births).snapshot();
             saved.as_mut().map_or(Ok(0), |saved| saved.save(nodes)).unwrap_or_else(|reason| {
                 if this.save_errors.should_log(&reason.to_string()) {
-                    tracing::warn!(%reason, "cannot save the Sparkplug births; retrying every second");
+                    tracing::warn!(%reason, "cannot save Sparkplug birth messages to disk; retrying every second");
                 }
                 this.changed.notify_one();
                 0
@@ -124,7 +126,7 @@ impl Sparkplug {
         Ok(event)
     }
 
-    /// Applies a message to the known births, and returns the birth that describes its metrics.
+    /// Updates the cache of Sparkplug birth messages, and returns the one that defines this message's metrics.
     fn birth_for(
         &self,
         topic: Topic<'_>,

@@ -190,7 +190,7 @@ pub fn list(message: &Bytes, number: u32) -> impl Iterator<Item = Result<Bytes>>
     })
 }
 
-/// Returns `true` if `message` has a field behind `last`, the highest number to which the specification gives a meaning.
+/// Returns `true` if a protobuf message has a field number above `last`, the highest that Sparkplug defines for it.
 pub fn has_extension(message: &Bytes, last: u32) -> bool {
     fields(message).any(|field| field.is_ok_and(|(number, ..)| number > last))
 }

@@ -28,7 +28,7 @@ pub struct Rendered {
     pub lacks_birth: bool,
 }
 
-/// Returns the payload inside a compressed one, and any other payload as it is.
+/// Decompresses a Sparkplug payload. An uncompressed payload is returned unchanged.
 pub fn inflate(payload: &Bytes, bytes_max: usize) -> Result<Bytes> {
     let outer: Payload = proto::decode(payload)?;
     let Some(body) = outer.body.as_deref().filter(|_| outer.uuid.as_deref() == Some(COMPRESSED)) else {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::births::{BYTES_MAX, Birth, Births, Definition, Node};
 use tidegate_common::sys::files;
 
-/// Maximum size of a file. JSON needs up to six bytes for one byte of a name.
+/// Maximum size of a file of saved Sparkplug birth messages. JSON escaping can expand each byte of a name to six.
 const FILE_BYTES_MAX: u64 = 6 * BYTES_MAX as u64;
 
 #[derive(Serialize, Deserialize)]
@@ -23,14 +23,13 @@ struct NodeFile<Text, Definitions> {
     births: Vec<(Text, Definitions)>,
 }
 
-/// The directory of the files, and what they contain.
 pub struct SavedBirths {
     dir: PathBuf,
     nodes: HashMap<String, Arc<Node>>,
 }
 
 impl SavedBirths {
-    /// Adds the saved nodes to `births`, with blocking I/O. A damaged file is deleted.
+    /// Loads saved Sparkplug birth messages into `births`, with blocking I/O. Damaged files are deleted.
     pub fn load(dir: PathBuf, births: &mut Births) -> Self {
         let mut saved = Self { dir, nodes: HashMap::new() };
         for path in fs::read_dir(&saved.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
