@@ -32,8 +32,8 @@ presets!(
 
 /// Expands a `[[mapping]]` table that names a preset into that preset's mappings. Other tables are returned unchanged.
 ///
-/// Keys set in the table override those of the preset's upstream mappings. A template is overridden only if the topic
-/// has every level that the template uses.
+/// Keys set in the table override those of the preset's upstream mappings. The table's `type` or `subject` template
+/// applies only to mappings whose topic has every level that this template uses.
 pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -> Vec<Mapping> {
     let Some(mut mappings) = table.preset.and_then(|name| read(name, table.base_topic.as_deref())) else {
         return vec![table.clone()];

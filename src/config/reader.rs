@@ -102,7 +102,8 @@ impl<'d> ConfigReader<'d> {
         Self { files, ..self }
     }
 
-    /// Adds the errors and warnings from an earlier validation step, so that all problems are reported together.
+    /// Replaces the reader's errors and warnings with those from an earlier validation step. Later problems are added
+    /// to them, so that all are reported together.
     pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }

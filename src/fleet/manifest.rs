@@ -68,7 +68,7 @@ pub struct Manifest {
     /// Free-form information for people and dashboards, such as training data or accuracy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
-    /// Sample inputs and expected outputs, used to verify an ONNX model when it is loaded.
+    /// Sample inputs and the outputs from training, used to verify an ONNX model when it is loaded.
     ///
     /// Releases up to 0.2 reject a manifest that has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -154,7 +154,7 @@ enum TopicState {
     Problem(String),
 }
 
-/// Index of the rollout log's topic in [`SharedState::topics`].
+/// Index of the rollout log's topic in [`SharedState::topics`]. The next constants index the other control topics.
 const LOG: usize = 0;
 const DOCUMENTS: usize = 1;
 const REPORTS: usize = 2;

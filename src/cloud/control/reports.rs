@@ -20,7 +20,7 @@ pub enum ReportRejection {
     )]
     KeyConflict { key: KeyId },
     #[error(
-        "the gateway reports configuration number {number}, but the highest number issued is {index}; the report \
+        "the gateway reports configuration number {number}, but this cloud has issued none above {index}; the report \
          is forged, the rollout log was recreated, or the gateway belongs to another cloud"
     )]
     Ahead {

@@ -283,7 +283,7 @@ pub enum InvalidEventError {
     Model(String),
     #[error("{0}")]
     Gates(&'static str),
-    #[error("a rollout must specify either a configuration document or a model, not both")]
+    #[error("a rollout delivers either a configuration document or a model, not both")]
     Both,
     #[error(transparent)]
     Plan(#[from] PlanError),

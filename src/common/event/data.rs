@@ -20,7 +20,7 @@ const TEXT_SUBTYPES: [&str; 7] = ["xml", "yaml", "x-yaml", "toml", "ndjson", "x-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data<'a> {
     Empty,
-    /// A valid JSON value, with any byte order mark and trailing NUL bytes removed.
+    /// One valid JSON value as it was sent, except that a byte order mark and trailing NUL bytes are removed.
     Json(&'a str),
     /// UTF-8 text with trailing NUL bytes removed. It never contains NUL, which PostgreSQL cannot store.
     Text(&'a str),
@@ -29,8 +29,9 @@ pub enum Data<'a> {
 
 /// Classifies a payload as JSON, text or binary. The content type decides, provided that the bytes are valid for it.
 ///
-/// Without a content type, objects, arrays and numbers that survive a parse and format round trip count as JSON. Other
-/// UTF-8, such as `ON`, `true`, `007` and `12e4`, counts as text unless it contains binary control characters.
+/// Without a content type, JSON objects and arrays count as JSON. So do numbers that are unchanged after being parsed
+/// and formatted. Other UTF-8, such as `ON`, `true`, `007` and `12e4`, counts as text unless it contains binary control
+/// characters.
 pub fn classify<'a>(content_type: Option<&str>, bytes: &'a [u8]) -> Data<'a> {
     if bytes.is_empty() {
         return Data::Empty;

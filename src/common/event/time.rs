@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Extension attribute that preserves the sender's original timestamp when it is not usable as the event time.
 pub const SENT_TIME: &str = "tgsenttime";
 
-/// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse stores no earlier time.
+/// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse cannot store earlier times.
 const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
 
 /// Nanoseconds since the Unix epoch, which covers the years 1678 to 2262.

@@ -9,7 +9,7 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use super::login_throttle;
 use crate::sys::fair_share::FairShare;
 
-/// Limits each client address to about 75% of a listener's connections.
+/// Limits each client address to about 75% of a listener's connections: three held for every one still free.
 const SHARE: FairShare = FairShare(3);
 
 /// Limits the number of concurrent connections to one listener, in total and per client address.

@@ -350,7 +350,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 failure => {
                     let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not accepted");
+                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not adopted");
                 }
             }
         }

@@ -54,7 +54,7 @@ pub enum Step {
         /// Human-readable explanation.
         detail: String,
     },
-    /// The deployment of this model version has completed successfully.
+    /// Deployment succeeded. The model version is in the requested mode: active, shadow or off.
     Done,
     /// The version was rejected or reverted.
     Over,

@@ -107,7 +107,7 @@ pub enum FetchEvent {
     },
     /// The reader reached the end of the topic, so its remaining flow permits will not be used.
     End { epoch: u64 },
-    /// The connection was lost, and with it the reader.
+    /// The connection was lost, which also closes the Pulsar reader.
     Lost,
 }
 

@@ -64,7 +64,7 @@ pub enum StartError {
 
 /// Delivers events from the on-disk outbox to Pulsar, running one task per lane.
 ///
-/// To shut it down, stop the task group that was passed to [`Uplink::configure`].
+/// To shut it down, stop the task group that was passed to [`Uplink::configure`]. The lane tasks exit shortly after.
 pub struct Uplink {
     links: Links,
     clock: Clock,

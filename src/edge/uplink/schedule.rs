@@ -24,7 +24,7 @@ const QUEUE_MAX: Duration = Duration::from_millis(400);
 /// every round trip.
 const WINDOW_INITIAL: usize = 16 << 10;
 
-/// Minimum window in bytes. A few events must stay in flight, so that receipts keep measuring the link.
+/// Minimum window in bytes. The link's speed is estimated from receipts, which needs a few events in flight.
 const WINDOW_MIN: usize = 4 << 10;
 
 /// A batch may fill at most 1/`BATCHES` of the send window, so that several batches are in flight at a time.

@@ -106,7 +106,7 @@ pub struct Assignment {
     /// model change sent to the gateway.
     pub number: u64,
     pub issued_at: Timestamp,
-    /// The expiry time, after which the gateway rejects this configuration assignment.
+    /// The expiry time. From this time on, the gateway rejects this configuration assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// The document to run, or `None` to run only the local configuration.

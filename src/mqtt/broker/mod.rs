@@ -323,7 +323,7 @@ pub enum PublishOutcome {
 pub struct StoreFailure {
     /// The reason code for MQTT 5.0 clients.
     pub reason: ReasonCode,
-    /// Whether the message itself is invalid, so that a retry cannot succeed.
+    /// Whether a retry cannot succeed, for example because the message is invalid, too large or not authorized.
     ///
     /// An MQTT 3.1.1 client gets an acknowledgment anyway, or it would resend the message endlessly and block its
     /// queue.

@@ -35,8 +35,8 @@ pub(super) struct RetainedMessage {
     /// The value of the broker's message counter when this message was retained, used to tell whether it predates a
     /// subscription.
     pub since: MessageId,
-    /// The credential whose retained message quota this message counts against. `None` for the gateway and anonymous
-    /// clients.
+    /// The name of the identity whose retained message quota this message counts against. `None` for the gateway and
+    /// anonymous clients.
     pub owner: Option<Arc<str>>,
 }
 

@@ -144,7 +144,7 @@ enum Step {
     Match,
     /// The topic has fewer levels than the filter, so its subtopics may match.
     Shorter,
-    /// The topic does not match the filter, so the search skips ahead to the next key that might match.
+    /// The topic does not match the filter, so the search skips ahead to `bound`, the next key that might match.
     Seek,
 }
 

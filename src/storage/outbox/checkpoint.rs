@@ -29,7 +29,7 @@ pub struct Checkpoint {
     pub confirmed: Seq,
     /// Whether the outbox was closed cleanly, with no writes after this checkpoint.
     pub clean: bool,
-    /// Whether events were acknowledged without an fsync, so that a power cut may have lost them.
+    /// Whether the run that wrote this checkpoint acknowledged events without an fsync. A power cut may have lost them.
     pub lax: bool,
 }
 

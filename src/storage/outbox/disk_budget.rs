@@ -98,7 +98,7 @@ impl DiskBudget {
         self.left(free)
     }
 
-    /// Returns the remaining disk budget in bytes, given that the file system has `free` bytes left.
+    /// Returns the bytes that commits can still use if the file system has `free` bytes left. Excludes the headroom.
     fn left(&self, free: Option<u64>) -> u64 {
         let rest = self.headroom.load(Ordering::Relaxed);
         let left = self.max().saturating_sub(rest).saturating_sub(self.used());

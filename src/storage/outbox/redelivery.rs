@@ -74,7 +74,9 @@ impl RedeliveryWindow {
         }
     }
 
-    /// Returns the sequence number to read next: the redelivery position if events are being resent, otherwise `first`.
+    /// Returns the sequence number at which reading starts. `first` is that of the first unconfirmed event.
+    ///
+    /// While events are being resent, reading starts at the beginning of the redelivery if that is earlier.
     pub fn read_start(&self, first: Seq) -> Seq {
         if self.until > 0 { self.from.min(first) } else { first }
     }

@@ -196,7 +196,7 @@ pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64
 
 /// Appends a send frame with the key, properties and event time copied from `like`.
 ///
-/// Chunked and encrypted entries also keep the metadata that a consumer needs to decode them.
+/// Chunked and encrypted entries were not unpacked, so they also keep the metadata that a consumer needs to do that.
 pub fn append_like(
     out: &mut BytesMut,
     (producer_id, name, sequence_id): (u64, &str, u64),

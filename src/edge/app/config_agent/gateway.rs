@@ -35,7 +35,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Returns the events that were lost before delivery to Pulsar, per lane, since the on-disk queue was created.
     fn lost(&self) -> Vec<LostEvents>;
 
-    /// Returns the index of the Pulsar cluster that currently receives events. 0 is the primary cluster.
+    /// Returns the index of the active Pulsar cluster in the cluster list of `config`.
+    ///
+    /// Returns 0, the primary cluster, if that list differs from the one in use.
     fn cluster_of(&self, _config: &EdgeConfig) -> usize {
         0
     }

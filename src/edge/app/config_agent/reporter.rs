@@ -37,7 +37,8 @@ pub enum ReportKind {
     /// Whether a pushed configuration was kept or reverted, with the report's sequence number. Resent until
     /// acknowledged.
     Decision(u64),
-    /// The result of installing a model, with the report's sequence number. Resent until acknowledged.
+    /// The result of downloading, activating, reverting or turning off a model, with the report's sequence number.
+    /// Resent until acknowledged.
     Model(u64),
     Rejection,
     LostEvents,

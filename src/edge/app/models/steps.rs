@@ -49,7 +49,7 @@ pub enum StepOutcome {
     },
     /// The previous version is active again.
     Reverted,
-    /// The download, activation or revert failed and left the installed models unchanged.
+    /// The model could not be downloaded, set as a shadow, reverted or turned off. A failed activation is `Failing`.
     Failed(FetchError),
 }
 

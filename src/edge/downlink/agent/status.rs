@@ -40,8 +40,8 @@ pub struct Snapshot {
     pub keys: BTreeMap<&'static str, Vec<String>>,
     /// Version of the list of trusted signing keys (keyring) received from the cloud, or 0 if there is none.
     pub keyring_version: u64,
-    /// Counter that an operator increases to revoke all earlier configuration messages. Messages with a different value
-    /// are rejected.
+    /// Counter from the signed key list, which an operator increases to revoke all earlier configuration messages.
+    /// Messages with a different value are rejected.
     pub epoch: u64,
     /// Sequence number of the last configuration message accepted from the cloud, even if that configuration was later
     /// reverted.

@@ -49,9 +49,9 @@ const LOGGED_MAX: usize = 16;
 
 struct Task {
     core: Option<LinkCore>,
-    /// The Pulsar settings from the configuration file. They keep the original address after a cluster migration.
+    /// The Pulsar settings as configured. After a cluster migration, only `core` has the new cluster's address.
     configured: Option<Settings>,
-    /// Generation number of the connection state machine, used to ignore acknowledgments meant for a replaced one.
+    /// Incremented whenever the state machine in `core` is replaced. Acknowledgments meant for the old one are ignored.
     epoch: u64,
     generation: u64,
     address_changes: u64,

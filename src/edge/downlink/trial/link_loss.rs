@@ -24,7 +24,7 @@ use super::{Action, AssignmentNumber, Millis};
 /// Maximum delay between attempts to reconnect with older Pulsar settings during a long outage.
 pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Longest gap between two clock readings that counts as offline time.
+/// Maximum offline time counted between two clock readings. A longer gap counts as this much.
 ///
 /// The cap keeps a system suspend from counting as a Pulsar outage.
 const STEP_MS_MAX: Millis = 60_000;

@@ -172,8 +172,8 @@ pub struct Report {
 pub struct TrialRecord {
     /// The last accepted configuration, which runs whenever no new one is being tested.
     pub committed: Config,
-    /// Highest sequence number of any configuration received from the cloud. A new configuration must have a higher
-    /// one.
+    /// Highest sequence number of the configurations handled so far, including one being tested. A new configuration
+    /// must have a higher one.
     pub settled: AssignmentNumber,
     /// The new configuration that is being tested, or is waiting to be tested again.
     pub candidate: Option<Candidate>,

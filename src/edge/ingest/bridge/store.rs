@@ -27,7 +27,8 @@ use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, 
 /// acknowledgment.
 const ROUND_MAX: usize = 1024;
 
-/// Maximum size of the decoded events in one outbox write, in bytes. Remaining messages wait for the next write.
+/// Size of the decoded events, in bytes, at which the remaining messages wait for the next outbox write. The last
+/// message added may exceed it.
 ///
 /// Decoding can make a message hundreds of times larger, so the limit on unstored messages does not bound this memory.
 const ROUND_BYTES_MAX: usize = 8 << 20;

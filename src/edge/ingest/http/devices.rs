@@ -14,7 +14,7 @@ use crate::ingest::device_activity::Device;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::url;
 
-/// Maximum number of devices in one response. The `name` filter finds the others.
+/// Maximum number of devices in one response. Clients can narrow the list with the `name` filter.
 const LISTED_MAX: usize = 500;
 
 /// Maximum number of MQTT sessions to inspect for the device list. The broker stays locked during the scan.

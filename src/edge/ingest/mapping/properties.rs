@@ -20,7 +20,7 @@ pub const USER_PROPERTIES_MAX: usize = 16;
 /// They are [`OMITTED`], `retained`, four attributes for model results, and the lane of an exported event.
 const ATTRIBUTES_KEPT_FREE: usize = 7;
 
-/// Length to which an MQTT property name is truncated when it becomes a CloudEvent attribute name.
+/// Maximum number of letters and digits taken from an MQTT property name for a CloudEvent attribute name.
 ///
 /// This leaves room for [`USER_PREFIX`] and a number.
 const NAME_CHARS_MAX: usize = 56;
@@ -75,8 +75,8 @@ pub fn indicated_content_type(properties: &Properties, payload: &[u8]) -> Option
     Some(if is_utf8 { "text/plain; charset=utf-8" } else { "application/octet-stream" })
 }
 
-/// Adds the response topic, the correlation data and the user properties to `event`, as far as its record stays within
-/// `bytes_max`. The attribute [`OMITTED`] counts the rest.
+/// Adds the response topic, the correlation data and the user properties to `event`. Those that would make it larger
+/// than `bytes_max` are left out, and counted in the attribute [`OMITTED`].
 ///
 /// `is_described` means that the event was built from the user properties, in the binary mode of CloudEvents.
 pub fn attach(event: &mut Event, properties: &Properties, is_described: bool, bytes_max: u64) {

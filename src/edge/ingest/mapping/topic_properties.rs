@@ -53,7 +53,7 @@ impl TopicProperties {
 
     /// Copies the properties encoded in an MQTT topic to `event`, using [`properties::attach`].
     ///
-    /// A timestamp that the sender set on the event is kept.
+    /// A creation time in the topic becomes the event's time, unless the sender already set one.
     pub fn attach(&self, event: &mut Event, bytes_max: u64) {
         if let Some(time) = self.time.filter(|_| event.time_is_ours) {
             (event.time, event.time_is_ours) = (time, false);

@@ -439,7 +439,7 @@ impl ForwardingRules {
 
     /// Converts an MQTT message into CloudEvents.
     ///
-    /// The content type and CloudEvents encoding are detected only from the MQTT properties in `describing`.
+    /// MQTT properties can set the content type or mark the message as a CloudEvent only if they are in `describing`.
     fn build_events(
         &self,
         origin: &MessageOrigin,

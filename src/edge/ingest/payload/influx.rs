@@ -15,8 +15,8 @@ use std::collections::HashSet;
 use super::json::{JsonWriter, Result};
 use tidegate_common::sys::text::truncate;
 
-/// Maximum number of tags or fields in one line of InfluxDB line protocol. Limits the memory used to detect duplicate
-/// keys.
+/// Maximum number of tags, and separately of fields, in one line of InfluxDB line protocol. Limits the memory used to
+/// detect duplicate keys.
 const KEYS_MAX: usize = 10_000;
 
 /// Maximum size of one line as JSON, which is the highest value of `outbox.max_event`.

@@ -112,7 +112,7 @@ impl LastValues {
     }
 }
 
-/// Detects retained messages that the remote broker of one `[[bridge]]` sends again after a reconnect.
+/// Detects retained messages that the remote broker of one `[[bridge]]` replays when the bridge subscribes.
 pub struct ReplayDetector {
     values: LastValues,
     /// The prefix that separates this sender's topics from those of others.

@@ -40,8 +40,7 @@ impl Value {
     }
 }
 
-/// Whether a bridged message appears to be live or a replayed retained message, judging by its retain flag and arrival
-/// time.
+/// Whether a bridged message appears to be live or a replayed retained message, judging by its retain flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Evidence {
     Live,

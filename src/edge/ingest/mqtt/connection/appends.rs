@@ -88,7 +88,6 @@ type ScoringFuture = Pin<Box<dyn Future<Output = Batch> + Send>>;
 
 type JournalSyncFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
 
-/// The queue of a connection's in-flight outbox appends.
 #[derive(Default)]
 pub struct InFlightAppends {
     queue: VecDeque<InFlightAppend>,

@@ -65,7 +65,7 @@ pub struct Output {
     drain_deadline: Option<Instant>,
     /// Size in bytes of an outgoing message that is waiting for a larger memory reservation.
     needed_bytes: Option<usize>,
-    /// Time of the next delivery attempt after one found no capacity.
+    /// When to retry a delivery that failed for lack of capacity.
     retry_at: Option<Instant>,
 }
 

@@ -13,7 +13,7 @@ use tidegate_mqtt::broker::LastWill;
 /// A client's identity and client ID.
 type ClientKey = (Arc<str>, Arc<str>);
 
-/// The number of queued wills of each client. The limit of the will queue bounds the table.
+/// The number of queued wills of each client. The table cannot outgrow the will queue, which is limited.
 #[derive(Default)]
 pub(super) struct UnstoredWills(watch::Sender<HashMap<ClientKey, usize>>);
 

@@ -18,8 +18,8 @@ const METRIC_BYTES: usize = 64;
 /// Memory overhead of one Sparkplug birth message in bytes, excluding its metrics and device name.
 const BIRTH_BYTES: usize = 192;
 
-/// Memory overhead of one Sparkplug edge node in bytes. Covers a maximum-length key and owner name, and the node's
-/// file.
+/// Fixed number of bytes that each Sparkplug edge node counts toward [`BYTES_MAX`]. Covers a maximum-length key and
+/// owner name, and the node's file.
 const NODE_BYTES: usize = 4096;
 
 /// Separates the name of a template from the name of its member.

@@ -86,7 +86,7 @@ impl Sparkplug {
     }
 
     /// Saves changed Sparkplug birth messages to disk, and returns the number of bytes written. Call it once more at
-    /// shutdown.
+    /// shutdown, after the last message is decoded.
     pub async fn save(self: &Arc<Self>) -> usize {
         let this = self.clone();
         let save = move || {

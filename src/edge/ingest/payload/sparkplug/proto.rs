@@ -195,7 +195,7 @@ pub fn has_extension(message: &Bytes, last: u32) -> bool {
     fields(message).any(|field| field.is_ok_and(|(number, ..)| number > last))
 }
 
-/// Returns the depth of the content of a template or property set that is at `depth`.
+/// Returns the next nesting level, or an error if it would exceed the limit.
 pub fn deeper(depth: usize) -> Result<usize> {
     if depth == DEPTH_MAX {
         return Err(format!("templates or properties are nested deeper than {DEPTH_MAX}; flatten them"));

@@ -85,7 +85,7 @@ impl Renderer<'_> {
         proto::decode(message)
     }
 
-    /// Writes the list with the field number `number` as an array.
+    /// Writes the repeated Protobuf field `number` as a JSON array.
     fn array(&mut self, message: &Bytes, number: u32, write: &mut dyn FnMut(&mut Self, &Bytes) -> Result) -> Result {
         self.json.open(b'[')?;
         proto::list(message, number).try_for_each(|element| write(self, &element?))?;
