@@ -322,7 +322,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     gateway.flush().await;
     cloud.wait_for("/v1/audit?lane=good", |audit| audit["totals"]["without_stream"] == 1);
     cloud.stop();
-    assert!(cloud.stored("good").iter().any(|(_, line)| line["data_base64"] == "aGVsbG8="));
+    assert!(cloud.stored("good").iter().any(|(_, line)| line["data"] == "hello"));
     assert_eq!(broker.backlog(GOOD, SUBSCRIPTION) + broker.backlog(BAD, SUBSCRIPTION), 0);
 }
 

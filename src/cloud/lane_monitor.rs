@@ -128,7 +128,12 @@ impl LaneMonitor {
     /// Clears the problem of the component `part`, if it has one.
     pub fn clear_problem(&self, part: &str) {
         if self.lock().problems.remove(part).is_some() {
-            tracing::info!(lane = &*self.name, sink = &*self.sink, part, "writes to the sink have recovered");
+            tracing::info!(
+                lane = &*self.name,
+                sink = &*self.sink,
+                part,
+                "the lane has recovered from an earlier error"
+            );
         }
     }
 
