@@ -189,14 +189,17 @@ async fn kill_9_loses_nothing_and_leaves_no_gap() {
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
     let (mut dice, mut account) = (Dice(seed), AckHistory::new(seed));
     let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS").unwrap_or(ROUNDS);
-    for round in 0..rounds {
+    let mut round = 0;
+    // On a slow disk the children write less, so it takes more rounds to fill the outbox.
+    while round < rounds || !account.is_filled() && round < 10 * rounds {
         let life = Duration::from_millis(60 + dice.roll(350));
         account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str)).unwrap();
         // In some rounds the next child has to recover from the kill itself.
-        if round % 3 == 2 || round + 1 == rounds {
+        if round % 3 == 2 || round + 1 >= rounds {
             account.judge(dir.path()).await.unwrap();
         }
+        round += 1;
     }
-    println!("seed {seed}: {rounds} kills, {} events acknowledged", account.heard());
+    println!("seed {seed}: {round} kills, {} events acknowledged", account.heard());
     assert!(account.is_filled(), "the children did something");
 }
