@@ -50,7 +50,7 @@ fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts two brokers and takes one to two minutes"]
+#[ignore = "starts two brokers; on a busy machine it is slow and has timed out once"]
 async fn events_and_the_control_link_follow_a_cluster_migration() {
     // A migrated broker blocks a thread for each client that it redirects (4.0.7, `getMigratedClusterUrl`).
     let conf = ["clusterMigrationCheckDurationSeconds=1", "numExecutorThreadPoolSize=32"].map(str::to_owned).to_vec();
