@@ -76,9 +76,8 @@ async fn a_link_that_goes_silent_is_found_and_replaced() {
     };
     eventually("the silence is noticed", Duration::from_secs(30), || edge.link().last_error, found).await;
     proxy.silence(false);
-    // The half-open connection holds the producer name at the broker for up to 5 s, or a minute before Pulsar 3.0.
-    let held = Duration::from_secs(if crate::support::broker::is_older_than(3, 0) { 60 } else { 0 });
-    eventually("delivery again", Duration::from_secs(30) + held, || edge.confirmed(), |c| *c == 2100).await;
+    // The half-open connection holds the producer name at the broker for up to 5 s.
+    eventually("delivery again", Duration::from_secs(30), || edge.confirmed(), |c| *c == 2100).await;
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://silent/{TOPIC}"));
     assert_eq!((counted.messages, counted.distinct, counted.missing), (2100, 2100, 0), "{counted:?}");

@@ -244,12 +244,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_in_a_field_stays_in_it(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x01-\\x1f\\\\N.]{0,20}") {
+        fn whatever_is_in_a_field_stays_in_it(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
             let columns = row(&[("ce_id", &id), ("ce_type", &text), ("content-type", "text/x")], text.as_bytes());
             prop_assert_eq!(columns[7].as_deref(), Some(&*id));
             prop_assert_eq!(columns[5].as_deref(), Some(&*text));
             let data = columns[9].as_deref().map(|data| serde_json::from_str::<String>(data).unwrap());
-            prop_assert_eq!(data.unwrap_or_default(), text);
+            // Zero bytes at the end only terminate the text. Anywhere else, they make the data binary.
+            let unterminated = text.trim_end_matches('\0');
+            if unterminated.contains('\0') {
+                let hex: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
+                prop_assert_eq!((data, columns[10].clone()), (None, Some(format!("\\x{hex}"))));
+            } else {
+                prop_assert_eq!(data.unwrap_or_default(), unterminated);
+            }
         }
     }
 }
