@@ -13,7 +13,7 @@ pub const REDELIVERY_DELAY: Duration = Duration::from_secs(10);
 
 /// Number of acknowledged commands that are remembered in order to recognize redeliveries.
 ///
-/// It exceeds the number that can be unacknowledged or in flight. The broker redelivers if the acknowledgment has not
+/// This is more than can be in flight at once. The broker redelivers a command if its acknowledgment has not
 /// arrived yet, or if it lost the acknowledgment when the topic moved (Pulsar 4.0.7).
 const ACKED_MAX: usize = 4 * COMMANDS_MAX;
 
