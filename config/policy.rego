@@ -8,20 +8,38 @@
 
 package tidegate
 
-# The domains that gateways may deliver to, including subdomains.
+# The domains that gateways may connect to, including subdomains.
 our_hosts := ["example.com"]
 
 # The outbox must hold a weekend of telemetry while the uplink is down.
 least_outbox_bytes := (100 * 1024) * 1024
 
-deny contains sprintf("uplink.pulsar: %s has no TLS; write pulsar+ssl://", [url]) if {
+# Every address that a document can set, with the scheme that has TLS.
+servers contains {"key": "uplink.pulsar", "url": url, "tls": "pulsar+ssl://"} if {
 	some url in input.uplink.pulsar
-	not startswith(url, "pulsar+ssl://")
 }
 
-deny contains sprintf("uplink.pulsar: %s is not one of our hosts", [host(url)]) if {
-	some url in input.uplink.pulsar
-	not ours(host(url))
+servers contains {"key": "uplink.standby", "url": url, "tls": "pulsar+ssl://"} if {
+	some name_and_url in input.uplink.standby
+	url := split(name_and_url, " ")[1]
+}
+
+servers contains {"key": "bridge.url", "url": bridge.url, "tls": "mqtts://"} if {
+	some bridge in input.bridge
+}
+
+servers contains {"key": "trace.otlp", "url": url, "tls": "https://"} if {
+	url := input.trace.otlp
+}
+
+deny contains sprintf("%s: %s has no TLS; write %s", [server.key, server.url, server.tls]) if {
+	some server in servers
+	not startswith(server.url, server.tls)
+}
+
+deny contains sprintf("%s: %s is not one of our hosts", [server.key, host(server.url)]) if {
+	some server in servers
+	not ours(host(server.url))
 }
 
 deny contains "outbox.max_bytes is less than 100 MiB" if input.outbox.max_bytes < least_outbox_bytes

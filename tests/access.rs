@@ -1,11 +1,14 @@
 //! Tests `tidegate access` on a broker with authentication and authorization. A gateway's role has only the permissions
 //! it needs, and revocation takes effect immediately.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use crate::boundaries::table;
 use crate::support::broker::{Broker, Options};
+use crate::support::certificates::certificates;
 use crate::support::process::{Tidegate, run};
 use crate::support::python::python;
 use crate::support::system;
@@ -13,6 +16,30 @@ use crate::support::tokens::{authentication, token};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(60);
+
+/// A broker with TLS, authentication and authorization.
+struct Secured {
+    broker: Broker,
+    ca: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+impl Secured {
+    /// Returns the broker that the tests of this file share while they run together.
+    fn shared() -> Arc<Self> {
+        static SHARED: Mutex<Weak<Secured>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.upgrade().unwrap_or_else(|| {
+            let (dir, admin) = (tempfile::tempdir().unwrap(), token("admin", 3600));
+            let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+            let (ca, conf) = (tls[2].clone(), authentication(&admin));
+            let options = Options { conf, tls: Some(tls), admin_token: Some(admin), ..Options::default() };
+            let secured = Arc::new(Self { broker: Broker::start_with(options), ca, _dir: dir });
+            *shared = Arc::downgrade(&secured);
+            secured
+        })
+    }
+}
 
 /// Returns whether Pulsar's own client is allowed each operation in `wishes`.
 fn may(broker: &Broker, role: &str, wishes: &[(&str, &str)]) -> Vec<bool> {
@@ -56,11 +83,10 @@ fn is_refused(edge: &Tidegate) -> bool {
 #[test]
 fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     let dir = tempfile::tempdir().unwrap();
-    let admin = token("admin", 3600);
-    let broker =
-        Broker::start_with(Options { conf: authentication(&admin), admin_token: Some(admin), ..Options::default() });
+    let secured = Secured::shared();
+    let broker = &secured.broker;
     let cloud = dir.path().join("cloud.toml").display().to_string();
-    std::fs::write(&cloud, system::cloud_toml(&broker, &["telemetry", "alarms"], 2)).unwrap();
+    std::fs::write(&cloud, system::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
     let tidegate = |words: &[&str]| {
         let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", &cloud]].concat());
         assert_eq!(code, 0, "{words:?}: {out}{err}");
@@ -68,7 +94,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     };
     tidegate(&["provision"]);
 
-    let mut press = start(dir.path(), "press-7", &broker);
+    let mut press = start(dir.path(), "press-7", broker);
     post(&press);
     press.wait_for("to be refused", WITHIN, is_refused);
     assert!(
@@ -101,10 +127,10 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
         ("produce", "rollouts/config"),
         ("produce", "models/updates"),
     ];
-    assert_eq!(may(&broker, "press-7", &wishes), [true, true, true, false, false, false, false, false, false]);
+    assert_eq!(may(broker, "press-7", &wishes), [true, true, true, false, false, false, false, false, false]);
 
     tidegate(&["access", "grant", "press-8"]);
-    let mut other = start(dir.path(), "press-8", &broker);
+    let mut other = start(dir.path(), "press-8", broker);
     other.wait_for("to be connected", WITHIN, is_whole);
     let out = tidegate(&["access", "revoke", "press-7"]);
     assert!(
@@ -117,7 +143,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     assert_eq!(press.backlog(), Some(1), "what nobody may send waits");
     post(&other);
     other.wait_for("to deliver, whatever the first may", WITHIN, is_whole);
-    assert!(may(&broker, "press-7", &wishes).iter().all(|may| !may));
+    assert!(may(broker, "press-7", &wishes).iter().all(|may| !may));
     assert!(tidegate(&["access", "revoke", "press-7"]).contains("press-7 had no permissions"));
 
     tidegate(&["access", "grant", "press-7"]);
@@ -130,4 +156,10 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
         let error = status["lanes"][0]["link"]["last_error"].as_str().unwrap_or_default();
         error.contains("the partitions of") && error.contains("`tidegate provision`")
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_cell_of_the_security_table_holds_after_the_production_checklist() {
+    let secured = Secured::shared();
+    table::check_production(&secured.broker, &secured.ca).await;
 }

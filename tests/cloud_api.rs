@@ -116,7 +116,7 @@ fn with_viewer(config: &mut CloudConfig, file: &Path, token: &str) {
     let hash = Sha256Digest::of(token.as_bytes());
     std::fs::write(file, format!("wall = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
     config.control.operators_file = Some(file.to_owned());
-    config.http.anonymous_view = false;
+    config.http.anonymous_view = Some(false);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +205,7 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
             ..Tls::default()
         };
         config.control.operators_file = Some(file);
-        config.http.anonymous_view = false;
+        config.http.anonymous_view = Some(false);
     });
     let connect = || {
         let stream = TcpStream::connect(running.address).unwrap();
@@ -256,7 +256,7 @@ async fn a_viewer_who_is_taken_out_hears_no_more() {
 /// DNS rebinding: a browser treats the attacker's page as same-origin and lets it read responses.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_whose_name_was_made_to_lead_here_sees_nothing() {
-    let running = running();
+    let running = running_with(|config| config.http.anonymous_view = Some(true));
     let look = |path: &str, host: &str| ask_with(running.address, path, &format!("host: {host}\r\n"));
     for path in ["/v1/status", "/v1/audit", "/v1/stream"] {
         assert_eq!(look(path, "evil.example:8900"), 403, "{path}");

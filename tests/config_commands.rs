@@ -62,7 +62,8 @@ impl ConfigWorkspace {
             "edge.toml",
             &format!(
                 "[node]\nid = \"press-7\"\n[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
-                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n"
+                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n\
+                 allowed_servers = [\"pulsar+ssl://broker.example\"]\n"
             ),
         );
     }

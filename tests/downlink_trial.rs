@@ -286,7 +286,7 @@ async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() 
     let dir = tempfile::tempdir().unwrap();
     let nobody = dir.path().join("nobody.toml");
     std::fs::write(&nobody, "").unwrap();
-    let mut site = Site::start("trial-shut", "8s", "").await;
+    let mut site = Site::start("trial-shut", "8s", &format!("allowed_files = [{nobody:?}]\n")).await;
     let device = site.node.device();
     // Build up a baseline of accepted events.
     crate::support::eventually("events", SOON, || device.accepted(), |n| *n > 20).await;

@@ -7,6 +7,7 @@
 
 mod access;
 mod bad_input;
+mod boundaries;
 mod bridge;
 mod cloud_api;
 mod cloud_broker;

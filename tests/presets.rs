@@ -135,7 +135,7 @@ async fn check_shows_a_preset_and_an_earlier_mapping_overrides_one_of_its_lines(
     for line in [
         "preset zigbee2mqtt: hall/z/bridge/#: local\n",
         "preset zigbee2mqtt: hall/z/{device...}: upstream, lane = \"telemetry\", type = \"zigbee2mqtt.state\", \
-         subject = \"{device}\", verify_subject = true, retained = \"skip\"\n",
+         subject = \"{device}\", retained = \"skip\"\n",
     ] {
         assert!(shown.contains(line), "{shown}");
     }

@@ -1,7 +1,7 @@
 # Generated from deploy/helm/tidegate by deploy/check-kubernetes.sh --write.
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
-# Anyone who can reach port 8900 can read events and the audit.
+# Port 8900 serves events and the audit. This policy protects them in addition to the tokens.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -77,6 +77,7 @@ data:
     
     [http]
     listen = "0.0.0.0:8900"
+    anonymous_view = false
     
     [[lane]]
     name = "telemetry"
@@ -154,7 +155,7 @@ spec:
         app.kubernetes.io/component: cloud
         app.kubernetes.io/version: "0.2.0"
       annotations:
-        tidegate/config: b0e3a54ef01b55edcdf9c1104795d3a1af66c35012f40dda6a36f0a18e2dc625 # recreates the pod when the configuration changes
+        tidegate/config: fc26c482adc610c0ceedeb67705508d6ca8081243a39d05a78e08b13b49ce356 # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-cloud
       automountServiceAccountToken: false

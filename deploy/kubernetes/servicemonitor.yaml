@@ -46,5 +46,8 @@ spec:
     - port: http
       path: /metrics
       interval: 30s
+      authorization:
+        type: Bearer
+        credentials: {name: tidegate-cloud-metrics, key: token}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}

@@ -1,11 +1,11 @@
 //! `tidegate check FILE`: validates a configuration and prints its errors or its effective settings.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
 use super::effective_config::{self, EffectiveConfig};
+use super::terminal::{print, print_error};
 use super::text::pluralize;
 use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT};
 use tidegate_common::security::server;
@@ -15,6 +15,7 @@ use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
 use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
 use tidegate_edge::ingest::identity::{Keys, devices_file};
+use tidegate_edge::ingest::mapping::subject_warnings;
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
 /// Runs `tidegate check`, which validates a configuration file, or the defaults if `file` is `None`. The environment
@@ -23,9 +24,8 @@ use tidegate_edge::ingest::mqtt::memory_bytes_max;
 /// `given` is the mode from `--edge` or `--cloud`, for files whose sections do not identify it.
 pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
     let report = check(file, given, &Env::of_process());
-    // Ignore a closed pipe; the exit code still reports the result.
-    let _ = std::io::stdout().write_all(report.out.as_bytes());
-    let _ = std::io::stderr().write_all(report.err.as_bytes());
+    print(&report.out);
+    print_error(&report.err);
     ExitCode::from(report.code())
 }
 
@@ -111,6 +111,9 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     let FileProblems { errors: mut wrong, warnings } = check_identity_files(config);
     let mut err = report.err;
     err.extend(warnings.iter().map(|text| format!("warning: {text}\n")));
+    let devices = config.identity.devices_file.as_deref().and_then(|path| devices_file::load(path).ok());
+    let (devices, _) = devices.unwrap_or_default();
+    err.extend(subject_warnings::of(config, &devices).iter().map(|text| format!("warning: {text}\n")));
     if config.tls.certificate_file.is_some() {
         match server::check(&config.tls, &Clock::system()) {
             Ok(problems) => err.extend(problems.iter().map(|problem| format!("warning: tls: {problem}\n"))),

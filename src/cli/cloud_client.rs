@@ -17,6 +17,7 @@ use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::text::is_unprintable;
 use tidegate_config::Mode;
 
 /// Exit code for an operation that failed or was reverted.
@@ -116,10 +117,9 @@ impl CloudArgs {
     /// Builds the connection options from individual flags. The client certificate and CA file paths come from
     /// environment variables.
     pub fn new(cloud: Option<String>, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
-        let file = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-        let token_file = token_file.or_else(|| file("TIDEGATE_CLOUD_TOKEN_FILE"));
-        let (certificate_file, ca_file) = (file("TIDEGATE_CLOUD_CERTIFICATE_FILE"), file("TIDEGATE_CLOUD_CA_FILE"));
-        Self { cloud, config, shown: CloudCredentials { token_file, certificate_file, ca_file } }
+        let from_env = CloudCredentials::from_env();
+        let shown = CloudCredentials { token_file: token_file.or(from_env.token_file), ..from_env };
+        Self { cloud, config, shown }
     }
 
     /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration.
@@ -135,13 +135,23 @@ impl CloudArgs {
 
     pub fn client(&self) -> Result<CloudClient, CliError> {
         let CloudEndpoint { url, token, tls } = self.resolve()?;
-        let agent = http_agent::builder().timeout_global(Some(RESPONSE_TIMEOUT)).tls_config(tls).build();
+        let agent = http_agent::builder(&url).timeout_global(Some(RESPONSE_TIMEOUT)).tls_config(tls).build();
         let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
         Ok(CloudClient { agent: agent.into(), url, token, author })
     }
 }
 
 impl CloudCredentials {
+    /// Takes the paths from the environment, for commands that do not have these options.
+    pub fn from_env() -> Self {
+        let file = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        Self {
+            token_file: file("TIDEGATE_CLOUD_TOKEN_FILE"),
+            certificate_file: file("TIDEGATE_CLOUD_CERTIFICATE_FILE"),
+            ca_file: file("TIDEGATE_CLOUD_CA_FILE"),
+        }
+    }
+
     /// Returns the token from `--token-file` or `TIDEGATE_CLOUD_TOKEN`, if either is set.
     pub fn token(&self) -> Result<Option<String>, CliError> {
         Ok(match &self.token_file {
@@ -375,7 +385,7 @@ pub fn ago(time: &Value) -> String {
 /// Replaces control characters, so that text from gateways and devices cannot control the terminal or forge output
 /// lines.
 pub fn escape_control(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if is_unprintable(c) { '\u{fffd}' } else { c }).collect()
 }
 
 /// Formats rows as a table whose columns are as wide as their longest cell.

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use ureq::Agent;
 
-use super::cloud_client::{CloudArgs, encode, http_url};
+use super::cloud_client::{CloudArgs, encode, escape_control, http_url};
 use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent, print};
 use tidegate_common::sys::random;
 use tidegate_config::Mode;
@@ -265,7 +265,7 @@ fn path(device: &str, id: Option<&str>) -> String {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value.as_str().map_or_else(|| value.to_string(), escape_control)
 }
 
 /// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
@@ -290,7 +290,7 @@ impl GatewayClient {
                 Ok(Some(text.trim().to_owned()))
             }
         };
-        let agent = http_agent::builder().timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let agent = http_agent::builder(&url).timeout_global(Some(RESPONSE_TIMEOUT)).build();
         Ok(Self { agent: agent.into(), url, token })
     }
 

@@ -15,6 +15,7 @@ use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::ingest::identity::devices_file::{Device, Role};
 use tidegate_edge::ingest::identity::secrets::{self, NoRandomness};
+use tidegate_storage::service_user;
 
 const AFTER: &str = "\
 The devices file is --file, or else identity.devices_file of --config (or TIDEGATE_CONFIG,
@@ -345,7 +346,7 @@ impl DevicesFileArgs {
 impl DevicesFile {
     /// Returns the file's text, or `None` if it does not exist yet.
     fn read(&self) -> Result<Option<String>, CliError> {
-        match std::fs::read_to_string(&self.path) {
+        match service_user::open(&self.path).and_then(std::io::read_to_string) {
             Ok(text) => Ok(Some(text)),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(CliError::usage(format!("cannot read the devices file {}: {e}", self.path.display()))),
@@ -356,6 +357,7 @@ impl DevicesFile {
         let name = self.path.display().to_string();
         let failed = |e: std::io::Error| CliError::temporary(format!("cannot write the devices file {name}: {e}"));
         let parent = self.path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+        let _link_owner = service_user::act_as_link_owner(&self.path).map_err(failed)?;
         files::create_dir_durable(parent).map_err(failed)?;
         // Allow one edit at a time. Lock the directory, because the file itself is replaced. Text editors ignore the
         // lock, so also check for changes before writing.

@@ -25,6 +25,15 @@ pub fn load(local: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &local.config().node.data_dir;
     let dir = data_dir.join(DIR);
+    let _service = match super::act_as_service(data_dir) {
+        Ok(guard) => guard,
+        Err(e) => {
+            return EffectiveConfig {
+                warnings: vec![format!("pushed documents are ignored in this output: {e}")],
+                ..found
+            };
+        }
+    };
     match store::peek(data_dir) {
         Ok(None) => {}
         Ok(Some((slots, on_disk))) => match on_disk.record {

@@ -81,14 +81,18 @@ fn default_url(mode: Mode) -> &'static str {
 ///
 /// The error explains why the token is unavailable. Callers show it only if the process requires a token.
 pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, String> {
-    let Some(port) = local_port(url) else { return Ok(None) };
-    let process = LocalProcess::from_config(config, mode).map_err(|why| format!("{why}; {REMEDY}"))?;
+    let process = LocalProcess::from_config(config, mode);
+    // A process that listens on one network address cannot be reached through a loopback address.
+    let own_port = || process.as_ref().ok().filter(|process| process.url == url).map(|process| process.port);
+    let Some(port) = local_port(url).or_else(own_port) else { return Ok(None) };
+    let process = process.map_err(|why| format!("{why}; {REMEDY}"))?;
     let Some(dir) = process.token_dir else { return Ok(None) };
     // A different port may be a tunnel to another process, which must not receive this token.
     if process.port != port {
         return Err(format!("the local token belongs to the process at {}, not to {url}; {REMEDY}", process.url));
     }
     let file = dir.join(FILE);
+    let _service = super::act_as_service(&dir).map_err(|e| e.message)?;
     match local_token::read(&dir) {
         Ok(Some(token)) => Ok(Some(token)),
         Ok(None) => Err(format!("no local token found in {}; {REMEDY}", file.display())),
@@ -147,5 +151,15 @@ mod tests {
         assert_eq!(of(Some("https://cloud.example/"), Some(&file)).unwrap(), "https://cloud.example");
         assert_eq!(of(None, None).unwrap(), "http://127.0.0.1:8900");
         assert!(of(None, Some(&dir.path().join("none"))).is_err());
+    }
+
+    #[test]
+    fn a_cloud_on_one_network_address_gets_its_token_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cloud.toml");
+        fs::write(&file, format!("[http]\nlisten = \"192.0.2.1:8911\"\n[models]\ndir = {:?}\n", dir.path())).unwrap();
+        LocalToken::load(dir.path());
+        assert!(token("http://192.0.2.1:8911", Some(&file), Mode::Cloud).unwrap().is_some());
+        assert_eq!(token("http://192.0.2.2:8911", Some(&file), Mode::Cloud), Ok(None));
     }
 }

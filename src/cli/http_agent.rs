@@ -5,19 +5,32 @@ use std::time::Duration;
 
 use ureq::Agent;
 use ureq::config::ConfigBuilder;
+use ureq::http::Uri;
 use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 
-/// Configures a client that returns error statuses as responses, so that callers can read the problem document.
-pub fn builder() -> ConfigBuilder<AgentScope> {
-    Agent::config_builder().http_status_as_error(false)
+use tidegate_config::is_loopback_host;
+
+/// Configures a client for `url`. A proxy from the environment is not used for this machine, because it would see the
+/// local token.
+pub fn builder(url: &str) -> ConfigBuilder<AgentScope> {
+    let uri = url.parse::<Uri>().ok();
+    let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();
+    if is_loopback_host(host.trim_matches(['[', ']'])) { base().proxy(None) } else { base() }
 }
 
-/// Configures a client that bypasses proxies and accepts any certificate. Never send a secret with such a client.
+/// Configures a client that returns error statuses as responses, so that callers can read the problem document.
+///
+/// It follows no redirect. Tidegate's APIs send none, and one could lead to another host or away from TLS.
+fn base() -> ConfigBuilder<AgentScope> {
+    Agent::config_builder().http_status_as_error(false).max_redirects(0)
+}
+
+/// Configures a client that bypasses proxies and accepts any certificate. Send no secret to another machine with it.
 pub fn unverified(timeout: Duration) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .disable_verification(true)
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .build();
-    builder().tls_config(tls).proxy(None).timeout_global(Some(timeout))
+    base().tls_config(tls).proxy(None).timeout_global(Some(timeout))
 }

@@ -5,7 +5,6 @@ mod signing;
 #[cfg(test)]
 mod tests;
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -25,6 +24,7 @@ use tidegate_common::sys::clock::{Clock, MIN_PLAUSIBLE_MS};
 use tidegate_common::sys::{files, random};
 use tidegate_mqtt::permissions::is_valid_name;
 use tidegate_storage::outbox::add_key;
+use tidegate_storage::service_user;
 
 /// Validity of the private CA, chosen to outlast the machines that trust it.
 const CA_DAYS: i64 = 20 * 365;
@@ -306,6 +306,7 @@ impl CertificateAuthority {
         set_validity(&mut params, now, CA_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
+        let _link_owner = service_user::act_as_link_owner(&options.dir).map_err(CliError::usage)?;
         files::create_dir_durable(&options.dir).map_err(|e| CliError::cannot_write(&options.dir, &e))?;
         // Write the key first: a certificate without its key is useless and would block the next run.
         write(&options.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
@@ -407,7 +408,7 @@ fn public_key(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
 }
 
 fn read(path: &Path) -> Result<Option<String>, CliError> {
-    match fs::read_to_string(path) {
+    match service_user::open(path).and_then(io::read_to_string) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(CliError::cannot_read(path, &e)),
@@ -415,5 +416,6 @@ fn read(path: &Path) -> Result<Option<String>, CliError> {
 }
 
 fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
+    let _link_owner = service_user::act_as_link_owner(path).map_err(|e| CliError::cannot_write(path, &e))?;
     files::replace_private(path, pem.as_bytes(), mode).map_err(|e| CliError::cannot_write(path, &e))
 }

@@ -1,5 +1,10 @@
 //! The `tidegate` command line, with one module per command.
 
+/// Replaces the standard macro in this crate, so that no message can control the terminal.
+macro_rules! eprintln {
+    ($($argument:tt)+) => { $crate::terminal::print_error(&(format!($($argument)+) + "\n")) };
+}
+
 mod access;
 mod audit;
 mod check;
@@ -26,6 +31,7 @@ mod rollout;
 mod run;
 mod support;
 mod tail;
+mod terminal;
 mod text;
 
 use std::ffi::OsString;
@@ -34,7 +40,9 @@ use std::process::ExitCode;
 
 use clap::{Args, FromArgMatches as _, Parser, Subcommand};
 
+use self::terminal::print;
 use tidegate_config::{Env, Mode, Warning};
+use tidegate_storage::service_user::{self, UserGuard};
 
 /// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
@@ -286,10 +294,16 @@ fn service_env(config: Option<&Path>) -> Env {
     env
 }
 
-fn print(out: &str) {
-    use std::io::Write as _;
-    // Ignore a closed pipe (`| head`).
-    let _ = std::io::stdout().write_all(out.as_bytes());
+/// Gives up root's rights to files until the guard is dropped, if another user owns `data_dir`.
+fn act_as_service(data_dir: &Path) -> Result<UserGuard, CliError> {
+    let dir = data_dir.display();
+    let guard = service_user::act_as_owner(data_dir).map_err(|e| CliError::usage(format!("{dir}: {e}")))?;
+    match data_dir.try_exists() {
+        Err(e) if guard.is_active() && e.kind() == std::io::ErrorKind::PermissionDenied => Err(CliError::usage(
+            format!("root uses {dir} as its owner, who cannot reach it; mount it in another place with mount --bind"),
+        )),
+        _ => Ok(guard),
+    }
 }
 
 fn print_warnings(warnings: &[Warning]) {

@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::cloud_client::http_url;
+use super::cloud_client::{escape_control, http_url};
 use super::command::gateway_status;
 use super::doctor::{STATUS_CONFIG_HELP, status_config};
-use super::{CliError, ConfigArgs, local_process, print, print_warnings, service_env};
+use super::{CliError, ConfigArgs, act_as_service, local_process, print, print_warnings, service_env};
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, OfflineOutbox, inspect};
+use tidegate_storage::service_user::UserGuard;
 
 /// CloudEvents 1.0 extension attribute that records the lane of an exported event.
 const LANE_ATTRIBUTE: &str = "tglane";
@@ -75,12 +76,13 @@ impl DataDirArgs {
     }
 
     /// Opens the outbox of a stopped gateway. No other process can use the outbox while it is open.
-    fn open_offline(&self) -> Result<(EdgeConfig, OfflineOutbox), CliError> {
+    fn open_offline(&self) -> Result<(EdgeConfig, OfflineOutbox, UserGuard), CliError> {
         let config = self.config()?;
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
+        let service = act_as_service(&config.node.data_dir)?;
         let stopped = OfflineOutbox::open(&config.node.data_dir, codec).map_err(CliError::temporary)?;
         let stopped = stopped.ok_or_else(|| no_outbox(&config.node.data_dir))?;
-        Ok((config, stopped))
+        Ok((config, stopped, service))
     }
 }
 
@@ -138,6 +140,7 @@ pub fn render_status(config: &EdgeConfig) -> String {
 
 fn read_status(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError> {
     let dir = data_dir.unwrap_or(&config.node.data_dir);
+    let _service = act_as_service(dir)?;
     if matches!(dir.try_exists(), Ok(false)) {
         let dir = dir.display();
         let remedy = "a gateway creates it on its first start, so check --data-dir or --config";
@@ -209,7 +212,7 @@ fn table(status: &Value) -> String {
         }
         for (what, field) in [("rejecting events", &lane["refusing"]), ("last error", &lane["link"]["last_error"])] {
             if let Some(reason) = field.as_str() {
-                out += &format!("  {what}: {reason}\n");
+                out += &format!("  {what}: {}\n", escape_control(reason));
             }
         }
         let lost = lane["lost"].as_object().into_iter().flatten().map(|(reason, events)| format!("{events} {reason}"));
@@ -234,7 +237,7 @@ fn wear(wear: &Value) -> String {
 fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
-        Value::String(s) => s.clone(),
+        Value::String(s) => escape_control(s),
         other => other.to_string(),
     }
 }

@@ -172,7 +172,7 @@ fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Valu
 fn read(what: &SelectionArgs) -> Result<(), CliError> {
     let cloud = what.at.client()?;
     let (location, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
-    let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), io::stdout().lock());
+    let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), super::terminal::data_output());
     let broken = |e: io::Error| {
         let replay = cloud.get(&location).unwrap_or_default();
         let why = replay["problem"].as_str().map_or_else(|| e.to_string(), str::to_owned);

@@ -199,7 +199,7 @@ fn stage(rollout: &Value) -> String {
 pub fn describe(rollout: &Value) -> String {
     let mut out = format!("{}: {}\n", text(rollout, "id"), progress_line(rollout));
     let mut add = |text: String| {
-        let _ = writeln!(out, "  {text}"); // writing to a string cannot fail
+        let _ = writeln!(out, "  {}", super::cloud_client::escape_control(&text)); // writing to a string cannot fail
     };
     if let Some(why) = rollout["stage"]["aborted"]["reason"].as_str().filter(|why| !why.is_empty()) {
         add(format!("aborted: {why}"));

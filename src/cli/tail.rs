@@ -13,6 +13,7 @@ use ureq::Agent;
 use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control, unreachable_error};
 use super::interrupt::{self, Outcome};
 use super::{CliError, http_agent};
+use tidegate_common::sys::text::{escape, escape_lines};
 
 /// Timeout for connecting and for receiving the response headers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +109,7 @@ impl StreamFollower {
         let url = url_of(&cloud, &args);
         // Try without a token if the local one is unavailable. If the cloud requires it, its response says so.
         let token = token.ok().flatten();
-        let agent = http_agent::builder()
+        let agent = http_agent::builder(&url)
             .tls_config(tls)
             .timeout_connect(Some(RESPONSE_TIMEOUT))
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
@@ -223,7 +224,7 @@ impl StreamFollower {
     fn event(&self, json: &str, out: &mut dyn Write) -> io::Result<()> {
         let text = match serde_json::from_str::<Event<'_>>(json) {
             Ok(event) if !self.args.json => Cow::Owned(truncate(&event.line(), self.width)),
-            _ => Cow::Borrowed(json),
+            _ => escape_lines(json),
         };
         writeln!(out, "{text}")?;
         out.flush()
@@ -242,7 +243,7 @@ fn url_of(cloud: &str, args: &TailArgs) -> String {
 
 fn note(notes: &mut dyn Write, text: &str) {
     // A failed write to stderr cannot be reported anywhere.
-    let _ = writeln!(notes, "tidegate tail: {text}");
+    let _ = writeln!(notes, "tidegate tail: {}", escape(text));
 }
 
 fn skipped(data: &str) -> String {

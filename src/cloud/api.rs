@@ -41,7 +41,9 @@ use super::replay::Replays;
 use super::stream::LiveStream;
 use tidegate_common::console::Page;
 use tidegate_common::listen::{BindError, BoundListener};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::{self, Metrics};
+use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::digest::sha256;
@@ -101,7 +103,15 @@ pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
             let connected = handle_connection(stream, peer.ip(), permit, shared.clone(), group.clone());
             group.spawn_contained("cloud connection", connected);
         };
-        listener.accept(ConnectionLimit::new(CONNECTIONS_MAX), &stopping, &Counter::default(), accepted).await
+        listener
+            .accept(
+                ConnectionLimit::new(CONNECTIONS_MAX),
+                Limit::ApiConnections,
+                &stopping,
+                &Counter::default(),
+                accepted,
+            )
+            .await
     });
 }
 
@@ -156,6 +166,9 @@ where
         }
     };
     if let Err(error) = ended {
+        if error.is_parse_too_large() {
+            refusals::report(Limit::HttpHead, peer.from.to_canonical());
+        }
         tracing::debug!(%error, "connection ended");
     }
 }
@@ -174,7 +187,8 @@ fn routes(
             let (shared, held) = (shared.clone(), slot.clone());
             async move {
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
-                respond(shared, request, body).await.unwrap_or_else(|problem| problem.response())
+                let answer = respond(shared, request, body).await;
+                answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response)
             }
         },
     );
@@ -298,7 +312,7 @@ fn get(
         }
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
         ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
-        ["readyz"] => ready(shared),
+        ["readyz"] => ready(shared, request),
         ["metrics"] => metrics_text(shared),
         ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
         _ => Err(no_handler(authorized)),
@@ -319,6 +333,7 @@ struct Status {
     listeners: usize,
     lanes: Vec<LaneStatus>,
     control: StatusView,
+    refused: Vec<RefusalSummary>,
 }
 
 impl Status {
@@ -331,14 +346,19 @@ impl Status {
             listeners: shared.live.listeners(),
             lanes,
             control: shared.control.status(),
+            refused: refusals::summaries(),
         }
     }
 }
 
-fn ready(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
+/// Handles `/readyz`. The reasons name addresses and paths, so only a client that may read `/v1/status` gets them.
+fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response, Problem> {
     let status = Status::of(shared);
     if status.ready {
         return Ok(json(StatusCode::OK, &serde_json::json!({"status": "ready"})));
+    }
+    if !shared.access.may_view(request) {
+        return Err(Problem::unavailable("not every lane is being stored; send a viewer's token to see the reason"));
     }
     let reasons = status.lanes.iter().filter(|lane| !lane.ready).map(|lane| {
         let problems: Vec<_> = lane.problems.iter().map(|(part, p)| format!("{part}: {}", p.text)).collect();

@@ -136,7 +136,7 @@ mod tests {
             "[log]\nlevel = \"debug\"\n",
             "[uplink]\npulsar = [\"pulsar+ssl://broker.example.com\", \"pulsar+ssl://eu.example.com:7\"]\n",
             "[outbox]\nmax_bytes = \"100MiB\"\ndurability = \"disk\"\n",
-            "[[bridge]]\nname = \"b\"\nurl = \"mqtts://b\"\nuser_name = \"u\"\npassword_file = \"/p\"\n",
+            "[[bridge]]\nname = \"b\"\nurl = \"mqtts://b.example.com\"\nuser_name = \"u\"\npassword_file = \"/p\"\n",
         ] {
             assert_eq!(reasons(EXAMPLE, good), [""; 0], "{good}");
         }
@@ -148,6 +148,9 @@ mod tests {
             ("[uplink]\npulsar = [\"pulsar+ssl://evil.example\"]", "evil.example is not one of our hosts"),
             // A name that only looks like ours.
             ("[uplink]\npulsar = [\"pulsar+ssl://evilexample.com\"]", "evilexample.com is not one of our hosts"),
+            ("[uplink]\nstandby = [\"w pulsar://w.example.com\"]", "uplink.standby: pulsar://w.example.com:6650 has no TLS"),
+            ("[[bridge]]\nname = \"b\"\nurl = \"mqtt://b.example.com\"", "has no TLS; write mqtts://"),
+            ("[trace]\notlp = \"http://example.com\"", "has no TLS; write https://"),
             ("[outbox]\nmax_bytes = 104857599", "outbox.max_bytes is less than 100 MiB"),
             ("[outbox]\ndurability = \"os\"", "outbox.durability must stay \"disk\""),
             ("[identity]\nmode = \"open\"", "identity.mode must not be \"open\""),

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::lane_monitor::{LaneMonitor, LaneStatus};
 use super::{StartError, api};
 use tidegate_common::listen::BoundListener;
+use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::refusals;
 use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
@@ -46,6 +48,7 @@ async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), A
     let metrics = Metrics::of_process(&clock);
     spans::start(&spans, collector(&config, address.port()), &clock, &metrics);
     let monitors = super::start(&tasks, &config, listener, clock, &metrics)?;
+    refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
     tracing::info!(pulsar = config.pulsar.service, http = %address, version = env!("CARGO_PKG_VERSION"), "cloud started");
     // The service is ready once the API listens. A Pulsar outage shows in the status line and is no reason for a
     // restart.

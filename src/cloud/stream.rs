@@ -26,7 +26,9 @@ use tokio_util::sync::CancellationToken;
 pub use self::filter::{Filter, FilterInput};
 use self::ring::{EncodedEvent, EventRing};
 pub use self::ring::{StreamPosition, Transport};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::refusals;
 use tidegate_common::sys::{limits, random};
 
 pub mod encrypted;
@@ -176,6 +178,7 @@ impl LiveStream {
         self.0.metrics.listeners.inc();
         let resumed = after.filter(|position| ring.is_valid_position(*position));
         Ok(Subscription {
+            peer: None,
             live: self.clone(),
             wire,
             filter,
@@ -263,6 +266,8 @@ impl fmt::Debug for AccessRecheck {
 /// One subscriber's filter and position in the live stream.
 #[derive(Debug)]
 pub struct Subscription {
+    /// The subscriber's address, to report it if it is too slow.
+    pub peer: Option<std::net::IpAddr>,
     live: LiveStream,
     wire: Transport,
     filter: Filter,
@@ -330,6 +335,7 @@ impl Subscription {
 
     fn count_dropped(&self) {
         self.live.0.metrics.dropped.inc();
+        refusals::report(Limit::SubscriberLag, self.peer.map(|peer| peer.to_string()).unwrap_or_default());
     }
 
     /// Returns whether the process is shutting down.
@@ -356,7 +362,6 @@ impl Subscription {
             out.push_back(self.wire.notice(name, self.at, &format!("{{\"skipped\":{skipped}}}")));
             if is_too_slow {
                 self.count_dropped();
-                tracing::info!("disconnecting a live stream subscriber that is too slow");
                 return false;
             }
         }

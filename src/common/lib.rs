@@ -3,6 +3,7 @@
 
 pub mod console;
 pub mod event;
+pub mod json;
 pub mod listen;
 pub mod observe;
 #[cfg(any(test, feature = "testing"))]

@@ -2,15 +2,20 @@
 //! the process runs out of file descriptors.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener as StdListener};
+use std::net::{SocketAddr, TcpListener as StdListener};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+use crate::observe::limit::Limit;
+use crate::observe::refusals;
 use crate::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use crate::sys::limits;
 use crate::sys::watchdog::WatchedWork;
@@ -26,6 +31,9 @@ const FILES_RESERVED: u64 = 512;
 /// Initial backoff after a persistent `accept` error. The delay doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Time for which all connection slots must be taken before a waiting client counts as refused.
+const FULL_FOR: Duration = Duration::from_millis(10);
 
 /// Minimum interval between two log lines about `accept` errors.
 const LOG_EVERY: Duration = Duration::from_secs(10);
@@ -82,10 +90,11 @@ impl BoundListener {
     }
 
     /// Accepts connections until `stopping` is canceled. Passes each one to the `connection` callback, with a permit
-    /// that counts it toward `limit`.
+    /// that counts it toward `limit`. Clients that must wait or are turned away are reported under `reported_as`.
     pub async fn accept(
         self,
         limit: Arc<ConnectionLimit>,
+        reported_as: Limit,
         stopping: &CancellationToken,
         errors: &Counter,
         mut connection: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
@@ -94,7 +103,14 @@ impl BoundListener {
         let (work, mut backoff) = (WatchedWork::new(format!("accepting {}", self.protocol)), AcceptBackoff::default());
         let next = || async {
             // Acquire the permit first, so that a connection that cannot be served stays in the kernel's backlog.
-            let free = limit.acquire().await;
+            let free = tokio::select! {
+                biased;
+                free = limit.acquire() => free,
+                Ok(()) = client_waits(&socket) => {
+                    refusals::report(reported_as, format_args!("clients that wait at {}", self.local));
+                    limit.acquire().await
+                }
+            };
             (free, socket.accept().await)
         };
         loop {
@@ -113,7 +129,7 @@ impl BoundListener {
                         }
                         None => {
                             errors.inc();
-                            backoff.log_over_share(peer.ip(), self.protocol);
+                            refusals::report(reported_as, peer.ip().to_canonical());
                         }
                     }
                 }
@@ -128,6 +144,13 @@ impl BoundListener {
             }
         }
     }
+}
+
+/// Completes when a connection is in the kernel's backlog, without accepting it.
+async fn client_waits(socket: &TcpListener) -> io::Result<()> {
+    tokio::time::sleep(FULL_FOR).await;
+    let copy = AsyncFd::with_interest(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
+    copy.readable().await.map(drop)
 }
 
 /// Sets the socket options of an accepted connection. Errors are ignored because the options only affect timing.
@@ -210,19 +233,11 @@ struct AcceptBackoff {
     pause: Option<Duration>,
     logged: Option<Instant>,
     suppressed: u64,
-    share_logged: Option<Instant>,
 }
 
 impl AcceptBackoff {
     fn reset(&mut self) {
         self.pause = None;
-    }
-
-    fn log_over_share(&mut self, source: IpAddr, protocol: &str) {
-        if self.share_logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            tracing::warn!(%source, "rejecting {protocol} connections from this address because it already has too many open connections");
-            self.share_logged = Some(Instant::now());
-        }
     }
 
     fn pause_after(&mut self, e: &io::Error, protocol: &str) -> Option<Duration> {
@@ -271,7 +286,7 @@ mod tests {
             given_up = Some((socket.tcp_user_timeout().unwrap(), socket.keepalive().unwrap()));
             stopping.cancel();
         };
-        let accepting = bound.accept(ConnectionLimit::new(1), &stopping, &errors, accepted);
+        let accepting = bound.accept(ConnectionLimit::new(1), Limit::HttpConnections, &stopping, &errors, accepted);
         let (client, ended) = tokio::join!(TcpStream::connect(address), accepting);
         assert!(client.is_ok() && ended.is_ok());
         assert_eq!(given_up, Some((Some(Duration::from_secs(60)), true)));

@@ -121,6 +121,7 @@ impl EdgeConfig {
             max_body: new.http.max_body,
             max_inflated: new.http.max_inflated,
             max_batch: new.http.max_batch,
+            allowed_hosts: new.http.allowed_hosts,
             dapr_pubsubs: new.http.dapr_pubsubs,
             ..self.http
         };

@@ -10,7 +10,7 @@ use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
 use super::env::Env;
 use super::key_text::{RevokedId, TrustedKey};
 use super::log::Log;
-use super::names::{ACCESS_KEY, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
+use super::names::{ACCESS_KEY, HOST_NAME, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
 use super::problem::{ConfigErrors, Warning};
 use super::reader::{ConfigReader, OtherMode, TableReader};
 use super::secret::Secret;
@@ -93,9 +93,14 @@ section! {
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8900)), key(Address);
         /// Maximum number of concurrent subscribers to the live event stream. A low open file limit reduces it.
         max_listeners: usize = 100_000, key(Count(1, 1_000_000));
-        /// Whether read-only API requests are allowed without credentials. If `false`, they need a token from
-        /// `control.operators_file` with at least the viewer role.
-        anonymous_view: bool = true, key(Flag);
+        /// Whether events, gateways, metrics and the audit can be read without a token. `true` allows it to anyone who
+        /// can reach the port, so use it only on a closed network. `false` allows it to nobody. If not set, only
+        /// programs on this machine need no token. See docs/operators.md.
+        anonymous_view: Option<bool> = None, key(Optional(Flag)).example("false");
+        /// DNS names under which browsers may use this server over plain HTTP without a credential. IP addresses, names
+        /// without a dot and names in .local or .internal need no entry. Once a name is listed, programs without a
+        /// credential must also use a listed name to read anything but health and metrics. See docs/security.md.
+        allowed_hosts: Vec<String> = Vec::new(), key(List(HOST_NAME, 64)).example("[\"cloud.plant.example\"]");
         /// Maximum number of API requests per second from one client address. 0 means no limit.
         max_requests: u32 = 1000, key(Count(0, 1_000_000));
     }

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use super::cloud::{
-    ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Lane, Models, PostgresSink, Pulsar, Sink, Trace,
+    ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Http, Lane, Models, PostgresSink, Pulsar, Sink, Trace,
 };
+use super::edge::ClientCertificates;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::table::Section;
@@ -19,6 +20,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     clusters(config, reader);
     sinks(&config.sinks, reader);
     control(&config.control, reader);
+    exposure(config, reader);
     super::device_rules::check_tls_keys(&config.tls, reader);
     readable::<Models>(None, "ca_file", config.models.ca_file.as_deref(), reader);
     let Trace { otlp, token_file, ca_file } = &config.trace;
@@ -34,6 +36,41 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
         are_optional: false,
     }
     .check::<Pulsar>(reader);
+}
+
+/// Warns if other machines can reach the API, and the configuration does not say who may read or has no certificate.
+///
+/// These are no errors, because a cloud that does not start after an upgrade stores no events.
+fn exposure(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
+    let (address, listen) = (config.http.listen, KeyPath::of::<Http>("listen"));
+    if address.ip().to_canonical().is_loopback() {
+        return;
+    }
+    match config.http.anonymous_view {
+        None => {
+            let text = format!(
+                "{address} can be reached by other machines, which need a token to read events and metrics; set \
+                 http.anonymous_view = false and list the readers in control.operators_file, or \
+                 http.anonymous_view = true on a closed network"
+            );
+            reader.warn(listen, text);
+        }
+        Some(true) if config.tls.client_certificates != ClientCertificates::Required => {
+            let text = format!(
+                "is true, so anyone who can reach {address} can read all events; unless the network is closed, write \
+                 false and list the readers in control.operators_file"
+            );
+            reader.warn(KeyPath::of::<Http>("anonymous_view"), text);
+        }
+        Some(_) => {}
+    }
+    if config.tls.certificate_file.is_none() {
+        let text = format!(
+            "{address} has no TLS, so tokens and events cross the network unencrypted; set tls.certificate_file and \
+             tls.key_file, which \"tidegate keys server\" creates"
+        );
+        reader.warn(listen, text);
+    }
 }
 
 /// Checks that the files in `[control]` are readable and that its settings are consistent.

@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 
-use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, Lane, Mapping, Mqtt, Tls};
-use super::filter::{Filter, is_several, name_of};
+use super::edge::{
+    Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, IdentityMode, Lane, Mapping, Mqtt, Tls,
+};
+use super::filter::{Filter, is_several, level_named, name_of};
 use super::presets;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::{check_unique_names, collide};
@@ -14,6 +16,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     ports(config, reader);
     certificates(config, reader);
     identity_mode(config, reader);
+    credentials_without_tls(config, reader);
     mappings(config, reader);
     bridges(config, reader);
     command_topics(&config.commands, reader);
@@ -112,6 +115,29 @@ fn identity_mode(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     }
 }
 
+/// Warns about each listener on which other machines would send their credentials unencrypted.
+fn credentials_without_tls(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
+    let identity = &config.identity;
+    let has_credentials = identity.devices_file.is_some() || identity.jwt_key_file.is_some();
+    if identity.mode != Some(IdentityMode::Required) && !has_credentials {
+        return;
+    }
+    for (key, address, with_tls) in [
+        (KeyPath::of::<Http>("listen"), Some(config.http.listen), "http.tls_listen"),
+        (KeyPath::of::<Mqtt>("listen"), config.mqtt.listen, "mqtt.tls_listen"),
+        (KeyPath::of::<Mqtt>("ws_listen"), config.mqtt.ws_listen, "mqtt.wss_listen"),
+    ] {
+        if let Some(address) = address.filter(|address| !address.ip().is_loopback() && !reader.has_error(key)) {
+            let text = format!(
+                "{address} has no TLS, so tokens and passwords cross the network unencrypted; let devices use \
+                 {with_tls}, and write 127.0.0.1:{} here",
+                address.port()
+            );
+            reader.warn(key, text);
+        }
+    }
+}
+
 fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Lane>() {
         return;
@@ -136,6 +162,9 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
                 reader.error(key(name), why);
             }
         }
+        if config.identity.mode == Some(IdentityMode::Required) {
+            foreign_subject(mapping, index, reader);
+        }
         if let Some(preset) = mapping.preset {
             of_presets.extend(expanded.iter().map(|target| (preset, Filter::new(&target.topic))));
         } else if let Some((preset, _)) = of_presets.iter().find(|(_, filter)| filter.matches(&mapping.topic)) {
@@ -144,6 +173,26 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
             reader.warn(key("topic"), text);
         }
     }
+}
+
+/// Warns if a mapping's subject need not be the sender's name, because versions up to 0.2.0 stored it unchecked.
+///
+/// `tidegate check` judges the subject `{device}`, which depends on the devices file.
+fn foreign_subject(mapping: &Mapping, index: usize, reader: &mut ConfigReader<'_>) {
+    let key = |name| KeyPath::in_table::<Mapping>(index, name);
+    let Some(subject) = mapping.subject.as_deref().filter(|_| mapping.upstream && mapping.preset.is_none()) else {
+        return;
+    };
+    let is_sender = |name| subject == format!("{{{name}}}") && level_named(&mapping.topic, name).is_none();
+    if subject == "{device}" || is_sender("sender") || is_sender("user") || reader.is_set(key("verify_subject")) {
+        return;
+    }
+    let text = format!(
+        "{subject:?} is stored as \"SENDER/{subject}\" unless it is the sender's name or in its speaks_for; add \
+         verify_subject = true to this [[mapping]] to accept that, or verify_subject = false to let every sender use \
+         these subjects"
+    );
+    reader.warn(key("subject"), text);
 }
 
 /// Validates the topic settings of one `[[mapping]]` table. Returns `None` if any of them is invalid.

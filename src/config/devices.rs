@@ -10,7 +10,9 @@ use super::secret::Secret;
 use super::table::{key, section};
 use super::units::{GIB, KIB, MIB};
 use super::urls::MQTT_URL;
-use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time};
+use super::value_types::{
+    Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
+};
 use tidegate_common::security::server;
 pub use tidegate_common::security::server::{ClientCertificates, TlsVersion};
 
@@ -194,6 +196,10 @@ section! {
         /// Topic filters that no client may subscribe to, even in open mode. Broader subscriptions are accepted but
         /// receive no messages from these topics.
         deny_subscribe: Vec<String> = Vec::new(), key(List(TopicFilter, 64)).example("[\"secret/#\"]");
+        /// Whether a device may join any shared subscription on topics that it may read, and so take messages from the
+        /// other members. If false, it needs an entry such as "$share/workers/site/jobs" in its `subscribe` list in the
+        /// devices file, except on its own topics. Has no effect in open mode.
+        join_any_group: bool = true, key(Flag);
         /// Maximum number of concurrent connections per device, HTTP and MQTT together.
         max_connections: usize = 16, key(Count(1, 1_000_000));
         /// Maximum number of events per second from one device. 0 means no limit. Above the limit, HTTP requests get
@@ -206,10 +212,10 @@ section! {
         total_events_per_second: u64 = 0, key(Count(0, 10_000_000));
         /// Maximum number of bytes per second from all devices together. 0 means no limit.
         total_bytes_per_second: u64 = 0, key(Size(0, 64 * GIB));
-        /// Number of failed logins after which a client address is locked out for one second. Each further failure
-        /// doubles the lockout, up to `lockout_max`.
+        /// Number of failed logins after which a user name is locked out at one client address for one second. Each
+        /// further failure doubles the lockout, up to `lockout_max`. Valid tokens, JWTs and certificates always work.
         lockout_after: u32 = 5, key(Count(1, 1000));
-        /// Maximum time for which a client address is locked out after failed logins.
+        /// Maximum time for which a user name is locked out at one address after failed logins.
         lockout_max: Duration = Duration::from_secs(300), key(Time(SECOND, DAY));
         /// Maximum disk space for the audit log of denied access, which is stored in node.data_dir/audit.
         audit_bytes: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
@@ -260,8 +266,9 @@ section! {
         /// {device} level of the topic, or else the name of the sending device, or else the topic.
         subject: Option<String> = None, key(Optional(Text(1024))).example("\"{plant}.{device}\"");
         /// Whether `subject` is checked against the sender's name and `speaks_for`. A subject that the sender may not use
-        /// gets its name in front, as in "hub/press-7". If false, the permission to publish to the topic is enough.
-        verify_subject: bool = false, key(Flag).default_note("false, and true in a preset");
+        /// gets its name in front, as in "hub/press-7". If false, every device that may publish to the topic can
+        /// speak as any subject that the mapping yields.
+        verify_subject: bool = true, key(Flag);
         /// Whether the levels that the topic's # matches are URL-encoded properties, such as "a=1&b=2". They become
         /// attributes of the event.
         topic_properties: bool = false, key(Flag);
@@ -353,7 +360,7 @@ section! {
         /// Password for the remote broker. Prefer `password_file`, which keeps the secret out of this file.
         password: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
         /// File that contains the password for the remote broker, reread for every connection.
-        password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge-password\"");
+        password_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/bridge-password\"");
         /// PEM file with the CA certificates used to verify an `mqtts://` broker. If not set, the public CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge-ca.pem\"");

@@ -101,6 +101,11 @@ impl Document {
         }
     }
 
+    /// Returns whether a byte offset is in the pushed document.
+    pub(super) fn is_pushed(&self, offset: usize) -> bool {
+        offset >= self.pushed_start()
+    }
+
     /// Returns the error location for a problem that concerns the whole configuration file rather than one line.
     pub(super) fn file_location(&self) -> SourceLocation {
         self.base.name.clone().map_or(SourceLocation::Default, SourceLocation::File)

@@ -17,7 +17,7 @@ pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
 pub use super::models::{Model, Models};
-use super::names::{LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
+use super::names::{HOST_NAME, LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
 use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
 use super::reader::{ConfigReader, OtherMode};
@@ -28,7 +28,7 @@ pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
 use super::units::{GIB, KIB, MIB, TIB};
-use super::urls::SERVICE_URL;
+use super::urls::{SERVICE_URL, ServerPattern};
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
@@ -120,6 +120,10 @@ section! {
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8800)), key(Address);
         /// Address and port for HTTPS. Requires a certificate in `[tls]`.
         tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:8843\"");
+        /// DNS names under which browsers may use this server over plain HTTP without a credential. IP addresses, names
+        /// without a dot and names in .local or .internal need no entry. Once a name is listed, programs without a
+        /// credential must also use a listed name to read anything but health and metrics. See docs/security.md.
+        allowed_hosts: Vec<String> = Vec::new(), key(List(HOST_NAME, 64)).example("[\"*.plant.example\"]");
         /// Maximum number of concurrent HTTP connections. Further connections wait in the kernel's listen queue.
         max_connections: usize = 10_240, key(Count(1, 1_000_000));
         /// Timeout for receiving the headers of a request. It is also the idle timeout: a client keeps its connection
@@ -342,6 +346,14 @@ section! {
         controller_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// IDs of signing keys that are never trusted, even if a keyring lists them.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
+        /// Further files that a pushed document may name. Without an entry here, a key in a document can name only the
+        /// file that the same key names in this configuration. Whoever signs documents can make the gateway read them.
+        allowed_files: Vec<PathBuf> = Vec::new(), key(List(FilePath, 256)).example("[\"/etc/tidegate/next-ca.pem\"]");
+        /// Further servers to which a pushed document may send this gateway's tokens and passwords. Without an entry
+        /// here, each goes only to the addresses that this configuration uses it for. Scheme and port must match, and
+        /// `*.` stands for all subdomains.
+        allowed_servers: Vec<String> = Vec::new(),
+            key(List(ServerPattern, 256)).example("[\"pulsar+ssl://*.example.com\"]");
         /// Time limit for testing a configuration pushed from the cloud. It is reverted unless the gateway connects to
         /// Pulsar and gets an event confirmed within this time.
         trial_timeout: Duration = Duration::from_secs(85),
@@ -413,18 +425,21 @@ impl EdgeConfig {
 
     pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let root = document.parse().map_err(ConfigErrors::new)?;
-        Self::read_by(ConfigReader::new(document, &root, env), env)
+        let mut reader = ConfigReader::new(document, &root, env);
+        Self::read_keys(&mut reader).validate(reader, env)
     }
 
-    pub(super) fn read_by(mut reader: ConfigReader<'_>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let config = Self::read_sections(&mut reader, env);
+    /// Completes the result of [`Self::read_keys`], and checks the files and the rules that involve several keys.
+    pub(super) fn validate(self, mut reader: ConfigReader<'_>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+        let config = Self::apply_rules(self, &mut reader, env);
         let other =
             OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: super::cloud::variables() };
         reader.finish(config, &other)
     }
 
-    fn read_sections(reader: &mut ConfigReader<'_>, env: &Env) -> Self {
-        let mut config = Self {
+    /// Parses each key on its own. Opens no file.
+    pub(super) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
+        Self {
             node: reader.section(),
             http: reader.section(),
             mqtt: reader.section(),
@@ -443,7 +458,10 @@ impl EdgeConfig {
             model: reader.tables(Model::NAME, |fields| Some(Model::read(fields))).unwrap_or_default(),
             trace: reader.section(),
             log: reader.section(),
-        };
+        }
+    }
+
+    fn apply_rules(mut config: Self, reader: &mut ConfigReader<'_>, env: &Env) -> Self {
         edge_rules::default_node_id(&mut config.node, reader, env);
         let first = reader.problem_count();
         edge_rules::check(&config, reader);

@@ -7,6 +7,7 @@
 mod changes;
 pub mod cloud;
 mod cloud_rules;
+mod confinement;
 mod device_rules;
 mod devices;
 pub mod diff;

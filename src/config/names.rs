@@ -60,6 +60,18 @@ pub(super) const TABLE_NAME: NameRule = NameRule {
     reserved: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
 };
 
+/// Naming rule for the entries of `http.allowed_hosts`.
+pub(super) const HOST_NAME: NameRule = NameRule {
+    max_len: 253,
+    allowed: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*'),
+    rule: "a host name without scheme and port, such as gw.plant.example or *.plant.example",
+    reserved: |name| {
+        let is_label = |label: &str| !label.is_empty() && !label.contains('*');
+        let is_valid = name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label);
+        (!is_valid).then_some("has an empty part, or a * that is not the first of several parts")
+    },
+};
+
 pub(super) const REGION: NameRule = NameRule {
     max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-',

@@ -4,18 +4,20 @@
 //! each replaced as a whole. All other keys keep the values from the local file and environment.
 //!
 //! A document must never cut the gateway off from further configuration. A [`Rule`] per section therefore protects the
-//! gateway's identity, listeners, trusted keys and data directory, and an uplink without addresses is rejected.
+//! gateway's identity, listeners, trusted keys and data directory, and an uplink without addresses is rejected. `confinement`
+//! limits the files and servers that a document may name.
 
 use std::collections::BTreeSet;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::confinement;
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
 use super::problem::{ConfigErrors, Problem, Warning};
-use super::reader::{ConfigReader, OtherMode, bare};
+use super::reader::{ConfigReader, OtherMode, UNLESS_RESOLVED, bare};
 use super::renamed::{current_name, spellings};
 use super::table::{Section, key, section, variable};
 use super::value_types::{Count, Instant, Optional};
@@ -28,6 +30,8 @@ pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// Maximum version number of a pushed configuration: the largest integer that every JSON parser represents exactly (RFC
 /// 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
+
+const ONLY_EXEMPT: &str = "stays in effect because an earlier version accepted it, but a new document would be rejected";
 
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
@@ -127,6 +131,9 @@ impl Header {
 pub enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
     Local,
+    /// Like `Local`, for a document that this gateway accepted before Tidegate limited the files and servers of
+    /// documents. Exceeding those limits is only a warning, so that an upgrade does not stop delivery.
+    Exempt,
     /// The configuration is for another machine, so its file paths and local settings cannot be checked.
     Remote,
 }
@@ -161,8 +168,23 @@ pub(super) fn read(
         problems.extend_from_slice(errors.problems());
         Header::default()
     });
-    let reader = ConfigReader::new(&both, &root, env).files(file_checks).with_problems(problems, warnings);
-    let (config, warnings) = EdgeConfig::read_by(reader, env)?;
+    let local_root = both.parse().map_err(ConfigErrors::new)?;
+    let mut local = ConfigReader::new(&both, &local_root, env);
+    let downlink = EdgeConfig::read_keys(&mut local).downlink;
+    let mut reader = ConfigReader::new(&both, &root, env).with_problems(problems, warnings);
+    let config = EdgeConfig::read_keys(&mut reader);
+    let violations = confinement::violations(reader.references(), local.references(), &downlink);
+    // Do not even open a forbidden file: the error would tell the cloud whether it exists.
+    let is_refused = file_checks == FileChecks::Local && !violations.is_empty();
+    for (key, text) in violations {
+        match file_checks {
+            FileChecks::Local => reader.error(key, text),
+            FileChecks::Exempt => reader.warn(key, format!("{ONLY_EXEMPT}: {text}")),
+            FileChecks::Remote => reader.warn(key, format!("{UNLESS_RESOLVED}: {text}")),
+        }
+    }
+    let reader = reader.files(if is_refused { FileChecks::Remote } else { file_checks });
+    let (config, warnings) = config.validate(reader, env)?;
     Ok(OverlaidConfig { config, header, sets, warnings })
 }
 

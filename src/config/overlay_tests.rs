@@ -18,6 +18,7 @@ fn own() -> String {
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
          [downlink]\nroot_keys = [\"{}\"]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\nrevoked = [\"0123456789abcdef\"]\n\
+         allowed_files = [\"/nowhere/ca.pem\"]\nallowed_servers = [\"pulsar+ssl://a\"]\n\
          [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n",
         key(2),
         key(3),

@@ -4,8 +4,9 @@
 
 use super::device_rules::check_template;
 use super::document::Document;
-use super::edge::Mapping;
+use super::edge::{EdgeConfig, Mapping};
 use super::env::Env;
+use super::filter::name_of;
 use super::reader::{ConfigReader, KeyPath};
 use super::table::Section;
 
@@ -30,6 +31,30 @@ presets!(
     "telegraf"
 );
 
+/// ThingsBoard's topics on which all devices both send to the server and listen to it.
+const THINGSBOARD_TWO_WAY: [&str; 6] = [
+    "v1/devices/me/attributes",
+    "v1/devices/me/rpc/request/+",
+    "v2/a",
+    "v2/r/req/+",
+    "v1/gateway/attributes",
+    "v1/gateway/rpc",
+];
+
+impl EdgeConfig {
+    /// Returns the topic filters whose messages no subscriber receives: `identity.deny_subscribe`, and the topics of a
+    /// preset on which a device would take another device's message for one from its server.
+    pub fn hidden_topics(&self) -> Vec<String> {
+        let thingsboard = self.mappings.iter().filter(|mapping| mapping.preset == Some("thingsboard"));
+        let bases = thingsboard.filter_map(|mapping| mapping.topic.strip_suffix(THINGSBOARD_TWO_WAY[0]));
+        let two_way = bases.flat_map(|base| {
+            let levels: Vec<_> = base.split('/').map(|level| name_of(level).map_or(level, |_| "+")).collect();
+            THINGSBOARD_TWO_WAY.map(|topic| levels.join("/") + topic)
+        });
+        self.identity.deny_subscribe.iter().cloned().chain(two_way).collect()
+    }
+}
+
 /// Expands a `[[mapping]]` table that names a preset into that preset's mappings. Other tables are returned unchanged.
 ///
 /// Keys set in the table override those of the preset's upstream mappings. The table's `type` or `subject` template
@@ -40,7 +65,6 @@ pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
     };
     let is_set = |key| reader.is_set(KeyPath::in_table::<Mapping>(index, key));
     for mapping in mappings.iter_mut().filter(|mapping| mapping.upstream) {
-        mapping.verify_subject = true;
         for (own, given) in [(&mut mapping.r#type, &table.r#type), (&mut mapping.subject, &table.subject)] {
             if given.as_deref().is_some_and(|template| check_template(template, &mapping.topic).is_ok()) {
                 own.clone_from(given);
@@ -143,7 +167,7 @@ mod tests {
             let (plain, warnings) = load(&tables.replace("{base}", "b")).unwrap();
             assert_eq!(warnings, "", "{name}");
             let expanded = preset(name, "base_topic = \"b\"");
-            let as_preset = |m: Mapping| Mapping { preset: Some(*name), verify_subject: m.upstream, ..m };
+            let as_preset = |m: Mapping| Mapping { preset: Some(*name), ..m };
             assert_eq!(expanded, in_matching_order(plain.into_iter().map(as_preset).collect()));
             for mapping in expanded.iter().filter(|mapping| mapping.upstream) {
                 assert!(mapping.subject.is_some() || mapping.topic.contains("{device"), "{mapping:?}");

@@ -6,6 +6,7 @@ use std::fmt;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::confinement::{Reference, Resource};
 use super::document::Document;
 use super::env::Env;
 use super::overlay::FileChecks;
@@ -21,6 +22,9 @@ const TABLES_MAX: usize = 32;
 
 /// Maximum number of unknown keys reported per table, which bounds the work for a wrong file.
 const UNKNOWN_MAX: usize = 1000;
+
+/// The start of a warning about a document that is checked without the gateway's local configuration.
+pub(super) const UNLESS_RESOLVED: &str = "unless the gateway's local configuration resolves it";
 
 /// Obsolete keys as (section, key, warning). They are accepted with a warning so that older files still load.
 const RETIRED: [(&str, &str, &str); 1] =
@@ -45,6 +49,11 @@ impl KeyPath {
 
     pub(super) fn in_table<S: Section>(index: usize, key: &'static str) -> Self {
         Self { section: S::NAME, index: Some(index), key }
+    }
+
+    /// Returns whether both keys are in the same table.
+    pub(super) fn is_beside(self, other: Self) -> bool {
+        (self.section, self.index) == (other.section, other.index)
     }
 }
 
@@ -79,6 +88,7 @@ pub(super) struct ConfigReader<'d> {
     headers: BTreeMap<(&'static str, Option<usize>), SourceLocation>,
     sections: Vec<&'static str>,
     variables: Vec<String>,
+    references: Vec<Reference>,
 }
 
 impl<'d> ConfigReader<'d> {
@@ -95,6 +105,7 @@ impl<'d> ConfigReader<'d> {
             headers: BTreeMap::new(),
             sections: Vec::new(),
             variables: Vec::new(),
+            references: Vec::new(),
         }
     }
 
@@ -121,7 +132,7 @@ impl<'d> ConfigReader<'d> {
             self.problems.split_off(first).into_iter().partition(|problem| is_resolvable(self, problem));
         self.problems.extend::<Vec<_>>(problems);
         let soften = |problem: Problem| {
-            let text = format!("unless the gateway's local configuration resolves it: {}", problem.text);
+            let text = format!("{UNLESS_RESOLVED}: {}", problem.text);
             Warning(Problem { text, ..problem })
         };
         self.warnings.extend(Vec::into_iter(softer).map(soften));
@@ -129,7 +140,12 @@ impl<'d> ConfigReader<'d> {
 
     /// Returns whether the files that the configuration names are on this machine.
     pub(super) fn checks_files(&self) -> bool {
-        self.files == FileChecks::Local
+        self.files != FileChecks::Remote
+    }
+
+    /// Returns the files, secrets and servers of all keys that were read so far.
+    pub(super) fn references(&self) -> &[Reference] {
+        &self.references
     }
 
     /// Reads the section `S`. Missing keys, or a missing section, get their defaults.
@@ -337,7 +353,17 @@ impl<'d> TableReader<'_, 'd> {
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let of_file = self.table_value(key, spec);
         let of_env = self.env_value(key, spec);
-        of_env.or(of_file)
+        let is_variable = of_env.is_some();
+        let value = of_env.or(of_file)?;
+        self.record_references(key, spec.kind.resources(&value), is_variable);
+        Some(value)
+    }
+
+    fn record_references(&mut self, key: &'static str, resources: Vec<Resource>, is_variable: bool) {
+        let written = self.table.and_then(|table| find(table, key)).filter(|_| !is_variable);
+        let is_pushed = written.is_some_and(|value| self.reader.document.is_pushed(value.span().start));
+        let key = self.path(key);
+        self.reader.references.extend(resources.into_iter().map(|resource| Reference { key, resource, is_pushed }));
     }
 
     pub(super) fn has(&self, key: &str) -> bool {

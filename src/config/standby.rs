@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::confinement::Resource;
 use super::edge::Uplink;
 use super::names::PULSAR_NAME;
 use super::urls::SERVICE_URL;
@@ -62,6 +63,10 @@ impl ValueType for StandbyUrl {
 
     fn render(&self, value: &Standby) -> Option<String> {
         Some(quoted(&format!("{} {}", value.cluster, value.url)))
+    }
+
+    fn resources(&self, value: &Standby) -> Vec<Resource> {
+        SERVICE_URL.resources(&value.url)
     }
 }
 

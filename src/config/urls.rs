@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
+use super::confinement::Resource;
 use super::value_types::{ValueType, echo};
 
 /// OTLP's default port for HTTP (IANA).
@@ -96,6 +97,44 @@ impl ValueType for ServerUrl {
 
     fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
+    }
+
+    fn resources(&self, value: &String) -> Vec<Resource> {
+        vec![Resource::Server(value.clone())]
+    }
+}
+
+/// Value type for the address of any server that a gateway connects to. The host may start with `*.`.
+pub(super) struct ServerPattern;
+
+impl ValueType for ServerPattern {
+    type Value = String;
+
+    fn expected(&self) -> String {
+        "a server's address such as \"mqtts://10.0.0.5\" or \"pulsar+ssl://*.example.com\"".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        let (scheme, rest) = scheme(text, "pulsar+ssl", "them in the section that uses this server")?;
+        let mut schemes = [SERVICE_URL, MQTT_URL, COLLECTOR_URL].into_iter().flat_map(|url| url.schemes);
+        let Some((_, port)) = schemes.find(|(known, _)| *known == scheme) else {
+            return Err(format!("{} has the scheme {scheme:?}; write {}", echo(text), self.expected()));
+        };
+        let (wildcard, rest) = rest.strip_prefix("*.").map_or(("", rest), |domain| ("*.", domain));
+        authority(text, rest, port).map(|rest| format!("{scheme}://{wildcard}{rest}"))
+    }
+
+    fn render(&self, value: &String) -> Option<String> {
+        Some(format!("{value:?}"))
+    }
+}
+
+/// Returns whether a [`ServerPattern`] matches a [`ServerUrl`]. Scheme and port must be equal.
+pub(super) fn matches_server(pattern: &str, url: &str) -> bool {
+    let (pattern, url) = (pattern.to_ascii_lowercase(), url.to_ascii_lowercase());
+    match pattern.split_once('*') {
+        Some((scheme, domain)) => url.strip_prefix(scheme).is_some_and(|rest| rest.ends_with(domain)),
+        None => pattern == url,
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value as Json;
 use toml::de::DeValue;
 
+use super::confinement::Resource;
 use super::secret::Secret;
 use super::suggest::closest;
 use super::units::{format_duration, format_size, parse_duration, parse_size};
@@ -64,6 +65,11 @@ pub(super) trait ValueType {
         let shown = self.render(value).unwrap_or_default();
         let written = shown.parse::<toml::Value>().ok().and_then(|value| serde_json::to_value(value).ok());
         written.unwrap_or_else(|| Json::from(shown))
+    }
+
+    /// Returns the files, secrets and servers that the value refers to. They limit what a pushed document may set.
+    fn resources(&self, _value: &Self::Value) -> Vec<Resource> {
+        Vec::new()
     }
 }
 
@@ -274,9 +280,14 @@ impl ValueType for FilePath {
     fn render(&self, value: &PathBuf) -> Option<String> {
         Some(quoted(&value.display().to_string()))
     }
+
+    fn resources(&self, value: &PathBuf) -> Vec<Resource> {
+        vec![Resource::File(value.clone())]
+    }
 }
 
-/// Value type for the path of a token file. A token pasted here by mistake is rejected without being quoted.
+/// Value type for the path of a file with a token or password that is sent to a server. A token pasted here by mistake
+/// is rejected without being quoted.
 pub(super) struct TokenFile;
 
 /// A bare file name longer than this is assumed to be a token. Even the shortest JSON Web Tokens are longer.
@@ -298,6 +309,10 @@ impl ValueType for TokenFile {
 
     fn render(&self, value: &PathBuf) -> Option<String> {
         FilePath.render(value)
+    }
+
+    fn resources(&self, value: &PathBuf) -> Vec<Resource> {
+        vec![Resource::SecretFile(value.clone())]
     }
 }
 
@@ -325,6 +340,10 @@ impl ValueType for SecretText {
 
     fn comparison_key(&self, value: &Secret) -> Option<String> {
         Some(value.reveal().to_owned())
+    }
+
+    fn resources(&self, _: &Secret) -> Vec<Resource> {
+        vec![Resource::Secret]
     }
 }
 
@@ -399,6 +418,10 @@ impl<K: ValueType> ValueType for List<K> {
         let items: Vec<String> = value.iter().filter_map(|item| self.0.render(item)).collect();
         Some(format!("[{}]", items.join(", ")))
     }
+
+    fn resources(&self, value: &Self::Value) -> Vec<Resource> {
+        value.iter().flat_map(|item| self.0.resources(item)).collect()
+    }
 }
 
 impl<K: ValueType> List<K> {
@@ -442,6 +465,10 @@ impl<K: ValueType> ValueType for Optional<K> {
 
     fn json(&self, value: &Self::Value) -> Json {
         value.as_ref().map_or(Json::Null, |value| self.0.json(value))
+    }
+
+    fn resources(&self, value: &Self::Value) -> Vec<Resource> {
+        value.iter().flat_map(|value| self.0.resources(value)).collect()
     }
 }
 
@@ -494,6 +521,10 @@ impl<K: ValueType> ValueType for OrOff<K> {
 
     fn render(&self, value: &Self::Value) -> Option<String> {
         Some(value.as_ref().and_then(|value| self.0.render(value)).unwrap_or_else(|| quoted("off")))
+    }
+
+    fn resources(&self, value: &Self::Value) -> Vec<Resource> {
+        value.iter().flat_map(|value| self.0.resources(value)).collect()
     }
 }
 

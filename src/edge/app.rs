@@ -2,6 +2,7 @@
 //! events.
 
 pub mod config_agent;
+mod known_time;
 pub mod models;
 mod running_edge;
 pub mod startup;
@@ -25,8 +26,10 @@ use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
+use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::refusals;
 use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
@@ -89,6 +92,7 @@ async fn run_edge(
     plan.log();
     let (stop, hang_up) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
     let clock = Clock::system();
+    known_time::restore(&config.node.data_dir, &clock);
     let metrics = Metrics::of_process(&clock);
     let (links, status) = (Links::default(), Status::default());
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
@@ -96,6 +100,7 @@ async fn run_edge(
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges: bridging, inference } =
         Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
+    refusals::start(&ingest, Side::Edge, &config.node.data_dir, &metrics);
     let mut edge = RunningEdge {
         outbox: outbox.clone(),
         router: router.clone(),
@@ -171,6 +176,7 @@ fn mqtt_context<'c>(
         links: edge.uplink.links().clone(),
         authenticator: edge.authenticator.clone(),
         tls,
+        http: edge.http.clone(),
     }
 }
 
@@ -244,6 +250,8 @@ impl Components {
         let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
+        let saving = known_time::keep_saved(config.node.data_dir.clone(), clock.clone(), tasks.stopping().clone());
+        tasks.spawn_contained("known time", saving);
         forwarder.sparkplug().start(tasks, &config.node.data_dir, broker.clone());
         authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);

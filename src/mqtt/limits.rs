@@ -43,7 +43,7 @@ pub fn limits(config: &EdgeConfig) -> Limits {
         },
         max_retained: mqtt.max_retained,
         max_retained_bytes: clamp(mqtt.max_retained_bytes, usize::MAX),
-        deny_subscribe: config.identity.deny_subscribe.clone().into(),
+        deny_subscribe: config.hidden_topics().into(),
     }
 }
 

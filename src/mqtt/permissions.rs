@@ -5,6 +5,7 @@
 //!
 //! Unlike in a subscription, a leading wildcard also matches topics that start with `$`, except the gateway's own.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use tidegate_common::event::topic::is_reserved;
@@ -35,6 +36,8 @@ pub struct Permissions {
     /// Topics that are never delivered, even through a wider filter. See [`is_denied`].
     pub deny_subscribe: Patterns,
     pub subjects: Subjects,
+    /// Whether the permission to read a filter's topics is enough to join a shared subscription on them.
+    pub join_any_group: bool,
 }
 
 /// The subjects for which an identity may send events.
@@ -52,7 +55,13 @@ impl Permissions {
     pub fn open(deny_subscribe: Patterns) -> Self {
         let all = |filters: &[&str]| filters.iter().map(|&f| f.to_owned()).collect();
         // Reading the broker's statistics is harmless, and `may_publish` always denies reserved topics.
-        Self { publish: all(&["#"]), subscribe: all(&["#", "$SYS/#"]), deny_subscribe, subjects: Subjects::All }
+        Self {
+            publish: all(&["#"]),
+            subscribe: all(&["#", "$SYS/#"]),
+            deny_subscribe,
+            subjects: Subjects::All,
+            join_any_group: true,
+        }
     }
 
     /// Returns `true` if device `name` may publish to `topic`. No pattern allows a reserved topic.
@@ -68,6 +77,18 @@ impl Permissions {
     pub fn may_subscribe(&self, name: &str, filter: &str) -> bool {
         self.subscribe.iter().any(|pattern| covers(pattern, name, filter))
             && !is_hidden(&self.deny_subscribe, name, filter)
+    }
+
+    /// Returns `true` if device `name` may join the shared subscription `$share/group/filter`.
+    ///
+    /// A member takes messages away from the others. Unless `join_any_group` is set, the pattern must therefore name
+    /// the group, or be one for the device's own topics.
+    pub fn may_join(&self, name: &str, group: &str, filter: &str) -> bool {
+        let grants = |pattern: &String| match pattern.strip_prefix("$share/").and_then(|rest| rest.split_once('/')) {
+            Some((level, topics)) => (level == "+" || level_equals(level, name, group)) && covers(topics, name, filter),
+            None => (self.join_any_group || pattern.contains(DEVICE)) && covers(pattern, name, filter),
+        };
+        self.subscribe.iter().any(grants) && !is_hidden(&self.deny_subscribe, name, filter)
     }
 
     /// Returns `true` if device `name` may send events with this `subject`.
@@ -145,18 +166,20 @@ pub fn is_denied(deny_subscribe: &[String], name: &str, topic: &str) -> bool {
 /// literal run is as good as any later one.
 fn subject_matches(pattern: &str, name: &str, subject: &str) -> bool {
     // A `*` in the device name is not a wildcard, so the name is inserted after the split.
-    let runs: Vec<String> = pattern.split('*').map(|run| run.replace(DEVICE, name)).collect();
-    let [first, middle @ .., last] = &runs[..] else {
-        return runs.first().is_some_and(|only| only == subject);
-    };
-    let Some(mut rest) = subject.strip_prefix(first.as_str()) else { return false };
-    for run in middle {
-        match rest.find(run.as_str()) {
+    let mut runs = pattern.split('*').map(|run| match run {
+        DEVICE => Cow::Borrowed(name),
+        _ if run.contains(DEVICE) => Cow::Owned(run.replace(DEVICE, name)),
+        _ => Cow::Borrowed(run),
+    });
+    let Some(mut rest) = runs.next().and_then(|first| subject.strip_prefix(&*first)) else { return false };
+    let Some(last) = runs.next_back() else { return rest.is_empty() };
+    for run in runs {
+        match rest.find(&*run) {
             Some(at) => rest = &rest[at + run.len()..],
             None => return false,
         }
     }
-    rest.ends_with(last.as_str())
+    rest.ends_with(&*last)
 }
 
 #[cfg(test)]
@@ -172,6 +195,7 @@ mod tests {
             subscribe: list(subscribe),
             deny_subscribe: list(deny),
             subjects: Subjects::Own(list(speaks_for)),
+            join_any_group: false,
         }
     }
 
@@ -190,6 +214,19 @@ mod tests {
         for filter in ["#", "+/#", "devices/#", "devices/+/x", "devices/press-8", "$SYS/#", "+/press-7/x"] {
             assert!(!r.may_subscribe("press-7", filter), "{filter}");
         }
+    }
+
+    #[test]
+    fn a_group_is_joined_by_its_name_or_on_the_devices_own_topics() {
+        let r = rights(&[], &["devices/{device}/#", "site/#", "$share/g/jobs/#", "$share/+/all"], &["jobs/x"], &[]);
+        for (group, filter) in [("g", "jobs/+"), ("h", "all"), ("h", "devices/a/#")] {
+            assert!(r.may_join("a", group, filter), "{group} {filter}");
+        }
+        for (group, filter) in [("h", "jobs/+"), ("g", "site/#"), ("g", "#"), ("g", "jobs/x"), ("g", "devices/b")] {
+            assert!(!r.may_join("a", group, filter), "{group} {filter}");
+        }
+        assert!(!r.may_subscribe("a", "jobs/+"));
+        assert!(Permissions { join_any_group: true, ..r }.may_join("a", "g", "site/#"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod gather;
 pub mod journal;
 pub mod outbox;
 pub mod persisted;
+pub mod service_user;
 pub mod state;
 
 mod native;

@@ -25,6 +25,21 @@ pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
     unsafe { libc::fdatasync(fd) }
 }
 
+/// Sets the user and group with which the calling thread uses files, and returns the earlier ones (setfsuid(2)).
+pub(super) fn set_file_user(uid: u32, gid: u32) -> (u32, u32) {
+    // SAFETY: both functions accept any number and access no memory.
+    unsafe { (libc::setfsuid(uid).cast_unsigned(), libc::setfsgid(gid).cast_unsigned()) }
+}
+
+/// Sets the supplementary groups of the whole process.
+pub(super) fn set_groups(groups: &[u32]) -> std::io::Result<()> {
+    // SAFETY: the pointer and the length describe one slice, which the function only reads.
+    match unsafe { libc::setgroups(groups.len(), groups.as_ptr()) } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
 #[cfg(test)]
 /// Injects failures into this process's file system calls. The test binary overrides the C functions that the standard
 /// library and sled call. Unless a fault is armed, they forward to the kernel.

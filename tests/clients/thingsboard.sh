@@ -43,6 +43,6 @@ expect "attributes and telemetry are stored as JSON" '.[:3] | map([.type, .data]
   ["thingsboard.telemetry", [{"temperature": 61}]],
   ["thingsboard.telemetry", [{"ts": 1767225600000, "values": {"temperature": 71}}]]]'
 
-run_devices 'deny_subscribe = ["v1/devices/me/attributes", "v1/devices/me/rpc/request/+"]' secret-of-1 secret-of-2
+run_devices '' secret-of-1 secret-of-2
 expect "devices that are not listed have different subjects" 'group_by(.subject) | map(length)' '[3, 3]'
 expect "no event holds a token" 'tostring | contains("secret")' false

@@ -43,7 +43,7 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
     assert_eq!(list["items"][0]["by"], "anna (unverified)");
     let list = site.get(0, &format!("/v1/documents?after={}", list["next"].as_str().unwrap()));
     assert_eq!((list["items"].as_array().unwrap().len(), &list["next"]), (1, &json!(null)));
-    let envelope = site.get(0, &format!("/v1/documents/{}", sha256(&good)));
+    let (_, envelope) = site.ask(0, "GET", &format!("/v1/documents/{}", sha256(&good)), "");
     assert_eq!(envelope["payloadType"], "application/vnd.tidegate.config.v1+toml");
 
     // The current policy applies, even to a draft that an earlier one allowed.

@@ -121,6 +121,7 @@ impl Campaign {
     ) -> (String, AcknowledgedEvents, bool) {
         let name = name_of(n);
         let trusted = self.central.keys.trusted(&format!("{}ms", self.confirm.as_millis()));
+        let trusted = trusted + &self.places.allowed_files();
         let own = site::own_file(&trusted, &retired(), &self.places.broker.service_url(), &self.tenant);
         let (started, called) = (own, name.clone());
         let turn = self.starting.acquire().await.unwrap();

@@ -84,6 +84,14 @@ impl Places {
         self.dir.path().join(name)
     }
 
+    /// Returns the line of `[downlink]` that lets documents name these files.
+    pub fn allowed_files(&self) -> String {
+        let present = ["ca.pem", "other/ca.pem", "no.pem", "empty.token", "nobody.toml"];
+        let missing = ["nowhere.pem", "nowhere.token", "nowhere.toml"];
+        let paths: Vec<PathBuf> = present.iter().chain(&missing).map(|name| self.file(name)).collect();
+        format!("allowed_files = {paths:?}\n")
+    }
+
     /// Returns a `pulsar+ssl://` URL for our broker's plain port.
     pub fn tls_at_plain_port(&self) -> String {
         self.broker.service_url().replace("pulsar://127.0.0.1", "pulsar+ssl://localhost")

@@ -2,7 +2,7 @@
 
 mod first_try;
 pub mod harness;
-mod http;
+pub mod http;
 mod mqtt;
 mod quotas;
 mod reload;

@@ -61,6 +61,7 @@ impl Gate {
             links,
             authenticator,
             tls: None,
+            http: tidegate_edge::ingest::http::Settings::new(&config.http),
         };
         listener.start(&tasks, around, &metrics);
         Self { tasks, hub, outbox, metrics, addresses, _dir: dir }

@@ -42,8 +42,13 @@ impl Tidegate {
         let models = if needs_dir { format!("[models]\ndir = {:?}\n\n", dir.join("models")) } else { String::new() };
         fs::write(&path, format!("{mqtt}{models}[http]\nlisten = \"{http}\"\n\n{config}"))
             .expect("write the configuration");
-        let log = dir.join(format!("{mode}.log"));
-        let mut process = Self { binary: program(binary), mode, config: path, log, http, child: None };
+        Self::start_with_file(binary, mode, path, http)
+    }
+
+    /// Starts the process with a complete configuration file, which makes it reachable at `http`.
+    pub fn start_with_file(binary: &Path, mode: &'static str, config: PathBuf, http: SocketAddr) -> Self {
+        let log = config.with_file_name(format!("{mode}.log"));
+        let mut process = Self { binary: program(binary), mode, config, log, http, child: None };
         process.restart();
         process
     }

@@ -45,15 +45,19 @@ impl Raw {
         // A broker only serves a topic after a lookup.
         let service = (Address::parse(&broker.service_url()).unwrap(), None);
         connection.request("looking up", |id| Lookup::new(&service, topic).request(id)).await.unwrap();
+        Self::over(connection, topic).await.unwrap()
+    }
+
+    /// Opens a producer on a connection that has looked up `topic`. The error is the broker's.
+    pub async fn over(mut connection: Connection, topic: &str) -> Result<Self, String> {
         let producer = |request_id| {
             let (topic, producer_id) = (topic.to_owned(), 1);
             let producer = Some(CommandProducer { topic, producer_id, request_id, ..CommandProducer::default() });
             BaseCommand { r#type: Type::Producer as i32, producer, ..BaseCommand::default() }
         };
         let answer = connection.request("producing", producer).await.unwrap();
-        let success = answer.producer_success.as_ref();
-        let name = success.unwrap_or_else(|| panic!("{topic}: {:?}", answer.error)).producer_name.clone();
-        Self { connection, name, next: 0 }
+        let name = answer.producer_success.ok_or_else(|| format!("{topic}: {:?}", answer.error))?.producer_name;
+        Ok(Self { connection, name, next: 0 })
     }
 
     /// Returns valid metadata for the next message.

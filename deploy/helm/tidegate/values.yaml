@@ -71,6 +71,7 @@ cloud:
 
     [http]
     listen = "0.0.0.0:8900"
+    anonymous_view = false
 
     [[lane]]
     name = "telemetry"
@@ -96,7 +97,7 @@ cloud:
     limits: {memory: 2Gi, ephemeral-storage: 64Mi}
   nodeSelector: {}
   tolerations: []
-  # Restricts port 8900, which exposes events and the audit, to pods in this namespace and in namespaces with these labels.
+  # Restricts port 8900 to pods in this namespace and in namespaces with these labels.
   networkPolicy:
     enabled: true
     namespaceLabels: {kubernetes.io/metadata.name: monitoring}
@@ -104,3 +105,5 @@ cloud:
     serviceMonitor: false
     labels: {}
     interval: 30s
+    # A token with the role "viewer" in control.operators_file. Set it to null if http.anonymous_view is true.
+    tokenSecret: {name: tidegate-cloud-metrics, key: token}

@@ -109,7 +109,7 @@ fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
 
 fn get(url: &str) -> Option<Response<Body>> {
     // Skip verification: a wrong clock makes every certificate look invalid, and no secret is sent.
-    http_agent::unverified(REQUEST_TIMEOUT).max_redirects(0).build().new_agent().get(url).call().ok()
+    http_agent::unverified(REQUEST_TIMEOUT).build().new_agent().get(url).call().ok()
 }
 
 fn date(response: &Response<Body>) -> Option<String> {

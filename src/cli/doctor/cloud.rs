@@ -1,6 +1,7 @@
 //! The checks that `tidegate doctor` runs for a cloud process.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -10,7 +11,7 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{Target, certificates, clock, gateway};
+use super::{Target, certificates, clock, gateway, limits};
 use crate::local_process;
 use tidegate_cloud::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
@@ -31,8 +32,13 @@ const STEPS_MAX: usize = 5;
 pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
-    let listen = config.http.listen;
-    checks.push(Check::blocking("process", move || vec![process(listen)]));
+    let (listen, token) = (config.http.listen, local_process::cloud_token(&config));
+    let dir = config.models.dir.clone();
+    checks.push(Check::blocking("process", move || {
+        let status = token.as_deref().and_then(|token| local_process::get_as(Some(token), listen, "/v1/status").ok());
+        let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        [vec![process(listen, token.as_deref())], limits::check(&status, &dir)].concat()
+    }));
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
     let (settings, here) = (config.pulsar.clone(), clock.clone());
     checks.push(Check::blocking("clock", move || {
@@ -44,13 +50,8 @@ pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
     }));
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
-            let named = files_of(&config);
             let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None, barrier: false };
-            Check::blocking("disk", move || {
-                let mut findings = disk::check(&store);
-                findings.extend(permissions::check(&store.dir, &named));
-                findings
-            })
+            Check::blocking("disk", move || disk::check(&store))
         }
         Sink::Postgres(table) => database(table.clone()),
         Sink::ClickHouse(table) => {
@@ -58,6 +59,7 @@ pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
             Check::blocking("database", move || database_findings(&table.url, clickhouse::check(&table)))
         }
     }));
+    checks.push(file_permissions(&config));
     checks.push(pulsar(&config, &clock));
     let name = target.name();
     checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
@@ -65,8 +67,8 @@ pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
 }
 
 /// Queries the readiness of the running process, or checks that its address is free if it is not running.
-fn process(listen: SocketAddr) -> Finding {
-    let page = local_process::get(listen, "/readyz").unwrap_or_default();
+fn process(listen: SocketAddr, token: Option<&str>) -> Finding {
+    let page = local_process::get_as(token, listen, "/readyz").unwrap_or_default();
     let answer: Value = serde_json::from_str(&page).unwrap_or_default();
     if answer["status"] == "ready" {
         return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
@@ -120,11 +122,26 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     })
 }
 
+/// Checks the directories of the file sinks, or else that of the models, and the files that the configuration names.
+fn file_permissions(config: &CloudConfig) -> Check {
+    let sink_dir = |sink: &Sink| if let Sink::Files(files) = sink { Some(files.dir.clone()) } else { None };
+    let mut dirs: Vec<_> = config.sinks.iter().filter_map(sink_dir).collect();
+    if dirs.is_empty() {
+        dirs.push(config.models.dir.clone());
+    }
+    let mut files = files_of(config);
+    // The files are checked once, for the owner of the first directory.
+    let check = move |dir: &PathBuf| permissions::check(dir, &std::mem::take(&mut files));
+    Check::blocking("permissions", move || dirs.iter().flat_map(check).collect())
+}
+
 fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
     let (pulsar, control) = (&config.pulsar, &config.control);
     let named = [
         ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
         ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
+        ConfiguredFile::of("tls.certificate_file", config.tls.certificate_file.as_ref(), false),
+        ConfiguredFile::of("tls.client_ca_file", config.tls.client_ca_file.as_ref(), false),
         ConfiguredFile::of("tls.key_file", config.tls.key_file.as_ref(), true),
         ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
         ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),

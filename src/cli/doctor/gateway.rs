@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::finding::Finding;
+use super::limits;
 use crate::local_process;
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
@@ -40,31 +41,28 @@ impl RunState {
 
 /// Queries a running gateway's status, or checks that a stopped gateway's addresses are free.
 pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
-    let status = || local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
-    match run_state {
-        RunState::Stopped => ports(config),
-        RunState::Running(pid) => match status() {
-            Ok(status) => status_findings(&status, pid),
-            Err(e) => {
-                let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
-                let what = format!("{who} has locked {}, but {e}", config.node.data_dir.display());
-                let why = "the gateway is hung, is still starting, or uses a different configuration";
-                vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
-            }
-        },
-        RunState::Unknown => match status() {
-            Ok(status) => status_findings(&status, None),
-            Err(e) => {
-                let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
-                vec![Finding::warning(
-                    NAME,
-                    what,
-                    "cannot determine whether the gateway is running",
-                    "run this command with sudo",
-                )]
-            }
-        },
+    if run_state == RunState::Stopped {
+        return ports(config);
     }
+    let status = local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
+    let limits = limits::check(status.as_ref().unwrap_or(&Value::Null), &config.node.data_dir);
+    let mut findings = match (status, run_state) {
+        (Ok(status), _) => status_findings(&status, run_state.pid()),
+        (Err(e), RunState::Running(pid)) => {
+            let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
+            let what = format!("{who} has locked {}, but {e}", config.node.data_dir.display());
+            let why =
+                "the gateway is hung, is still starting, has no free connection, or uses a different configuration";
+            vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
+        }
+        (Err(e), _) => {
+            let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
+            let why = "cannot determine whether the gateway is running";
+            vec![Finding::warning(NAME, what, why, "run this command with sudo")]
+        }
+    };
+    findings.extend(limits);
+    findings
 }
 
 fn read(text: &str) -> Result<Value, String> {

@@ -2,6 +2,7 @@
 //!
 //! It makes no lasting changes: it only writes a few temporary files in the data directory and connects to Pulsar.
 //! While a gateway is running, the doctor queries its status, and neither opens its outbox nor uses its producer name.
+//! Root runs the checks with the rights of the data directory's owner.
 //! Checks are independent and run concurrently, each with a timeout.
 
 mod certificates;
@@ -14,6 +15,7 @@ mod edge;
 mod finding;
 mod gateway;
 mod installed;
+mod limits;
 mod link;
 mod machine;
 mod permissions;
@@ -31,9 +33,11 @@ pub use self::disk::used_bytes;
 pub use self::finding::list;
 use self::finding::{Finding, Level};
 pub use self::installed::{STATUS_CONFIG_HELP, status_config};
-use super::{ConfigArgs, ModeArgs, print};
+use super::{CliError, ConfigArgs, ModeArgs, act_as_service, print};
+use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::{ConfigErrors, Env, Mode, Warning};
+use tidegate_storage::service_user::UserGuard;
 
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
@@ -153,10 +157,22 @@ pub fn examine(target: &Target) -> Report {
     }
 }
 
+/// Gives up root's rights to files, if another user owns one of the directories that the service writes to.
+fn act_as_service_of(loaded: &LoadedConfig) -> Result<UserGuard, CliError> {
+    let config = match loaded {
+        LoadedConfig::Edge(local) => return act_as_service(&local.config().node.data_dir),
+        LoadedConfig::Cloud(config) => config,
+    };
+    let sinks =
+        config.sinks.iter().filter_map(|sink| if let Sink::Files(files) = sink { Some(&files.dir) } else { None });
+    let mut guards = sinks.chain([&config.models.dir]).map(|dir| act_as_service(dir));
+    guards.find(|guard| guard.as_ref().map_or(true, UserGuard::is_active)).unwrap_or_else(|| Ok(UserGuard::default()))
+}
+
 fn run_checks(target: &Target) -> Report {
     let name = target.name();
     let mut findings: Vec<Finding> = target.read_failure.iter().cloned().collect();
-    let (heading, checks) = match target.load() {
+    let (heading, checks, _service) = match target.load() {
         // The unreadable file has already been reported.
         Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => {
             return Report { heading: name, findings };
@@ -170,15 +186,17 @@ fn run_checks(target: &Target) -> Report {
             return Report { heading: name, findings };
         }
         Ok((loaded, warnings)) => {
-            findings.extend(warnings.iter().map(|warning| {
-                Finding::warning(
-                    "configuration",
-                    warning.to_string(),
-                    "the setting does not have the intended effect",
-                    "",
-                )
-            }));
-            match loaded {
+            let why = "the setting does not have the intended effect";
+            findings
+                .extend(warnings.iter().map(|warning| Finding::warning("configuration", warning.to_string(), why, "")));
+            let service = match act_as_service_of(&loaded) {
+                Ok(guard) => guard,
+                Err(e) => {
+                    findings.push(Finding::from_error("permissions", &e.message, "nothing else was checked", ""));
+                    return Report { heading: name, findings };
+                }
+            };
+            let (heading, checks) = match loaded {
                 LoadedConfig::Edge(local) => {
                     (format!("{name}: edge {}", local.config().node.id), edge::checks(&local, target, &mut findings))
                 }
@@ -195,7 +213,8 @@ fn run_checks(target: &Target) -> Report {
                     ));
                     (format!("{name}: cloud"), Vec::new())
                 }
-            }
+            };
+            (heading, checks, service)
         }
     };
     if findings.is_empty() {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::disk::BENCH_DIR_PREFIX;
 use super::finding::Finding;
+use tidegate_storage::service_user;
 
 const NAME: &str = "permissions";
 
@@ -60,9 +61,13 @@ impl User {
 
 /// Checks the ownership and mode of `data`, and that its owner can read `files`.
 pub fn check(data: &Path, files: &[ConfiguredFile]) -> Vec<Finding> {
+    // Only root can see why the service cannot reach a file.
+    let _root = service_user::act_as_root();
     let Ok(meta) = fs::metadata(data) else {
         let what = format!("{} does not exist yet; it is created at the first start", data.display());
-        return vec![Finding::ok(NAME, what)];
+        // The service's user is not known yet, but a secret that everyone can read is wrong for any user.
+        let secrets = files.iter().filter_map(readable_by_all);
+        return std::iter::once(Finding::ok(NAME, what)).chain(secrets).collect();
     };
     if !meta.is_dir() {
         return Vec::new(); // reported by the disk check
@@ -141,9 +146,18 @@ fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
     if let Some(component) = stopped {
         let who = name(user.uid);
         let what = format!("{key} {path}: the service's user {who} cannot read {}", component.display());
-        let remedy = format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display());
+        // The service may have made the link in order to get this advice.
+        let remedy = match service_user::has_foreign_link(&file.path) {
+            true => format!("check who made the link in {path}, and replace it with the file"),
+            false => format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display()),
+        };
         return Some(Finding::error(NAME, what, "the service cannot use this file", remedy));
     }
+    readable_by_all(file)
+}
+
+fn readable_by_all(file: &ConfiguredFile) -> Option<Finding> {
+    let (key, path) = (file.key, file.path.display());
     let mode = fs::metadata(&file.path).ok()?.mode();
     (file.secret && mode & 0o004 != 0).then(|| {
         let what = format!("{key} {path} is readable by all users");

@@ -13,6 +13,7 @@ use super::super::CliError;
 use tidegate_common::sys::files;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::SEED_BYTES;
+use tidegate_storage::service_user;
 
 pub(super) const AFTER: &str = "\
 Each key has one of three roles:
@@ -70,6 +71,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 
 fn write_new(args: &Args, pem: &[u8]) -> Result<(), CliError> {
     let name = args.file.display();
+    let _link_owner =
+        service_user::act_as_link_owner(&args.file).map_err(|e| CliError::cannot_write(&args.file, &e))?;
     let mut file =
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.file).map_err(|e| match e.kind() {
             std::io::ErrorKind::AlreadyExists => CliError::usage(format!(

@@ -1,5 +1,6 @@
 //! Tests which key and certificate files are created, reused and never overwritten.
 
+use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;

@@ -4,6 +4,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use super::super::act_as_service;
 use super::super::cloud_client::table;
 use super::super::doctor::STATUS_CONFIG_HELP;
 use super::super::outbox::DataDirArgs;
@@ -55,6 +56,7 @@ fn find_models(data_dir: &Path) -> Result<(), CliError> {
 /// Reads the model status from disk. This is safe while the gateway runs, because it changes the files atomically.
 pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
     let dir = args.place.config_for_status()?.node.data_dir;
+    let _service = act_as_service(&dir)?;
     find_models(&dir)?;
     let models = dir.join(DIR);
     let names = disk::Disk::names(&Files, &models).map_err(CliError::temporary)?;
@@ -104,6 +106,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
 pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {
     let config = args.place.config()?;
     let dir = &config.node.data_dir;
+    let _service = act_as_service(dir)?;
     find_models(dir)?;
     let version = match ModelStore::open(dir, config.models.max_bytes) {
         Ok((mut store, found)) => {

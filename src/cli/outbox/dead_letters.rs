@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::super::cloud_client::table;
-use super::super::{CliError, print};
+use super::super::{CliError, act_as_service, print, terminal};
 use super::DataDirArgs;
 use super::peek::attributes;
 use tidegate_common::event::data::{Data, classify};
@@ -21,6 +21,7 @@ use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
 use tidegate_storage::outbox::{Codec, SCAN_INTERVAL};
+use tidegate_storage::service_user::UserGuard;
 
 /// Time to wait for a running gateway to requeue a dead letter.
 ///
@@ -108,6 +109,7 @@ pub fn run(command: &DeadLettersCommand) -> Result<(), CliError> {
 struct GatewayDeadLetters {
     data_dir: PathBuf,
     letters: DeadLetterDir,
+    _service: UserGuard,
 }
 
 impl GatewayDeadLetters {
@@ -121,7 +123,7 @@ impl GatewayDeadLetters {
         }
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
         let letters = DeadLetterDir::of(&data_dir, codec);
-        Ok(Self { data_dir, letters })
+        Ok(Self { _service: act_as_service(&data_dir)?, data_dir, letters })
     }
 
     fn io_error(&self, what: &str, error: &io::Error) -> CliError {
@@ -189,7 +191,7 @@ fn show(args: &ShowArgs) -> Result<(), CliError> {
     if args.data {
         let event = event.map_err(|e| CliError::internal(format!("cannot decode the event: {e}")))?;
         // Ignore a closed pipe (`| head`).
-        let _ = io::Write::write_all(&mut io::stdout(), event.data);
+        let _ = io::Write::write_all(&mut terminal::data_output(), event.data);
         return Ok(());
     }
     let DeadLetterContent { info, record } = &opened;

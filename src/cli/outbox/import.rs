@@ -16,8 +16,9 @@ use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::decode::{Context, Format, decode};
+use tidegate_edge::ingest::decode::{Context, Format, Input, decode};
 use tidegate_storage::outbox::{AppendError, Import};
+use tidegate_storage::service_user;
 
 /// Number of bytes that an import buffers before writing them to the outbox. [`GROUP_EVENTS`] also limits the buffered
 /// events per lane.
@@ -59,6 +60,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
         _ => Box::new(BufReader::new(File::open(&args.file).map_err(failed)?)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
+    let _service = service_user::act_as_link_owner(&config.node.data_dir).map_err(CliError::usage)?;
     runtime.block_on(async {
         let mut importer = Importer::start(&config, args.lane.clone())?;
         let mut done = Ok(());
@@ -132,6 +134,7 @@ impl Importer {
             ty: None,
             now: Timestamp::from_unix_ms(Clock::system().unix_ms()),
             max_events: 1,
+            input: Input::Export,
         };
         Ok(Self { import, router, lane, context, waiting: BTreeMap::new(), bytes: 0, imported: 0, duplicates: 0 })
     }

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::super::cloud_client::table;
-use super::super::{CliError, print};
+use super::super::{CliError, print, terminal};
 use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::data::{Data, classify, is_json};
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
@@ -132,7 +132,7 @@ impl FilterArgs {
 }
 
 pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
-    let (_, stopped) = args.place.open_offline()?;
+    let (_, stopped, _service) = args.place.open_offline()?;
     let (mut rows, mut lines, mut shown) = (Vec::new(), Vec::new(), (String::new(), 0));
     args.filter.for_each_match(&stopped, |lane, stored, event| {
         if shown.0 != lane {
@@ -175,8 +175,8 @@ fn row(lane: &str, stored: &StoredEvent, event: &EventRef<'_>) -> Vec<String> {
 }
 
 pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
-    let (_, stopped) = args.place.open_offline()?;
-    let mut out = BufWriter::new(io::stdout().lock());
+    let (_, stopped, _service) = args.place.open_offline()?;
+    let mut out = BufWriter::new(terminal::data_output());
     let (mut events, mut written) = (0_u64, Ok(()));
     args.filter.for_each_match(&stopped, |lane, _, event| {
         events += 1;
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
     use tidegate_common::event::Event;
     use tidegate_common::event::testing::sample;
-    use tidegate_edge::ingest::decode::{Context, Format, decode};
+    use tidegate_edge::ingest::decode::{Context, Format, Input, decode};
 
     /// Prints `event` as a line and decodes it again.
     fn back(event: &Event) -> Event {
@@ -270,6 +270,7 @@ mod tests {
             ty: None,
             now: Timestamp::from_unix_ms(0),
             max_events: 1,
+            input: Input::Export,
         };
         let mut bytes = Vec::new();
         record::encode(event, &mut bytes);

@@ -28,7 +28,7 @@ pub struct VerifyArgs {
 }
 
 pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
-    let (config, stopped) = args.place.open_offline()?;
+    let (config, stopped, _service) = args.place.open_offline()?;
     let mut lanes = Vec::new();
     for lane in stopped.lanes() {
         lanes.push((lane.clone(), stopped.verify(&lane).map_err(CliError::temporary)?));

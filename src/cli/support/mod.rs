@@ -19,13 +19,15 @@ use self::redact::Redactor;
 use super::doctor::Target;
 use super::{CliError, ConfigArgs, print};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::text::escape_lines;
 
 pub const AFTER: &str = "\
 The bundle contains the configuration without secrets, the output of \"tidegate doctor\", the status and metrics of the
 running gateway, its log, versions, limits, and the sizes of the data directories. It contains no tokens, passwords,
 keys, events or pushed documents. Anything that looks like a secret is replaced by (removed). Review the bundle before
 you share it, because it includes device and host names. Without --config, it uses the same configuration as \"tidegate
-doctor\".
+doctor\". If a cloud process has control.operators_file and requires a token for reading, name a file with a viewer's
+token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate support-bundle
   tar xzOf tidegate-support-*.tar.gz | less
@@ -86,7 +88,8 @@ pub struct Bundle {
 
 impl Bundle {
     fn new(parts: Vec<BundleFile>, redactor: &Redactor) -> Self {
-        let clean = |part: BundleFile| BundleFile { text: redactor.redact(&part.text), ..part };
+        let clean =
+            |part: BundleFile| BundleFile { text: escape_lines(&redactor.redact(&part.text)).into_owned(), ..part };
         Self { parts: parts.into_iter().map(clean).collect() }
     }
 }

@@ -1,7 +1,7 @@
 //! Collects the files of a support bundle. If a source is unavailable, its file contains the error instead.
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use tidegate_config::cloud::Sink;
 use tidegate_config::edge::Secret;
 use tidegate_config::mode::LoadedConfig;
 use tidegate_config::{CloudConfig, EdgeConfig, diff};
+use tidegate_storage::service_user;
 
 /// Maximum number of bytes included from the end of a log.
 const LOG_BYTES_MAX: u64 = 4 << 20;
@@ -34,6 +35,8 @@ struct ProcessInfo {
     /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
     listen: SocketAddr,
+    /// Bearer token for the status and the metrics.
+    token: Option<String>,
     data: Vec<PathBuf>,
     configuration: String,
     outbox: Option<String>,
@@ -63,13 +66,14 @@ pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
                 Ok(LockHolder::Process(pid)) => pid,
                 _ => None,
             });
+            let page = |path| local_process::get_as(known.token.as_deref(), known.listen, path).unwrap_or_else(|e| e + "\n");
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
-            parts.push(part("status.json", "status of the running process", page(known.listen, "/v1/status")));
-            parts.push(part("metrics.txt", "metrics of the running process", page(known.listen, "/metrics")));
+            parts.push(part("status.json", "status of the running process", page("/v1/status")));
+            parts.push(part("metrics.txt", "metrics of the running process", page("/metrics")));
             parts.extend(known.outbox.map(|text| part("outbox.txt", "backlog of each lane", text)));
             parts.push(part("data.txt", "sizes of the data directories", sizes(&known.data)));
             parts.push(part("limits.txt", "resource limits and free space", limits(pid, &known.data)));
-            secrets.extend(known.secrets);
+            secrets.extend(known.secrets.into_iter().chain(known.token));
             known.role
         }
         Err(errors) => {
@@ -81,10 +85,6 @@ pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
     };
     parts.push(part("log.txt", "the end of the log", log_of(role, log)));
     Bundle::new(parts, &Redactor::new(secrets))
-}
-
-fn page(listen: SocketAddr, path: &str) -> String {
-    local_process::get(listen, path).unwrap_or_else(|e| e + "\n")
 }
 
 fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> ProcessInfo {
@@ -111,6 +111,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
     ProcessInfo {
         role: "edge",
         listen: local.http.listen,
+        token: None,
         data: vec![local.node.data_dir.clone()],
         configuration: text,
         outbox: Some(outbox::render_status(local)),
@@ -125,7 +126,10 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
     secrets.extend(read_secret(&config.models.dir.join(local_token::FILE)));
     for sink in &config.sinks {
         match sink {
-            Sink::Files(files) => data.push(files.dir.clone()),
+            Sink::Files(files) => {
+                data.push(files.dir.clone());
+                secrets.extend(secret(None, files.secret_key_file.as_deref()));
+            }
             Sink::Postgres(table) => secrets.extend(secret(None, table.password_file.as_deref())),
             Sink::ClickHouse(table) => secrets.extend(secret(None, table.password_file.as_deref())),
         }
@@ -133,6 +137,7 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
     ProcessInfo {
         role: "cloud",
         listen: config.http.listen,
+        token: local_process::cloud_token(config),
         data,
         configuration: config.effective().join("\n") + "\n",
         outbox: None,
@@ -201,8 +206,13 @@ fn sizes(data: &[PathBuf]) -> String {
     let mut text = String::new();
     let mut open: Vec<(PathBuf, usize)> = data.iter().map(|dir| (dir.clone(), 0)).collect();
     while let Some((dir, level)) = open.pop().filter(|_| text.lines().count() < SIZES_MAX) {
+        let Ok(_service) = service_user::act_as_link_owner(&dir) else { continue };
         let _ = writeln!(text, "{:>14} {}", doctor::used_bytes(&dir), dir.display());
-        let inner = fs::read_dir(&dir).into_iter().flatten().flatten().filter(|e| e.path().is_dir());
+        let inner = fs::read_dir(&dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|e| e.file_type().is_ok_and(|kind| kind.is_dir()));
         let mut inner: Vec<_> = inner.map(|entry| (entry.path(), level + 1)).collect();
         inner.sort_by(|a, b| b.cmp(a));
         open.extend(inner.into_iter().filter(|(_, level)| *level <= LEVELS));
@@ -227,7 +237,7 @@ fn log_of(role: &str, given: Option<&Path>) -> String {
 }
 
 fn read_tail(path: &Path) -> io::Result<String> {
-    let mut file = File::open(path)?;
+    let mut file = service_user::open(path)?;
     let start = file.metadata()?.len().saturating_sub(LOG_BYTES_MAX);
     file.seek(SeekFrom::Start(start))?;
     let mut bytes = Vec::new();

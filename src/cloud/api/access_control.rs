@@ -2,17 +2,20 @@
 //! learns nothing about how its request would fare.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use warp::http::{Method, StatusCode, header};
+use warp::http::{StatusCode, header};
 
 use super::Request;
-use super::operators::{self, AuthError, Operator, Operators, PresentedCredentials, RequestOrigin, Role};
+use super::operators::{self, AuthError, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
 use super::routes::{METRICS, Route, STREAM};
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle::{self, LoginThrottle};
 use tidegate_common::sys::file_watch::FileWatcher;
 use tidegate_common::sys::token_bucket::TokenBucket;
@@ -31,8 +34,8 @@ const BUCKETS: u64 = 4096;
 /// HTTP header in which a client gives its user's name for the operator log. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
-const REBOUND: &str = "a host name with a port is not accepted from this machine, to prevent DNS rebinding; use localhost, an IP \
-     address or an operator token, or have the local proxy forward the name without the port";
+const NO_OPERATORS: &str = "this request needs a token; send the cloud's local token, or ask its administrator to list \
+     you in control.operators_file or, for reading on a closed network, to set http.anonymous_view = true";
 
 /// Authenticates, authorizes and rate-limits API requests. Cheap to clone.
 #[derive(Clone)]
@@ -40,11 +43,15 @@ pub struct AccessControl(Arc<Inner>);
 
 struct Inner {
     operators: Operators,
-    anonymous_view: bool,
+    anonymous_view: Option<bool>,
+    allowed_hosts: Vec<String>,
     is_encrypted: bool,
     guesses: Mutex<LoginThrottle>,
     requests: Mutex<Box<[TokenBucket]>>,
+    /// The hashes of recent credentials, each in the slot that it selects. The lowest bit is set for a valid one.
+    verdicts: Box<[AtomicU64]>,
     hashes: RandomState,
+    file_log: LogThrottle,
     started: Instant,
 }
 
@@ -55,10 +62,13 @@ impl AccessControl {
         Self(Arc::new(Inner {
             operators: Operators::of(config),
             anonymous_view: config.http.anonymous_view,
+            allowed_hosts: config.http.allowed_hosts.clone(),
             is_encrypted: config.tls.certificate_file.is_some(),
             guesses: Mutex::new(LoginThrottle::new(GUESSES, GUESS_WAIT_MAX)),
             requests: Mutex::new(vec![full; BUCKETS as usize].into()),
+            verdicts: (0..BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             hashes: RandomState::new(),
+            file_log: LogThrottle::default(),
             started: Instant::now(),
         }))
     }
@@ -66,21 +76,22 @@ impl AccessControl {
     /// Authorizes `request` for `route` and returns the operator's name. The name is empty if no credentials are
     /// needed.
     pub(super) fn authorize(&self, route: &Route, request: &Request) -> Result<String, Problem> {
-        if route.role == Role::Guest {
+        let is_public = route.role == Role::Guest;
+        let audience = if is_public || route.path == METRICS { Audience::Monitors } else { Audience::Operators };
+        let as_anonymous = self.source(request).check_anonymous(audience, &self.0.allowed_hosts);
+        if is_public && as_anonymous.is_ok() {
             return Ok(String::new());
         }
         // Stream subscribers have their own limits, and may all reconnect together after a restart.
         if route.path != STREAM {
-            self.check_rate_limit(request.peer.from)?;
+            self.check_rate_limit(request)?;
         }
-        let allows_anonymous =
-            route.role == Role::Viewer && self.0.anonymous_view || route.method == "GET" && self.is_local_read(request);
-        if allows_anonymous && (route.path == METRICS || !self.may_be_rebound(request)) {
-            return Ok(String::new());
-        }
-        let admitted = match allows_anonymous && !request.headers.contains_key(header::AUTHORIZATION) {
-            true => Err(Problem::new(StatusCode::FORBIDDEN, REBOUND)),
-            false => self.operator(request).and_then(|Operator { name, role }| {
+        let allows_anonymous = route.role == Role::Viewer && self.allows_anonymous_view(request);
+        let has_token = request.headers.contains_key(header::AUTHORIZATION);
+        let admitted = match as_anonymous {
+            Ok(()) if allows_anonymous => return Ok(String::new()),
+            Err(error) if (allows_anonymous || is_public) && !has_token => Err(cross_site(&error)),
+            _ => self.operator(request).and_then(|Operator { name, role }| {
                 if role >= route.role {
                     return Ok(name);
                 }
@@ -98,20 +109,25 @@ impl AccessControl {
         })
     }
 
-    /// Returns whether the request may read without credentials. This applies to local requests when no operators file
-    /// is configured.
-    fn is_local_read(&self, request: &Request) -> bool {
-        self.0.operators.file().is_none() && request_origin(request).is_local(request.peer.from)
+    /// Returns whether the client may read the cloud's state. Public routes use this to decide how much they tell.
+    pub(super) fn may_view(&self, request: &Request) -> bool {
+        let has_credential = request.headers.contains_key(header::AUTHORIZATION) || request.peer.certificate.is_some();
+        self.allows_anonymous_view(request) && !self.is_foreign_page(request)
+            || has_credential && self.operator(request).is_ok()
     }
 
-    /// Returns whether the request may be a DNS rebinding attack through a browser on this machine. With HTTPS, the
-    /// certificate rules that out.
-    fn may_be_rebound(&self, request: &Request) -> bool {
-        let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        !self.0.is_encrypted
-            // Browsers connect from exactly these addresses. Sidecars use other addresses in 127.0.0.0/8.
-            && [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].contains(&request.peer.from.to_canonical())
-            && host.is_some_and(operators::may_be_rebound)
+    /// Returns whether `http.anonymous_view` lets this client read without a credential.
+    fn allows_anonymous_view(&self, request: &Request) -> bool {
+        self.0.anonymous_view.unwrap_or_else(|| self.source(request).is_local())
+    }
+
+    fn is_foreign_page(&self, request: &Request) -> bool {
+        self.source(request).check_anonymous(Audience::Operators, &self.0.allowed_hosts).is_err()
+    }
+
+    fn source<'r>(&self, request: &'r Request) -> RequestSource<'r> {
+        let Request { method, headers, peer, .. } = request;
+        RequestSource { method, headers, peer: peer.from, is_encrypted: self.0.is_encrypted }
     }
 
     /// Authenticates the request. Only invalid credentials are throttled, so that one stale token cannot lock out
@@ -119,15 +135,16 @@ impl AccessControl {
     pub(super) fn operator(&self, request: &Request) -> Result<Operator, Problem> {
         let (from, now) = (request.peer.from, self.0.started.elapsed());
         let guesses = || self.0.guesses.lock().unwrap_or_else(PoisonError::into_inner);
-        let wait = guesses().wait(from, now);
-        if wait.is_some() {
+        let wait = guesses().wait(from, 0, now);
+        if wait.is_some() && self.was_valid(request) != Some(true) {
             // The caller may not have rate-limited this request, and each attempt reads the operators file.
-            self.check_rate_limit(from)?;
+            self.check_rate_limit(request)?;
         }
-        authenticate_request(&self.0.operators, request).map_err(|denied| {
+        let operator = authenticate_request(&self.0.operators, request).map_err(|denied| {
             if matches!(denied, AuthError::UnknownToken | AuthError::UnknownCertificate) {
+                self.remember(request, false);
                 if let Some(wait) = wait {
-                    return Problem::too_many("too many invalid tokens from this address", wait);
+                    return Problem::too_many(Limit::ApiWrongTokens, "too many invalid tokens from this address", wait);
                 }
                 guesses().failed(from, 0, now);
             }
@@ -136,11 +153,30 @@ impl AccessControl {
                 | AuthError::UnknownToken
                 | AuthError::UnknownCertificate
                 | AuthError::NotLocal(_) => StatusCode::UNAUTHORIZED,
-                AuthError::OtherSite => StatusCode::FORBIDDEN,
                 AuthError::File(_) => StatusCode::SERVICE_UNAVAILABLE,
             };
-            Problem::new(status, denied.to_string())
-        })
+            Problem::new(status, self.denial_text(&denied, request))
+        })?;
+        self.remember(request, true);
+        self.source(request).check_authenticated().map_err(|error| cross_site(&error))?;
+        Ok(operator)
+    }
+
+    /// Returns what the client is told about `denied`. Only a client on this machine learns of paths and file contents.
+    fn denial_text(&self, denied: &AuthError, request: &Request) -> String {
+        if let AuthError::File(reason) = denied
+            && self.0.file_log.should_log(reason)
+        {
+            tracing::error!(reason, "cannot use control.operators_file, so no operator can log in");
+        }
+        let is_stranger = !self.source(request).is_local() || self.is_foreign_page(request);
+        match denied {
+            AuthError::NotLocal(_) if is_stranger => NO_OPERATORS.to_owned(),
+            AuthError::File(_) if is_stranger => {
+                AuthError::File("the cloud's log has the reason".to_owned()).to_string()
+            }
+            _ => denied.to_string(),
+        }
     }
 
     /// Returns a closure that checks whether the credentials of `request` are still valid. Used for streaming
@@ -158,15 +194,35 @@ impl AccessControl {
             let shown = PresentedCredentials { authorization: authorization.as_deref(), certificate, claimed: None };
             // An unreadable operators file does not revoke anyone.
             !matches!(
-                operators::authenticate(&access.operators, RequestOrigin::default(), shown),
+                operators::authenticate(&access.operators, shown),
                 Err(AuthError::UnknownToken | AuthError::UnknownCertificate)
             )
         }
     }
 
-    fn check_rate_limit(&self, from: IpAddr) -> Result<(), Problem> {
+    /// Returns the slot in `verdicts` for the request's credential, and the credential's hash without the lowest bit.
+    fn verdict_slot(&self, request: &Request) -> (&AtomicU64, u64) {
+        let hash = self.0.hashes.hash_one((request.headers.get(header::AUTHORIZATION), request.peer.certificate));
+        (&self.0.verdicts[(hash % BUCKETS) as usize], hash & !1)
+    }
+
+    fn remember(&self, request: &Request, is_valid: bool) {
+        let (slot, hash) = self.verdict_slot(request);
+        slot.store(hash | u64::from(is_valid), Ordering::Relaxed);
+    }
+
+    /// Returns whether the request's credential was valid when it was last checked, if that is known. It admits nobody.
+    fn was_valid(&self, request: &Request) -> Option<bool> {
+        let (slot, hash) = self.verdict_slot(request);
+        let verdict = slot.load(Ordering::Relaxed);
+        (verdict & !1 == hash).then_some(verdict & 1 == 1)
+    }
+
+    /// Charges the request to its address. Valid, invalid and other credentials have separate allowances, so that a
+    /// client with a stale token cannot use up the requests of the operators behind the same proxy.
+    fn check_rate_limit(&self, request: &Request) -> Result<(), Problem> {
         let now = self.0.started.elapsed();
-        let at = self.0.hashes.hash_one(login_throttle::source(from)) % BUCKETS;
+        let at = self.0.hashes.hash_one((login_throttle::source(request.peer.from), self.was_valid(request))) % BUCKETS;
         let mut all = self.0.requests.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(bucket) = all.get_mut(at as usize) else { return Ok(()) };
         bucket.refill(now);
@@ -177,7 +233,7 @@ impl AccessControl {
         }
         let text =
             format!("this address exceeded the limit of {} requests per second (http.max_requests)", bucket.rate());
-        Err(Problem::too_many(text, wait))
+        Err(Problem::too_many(Limit::ApiRequests, text, wait))
     }
 }
 
@@ -185,16 +241,9 @@ fn authenticate_request(operators: &Operators, request: &Request) -> Result<Oper
     let text = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = text(header::AUTHORIZATION.as_str());
     let shown = PresentedCredentials { authorization, certificate: request.peer.certificate, claimed: text(AUTHOR) };
-    operators::authenticate(operators, request_origin(request), shown)
+    operators::authenticate(operators, shown)
 }
 
-fn request_origin(request: &Request) -> RequestOrigin<'_> {
-    let text = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
-    RequestOrigin {
-        is_change: ![Method::GET, Method::HEAD].contains(&request.method),
-        host: text(header::HOST.as_str()),
-        origin: text(header::ORIGIN.as_str()),
-        fetch_site: text("sec-fetch-site"),
-        by_proxy: operators::PROXY_HEADERS.iter().any(|name| request.headers.contains_key(*name)),
-    }
+fn cross_site(error: &CrossSiteError) -> Problem {
+    Problem::new(StatusCode::FORBIDDEN, error.to_string())
 }

@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::http::{HeaderMap, StatusCode, header};
 
 use super::response::Problem;
+use tidegate_common::observe::limit::Limit;
 
 /// Time limit for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ impl Body {
         let full = |_| {
             let text =
                 format!("other requests are using all {ALL_BYTES_MAX} bytes of memory for request bodies; try again");
-            Problem::unavailable(text)
+            Problem::unavailable(text).for_limit(Limit::ApiMemory)
         };
         let permit = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
         match &mut self.reservation {
@@ -68,7 +69,7 @@ impl BodyBudget {
     ) -> Result<Body, Problem> {
         let slow = || {
             let text = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            Problem::new(StatusCode::REQUEST_TIMEOUT, text)
+            Problem::new(StatusCode::REQUEST_TIMEOUT, text).for_limit(Limit::ApiBodyTime)
         };
         let whole = self.read_to_end(body, bytes_max);
         tokio::time::timeout(BODY_TIMEOUT, whole).await.unwrap_or_else(|_| Err(slow()))
@@ -129,6 +130,7 @@ fn media_type(headers: &HeaderMap) -> &str {
 
 fn too_large(bytes_max: usize) -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds the limit of {bytes_max} bytes"))
+        .for_limit(Limit::ApiRequestSize)
 }
 
 #[cfg(test)]

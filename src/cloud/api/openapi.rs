@@ -105,7 +105,12 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
 const SCHEMAS: &Schemas = &[
     ("Problem", "title: string, status: integer, detail: string"),
     ("Health", "status: alive|ready"),
-    ("Status", "ready: boolean, version: string, listeners: integer, lanes: [LaneStatus], control: ControlStatus"),
+    (
+        "Status",
+        "ready: boolean, version: string, listeners: integer, lanes: [LaneStatus], control: ControlStatus, \
+         refused: [Refusals]",
+    ),
+    ("Refusals", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
     (
         "LaneStatus",
         "lane, sink: string, ready, standby: boolean, partitions: integer?, connected: integer, problems: {Trouble}, last_problem: Trouble?",

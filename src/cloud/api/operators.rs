@@ -2,7 +2,6 @@
 //! such file.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -100,96 +99,17 @@ pub enum AuthError {
     UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     UnknownCertificate,
-    /// Rejected as possible cross-site request forgery: browsers present their client certificate no matter which
-    /// site's page makes the request.
-    #[error(
-        "a client certificate cannot authorize changes requested by another website (CSRF protection); use the \
-         console or a token"
-    )]
-    OtherSite,
     #[error("control.operators_file is not set, so this request requires the local token: {0}")]
     NotLocal(String),
     #[error("cannot use control.operators_file: {0}; no operator can log in until the file is fixed")]
     File(String),
 }
 
-/// The request headers used to tell a direct local client from a browser or a proxy, which may be relaying a remote
-/// request.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RequestOrigin<'r> {
-    /// Whether the request changes state.
-    pub is_change: bool,
-    pub host: Option<&'r str>,
-    pub origin: Option<&'r str>,
-    pub fetch_site: Option<&'r str>,
-    /// Whether the request has one of the [`PROXY_HEADERS`].
-    pub by_proxy: bool,
-}
-
-/// Headers that proxies add (RFC 7239, RFC 9110 §7.6.3, and older conventions).
-pub const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
-
-impl RequestOrigin<'_> {
-    /// Returns whether a request originates on this machine, based on its address and headers.
-    ///
-    /// This is not authentication, because a proxy need not add any header. A DNS rebinding attack reveals its name in
-    /// `Host`, and other foreign pages send their `Origin`.
-    pub fn is_local(&self, from: IpAddr) -> bool {
-        let origin = self.origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
-        from.to_canonical().is_loopback()
-            && !self.by_proxy
-            && self.host.is_some_and(is_this_machine)
-            && origin.is_none_or(is_this_machine)
-            && self.fetch_site.is_none_or(|site| ["same-origin", "none"].contains(&site))
-    }
-
-    /// Returns whether a browser sent the request for a page of another site.
-    fn is_cross_site(&self) -> bool {
-        // Client certificates imply HTTPS, where browsers send `Sec-Fetch-Site`. Prefer it, because a proxy may rewrite
-        // `Host`.
-        if let Some(site) = self.fetch_site {
-            return !["same-origin", "none"].contains(&site);
-        }
-        let from = self.origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
-        from.is_some_and(|from| !self.host.is_some_and(|host| host.eq_ignore_ascii_case(from)))
-    }
-}
-
-/// Returns whether `host` (with optional port) is `localhost` or a loopback address, which DNS cannot redirect.
-fn is_this_machine(host: &str) -> bool {
-    tidegate_config::is_loopback_host(name_of(host))
-}
-
-/// Strips the port from `host`.
-fn name_of(host: &str) -> &str {
-    match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, _)) => address,
-        None => host.split_once(':').map_or(host, |(name, _)| name),
-    }
-}
-
-/// Returns whether a local request with this `Host` header may be a DNS rebinding attack.
-///
-/// In such an attack, a foreign site's name resolves to this machine, and the browser lets its page read the response.
-/// `Host` then has that name and our port. A local proxy also forwards names, but without a port, because it listens on
-/// the default one. Names without a dot or ending in `.local` (RFC 6762) cannot belong to a public site.
-pub fn may_be_rebound(host: &str) -> bool {
-    let name = name_of(host);
-    let ending = name.rsplit_once('.').map(|(_, ending)| ending);
-    name.len() < host.len()
-        && ending.is_some_and(|ending| !ending.eq_ignore_ascii_case("local"))
-        && name.parse::<IpAddr>().is_err()
-}
-
 /// Returns the operator who owns the presented token or certificate.
 ///
 /// The local token file belongs to no operator. With that token, the client's claimed name is used and marked as
 /// unverified.
-pub fn authenticate(
-    operators: &Operators,
-    origin: RequestOrigin<'_>,
-    credentials: PresentedCredentials<'_>,
-) -> Result<Operator, AuthError> {
+pub fn authenticate(operators: &Operators, credentials: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
     // The scheme is case-insensitive (RFC 9110 §11.1).
     let bearer = credentials.authorization.and_then(|text| text.split_once(' '));
     let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
@@ -205,8 +125,6 @@ pub fn authenticate(
     // A token takes precedence over the connection's certificate.
     let (hash, unknown) = match (token, credentials.certificate) {
         (Some(token), _) => (sha256(token.as_bytes()), AuthError::UnknownToken),
-        // A foreign page cannot know a token, but the browser presents its certificate for any page.
-        (None, Some(_)) if origin.is_change && origin.is_cross_site() => return Err(AuthError::OtherSite),
         (None, Some(certificate)) => (certificate, AuthError::UnknownCertificate),
         (None, None) => return Err(AuthError::NoToken),
     };
@@ -294,42 +212,6 @@ fn parse_entry((name, line): (String, OperatorEntry)) -> Result<KnownOperator, S
 mod tests {
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-    const THERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
-
-    const LOCAL: RequestOrigin<'static> = RequestOrigin {
-        is_change: true,
-        host: Some("localhost:8900"),
-        origin: None,
-        fetch_site: None,
-        by_proxy: false,
-    };
-
-    #[test]
-    fn a_browser_or_a_proxy_on_this_machine_speaks_for_others() {
-        for host in ["localhost", "LOCALHOST:8900", "127.0.0.1:8900", "127.8.0.1", "[::1]:8900", "[::1]"] {
-            assert!(RequestOrigin { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
-        }
-        let hosts =
-            ["evil.example:8900", "127.0.0.1.evil.example", "localhost.evil.example", "192.0.2.1", "[2001:db8::1]", ""];
-        for host in hosts {
-            assert!(!RequestOrigin { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
-        }
-        assert!(LOCAL.is_local("::ffff:127.0.0.1".parse().unwrap()) && !LOCAL.is_local(THERE));
-        let own = RequestOrigin { origin: Some("http://localhost:8900"), fetch_site: Some("same-origin"), ..LOCAL };
-        assert!(own.is_local(HERE));
-        for bad in [
-            RequestOrigin { host: None, ..LOCAL },
-            RequestOrigin { by_proxy: true, ..LOCAL },
-            RequestOrigin { origin: Some("http://evil.example"), ..LOCAL },
-            RequestOrigin { origin: Some("null"), ..LOCAL },
-            RequestOrigin { fetch_site: Some("cross-site"), ..LOCAL },
-            RequestOrigin { fetch_site: Some("same-site"), ..LOCAL },
-        ] {
-            assert!(!bad.is_local(HERE), "{bad:?}");
-        }
-    }
-
     #[test]
     fn without_a_file_the_local_token_makes_an_admin_whose_name_nobody_has_verified() {
         let dir = tempfile::tempdir().unwrap();
@@ -337,7 +219,7 @@ mod tests {
         let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
         let right = format!("Bearer {token}");
         let ask = |authorization, claimed| {
-            authenticate(&operators, LOCAL, PresentedCredentials { claimed, authorization, certificate: Some([1; 32]) })
+            authenticate(&operators, PresentedCredentials { claimed, authorization, certificate: Some([1; 32]) })
         };
         let named = |name: &str| Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         assert_eq!(ask(Some(&right), Some("anna")), named("anna"));
@@ -359,7 +241,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("operators.toml");
         let operators = Operators::File(path.clone());
-        let ask = |shown| authenticate(&operators, RequestOrigin::default(), shown);
+        let ask = |shown| authenticate(&operators, shown);
         let with = |token| ask(PresentedCredentials { authorization: token, claimed: Some("eve"), certificate: None });
         let cannot_read = |asked, words: &str| matches!(asked, Err(AuthError::File(why)) if why.contains(words));
         assert!(cannot_read(with(Some("Bearer t")), "cannot be read"));
@@ -392,33 +274,6 @@ mod tests {
         ] {
             std::fs::write(&path, text).unwrap();
             assert!(cannot_read(with(Some("Bearer t1")), words), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_certificate_gives_no_orders_for_a_page_of_another_site() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("operators.toml");
-        std::fs::write(&path, format!("carl = {{ role = \"operator\", certificate = \"{}\" }}\n", "ab".repeat(32)))
-            .unwrap();
-        let operators = Operators::File(path);
-        let ask = |is_change, origin, fetch_site| {
-            let way = RequestOrigin { is_change, host: Some("cloud:8900"), origin, fetch_site, by_proxy: false };
-            authenticate(
-                &operators,
-                way,
-                PresentedCredentials { certificate: Some([0xab; 32]), ..PresentedCredentials::default() },
-            )
-        };
-        let carl = || Ok(Operator { name: "carl".to_owned(), role: Role::Operator });
-        assert_eq!(ask(true, None, None), carl(), "a program");
-        assert_eq!(ask(true, Some("https://Cloud:8900"), Some("same-origin")), carl());
-        let other = Some("https://evil.example");
-        for (origin, site) in
-            [(other, None), (other, Some("cross-site")), (None, Some("same-site")), (Some("null"), None)]
-        {
-            assert_eq!(ask(true, origin, site), Err(AuthError::OtherSite), "{origin:?} {site:?}");
-            assert_eq!(ask(false, origin, site), carl(), "a link may lead here");
         }
     }
 }

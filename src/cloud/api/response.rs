@@ -1,10 +1,13 @@
 //! Parses query strings and builds responses, as JSON or as problem documents (RFC 9457).
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::json;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
@@ -29,6 +32,8 @@ pub struct Problem {
     allow: Option<String>,
     /// Value of the `Retry-After` header, in seconds.
     retry_after: Option<u64>,
+    /// The limit to report to the operator.
+    limit: Option<Limit>,
 }
 
 /// `Retry-After` value for 503 responses, in seconds.
@@ -41,7 +46,7 @@ pub struct RequestSummary(pub String);
 impl Problem {
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
-        Self { status, detail: detail.into(), allow: None, retry_after }
+        Self { status, detail: detail.into(), allow: None, retry_after, limit: None }
     }
 
     pub fn bad_request(detail: impl Into<String>) -> Self {
@@ -62,10 +67,23 @@ impl Problem {
         self
     }
 
+    /// Names the limit that caused this problem.
+    #[must_use]
+    pub fn for_limit(self, limit: Limit) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    /// Reports `client` to the operator, if a limit caused this problem.
+    pub fn report(&self, client: IpAddr) {
+        if let Some(limit) = self.limit {
+            refusals::report(limit, client.to_canonical());
+        }
+    }
+
     /// Creates a 429 response that asks the client to retry after `wait`.
-    pub fn too_many(detail: impl Into<String>, wait: Duration) -> Self {
+    pub fn too_many(limit: Limit, detail: impl Into<String>, wait: Duration) -> Self {
         let retry_after = Some(wait.as_millis().div_ceil(1000).try_into().unwrap_or(u64::MAX));
-        Self { retry_after, ..Self::new(StatusCode::TOO_MANY_REQUESTS, detail) }
+        Self { retry_after, limit: Some(limit), ..Self::new(StatusCode::TOO_MANY_REQUESTS, detail) }
     }
 
     pub fn parts(&self) -> (StatusCode, &str) {
@@ -121,7 +139,8 @@ impl Query {
             return Err(Problem::bad_request(format!(
                 "the query string has {} bytes, the limit is {QUERY_BYTES_MAX}",
                 text.len()
-            )));
+            ))
+            .for_limit(Limit::ApiRequestSize));
         }
         let mut query = Self::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {

@@ -21,7 +21,7 @@ pub const OPERATOR: &str = "/v1/operator";
 
 pub const STREAM: &str = "/v1/stream";
 
-/// The metrics route. It is exempt from the DNS rebinding check, because Prometheus may scrape it under any host name.
+/// The metrics route. Prometheus may scrape it under any host name.
 pub const METRICS: &str = "/metrics";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

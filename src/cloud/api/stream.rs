@@ -9,12 +9,13 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use tokio_util::sync::CancellationToken;
-use warp::http::{HeaderMap, HeaderValue, Request as HttpRequest, StatusCode, header};
+use warp::http::{HeaderMap, HeaderValue, Request as HttpRequest, header};
 use warp::reply::{Reply, Response};
 
 use super::response::{Problem, Query};
 use super::{ApiContext, AuthorizedRequest, Request, SHUTDOWN_GRACE, lane_exists};
 use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, Transport, encrypted, socket};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::connection_limit;
 use tidegate_common::sys::tasks::Tasks;
 
@@ -84,6 +85,7 @@ pub fn subscribe(
     let (filter, after) = (filter(query)?, resume_position(query, &request.headers)?);
     let join = |wire| {
         let mut feed = shared.live.subscribe(wire, filter, after).map_err(full)?;
+        feed.peer = Some(request.peer.from.to_canonical());
         if !authorized.by.is_empty() {
             feed.only_while(shared.access.credential_check(request));
         }
@@ -100,7 +102,6 @@ pub fn subscribe(
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
         return Ok(response);
     }
-    require_same_origin(&request.headers)?;
     let mut upgrading = HttpRequest::new(());
     *upgrading.headers_mut() = request.headers.clone();
     let response =
@@ -136,21 +137,7 @@ fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPo
 }
 
 fn full(full: SubscriberLimitError) -> Problem {
-    Problem::unavailable(full.to_string())
-}
-
-/// Rejects cross-origin WebSocket requests. Browsers hide HTTP responses from other sites, but let any page read from a
-/// WebSocket.
-fn require_same_origin(headers: &HeaderMap) -> Result<(), Problem> {
-    let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
-    let from = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, from)| from);
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    if from.is_some() && from.map(str::to_ascii_lowercase) == host.map(str::to_ascii_lowercase) {
-        return Ok(());
-    }
-    let text = "a page of another site may not subscribe to the stream; subscribe from that site's server, or serve both \
-         through one proxy";
-    Err(Problem::new(StatusCode::FORBIDDEN, text))
+    Problem::unavailable(full.to_string()).for_limit(Limit::Subscribers)
 }
 
 #[cfg(test)]
@@ -159,17 +146,6 @@ mod tests {
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
-    }
-
-    #[test]
-    fn a_page_of_another_site_does_not_listen() {
-        let may = |pairs: &[_]| require_same_origin(&headers(pairs)).is_ok();
-        assert!(may(&[("host", "cloud:8900")]), "a program");
-        assert!(may(&[("host", "cloud:8900"), ("origin", "http://Cloud:8900")]));
-        for origin in ["http://evil.example", "http://cloud", "null", "http://cloud:8900.evil.example"] {
-            assert!(!may(&[("host", "cloud:8900"), ("origin", origin)]), "{origin}");
-        }
-        assert!(!may(&[("origin", "http://cloud:8900")]));
     }
 
     #[test]

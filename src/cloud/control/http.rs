@@ -167,6 +167,7 @@ impl From<RequestError> for Problem {
             RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
             RequestError::NotFound(_) => StatusCode::NOT_FOUND,
             RequestError::Conflict(_) => StatusCode::CONFLICT,
+            RequestError::OverLimit(limit, text) => return Self::new(StatusCode::CONFLICT, text).for_limit(*limit),
             RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             RequestError::Pending(_) => StatusCode::ACCEPTED,
         };
@@ -176,7 +177,7 @@ impl From<RequestError> for Problem {
 
 /// Parses a JSON request body, or fails with 400.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request body: {e}")))
+    tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request body: {e}")))
 }
 
 fn sha256(text: &str) -> Result<Sha256Digest, Problem> {

@@ -14,6 +14,7 @@ use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 use crate::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use tidegate_common::event::Timestamp;
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::sys::files;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_fleet::artifact::acceptance::verify_document;
@@ -42,6 +43,9 @@ pub enum RequestError {
     /// The request conflicts with the current state (HTTP 409).
     #[error("{0}")]
     Conflict(String),
+    /// The request would exceed a limit on what runs at the same time (HTTP 409).
+    #[error("{1}")]
+    OverLimit(Limit, String),
     /// The request cannot be handled right now (HTTP 503).
     #[error("{0}")]
     Unavailable(String),
@@ -555,6 +559,7 @@ pub(super) fn rejection_error(rejection: EventRejection) -> RequestError {
     match rejection {
         EventRejection::Unknown(_) => RequestError::NotFound(rejection.to_string()),
         EventRejection::Malformed(_) | EventRejection::Author => RequestError::Invalid(rejection.to_string()),
+        EventRejection::TooMany(_) => RequestError::OverLimit(Limit::Rollouts, rejection.to_string()),
         _ => RequestError::Conflict(rejection.to_string()),
     }
 }

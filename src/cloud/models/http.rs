@@ -18,6 +18,7 @@ use crate::api::{AuthorizedRequest, no_handler};
 use crate::control::http::read;
 use crate::control::models::{AssignRequest, ModelRolloutRequest};
 use crate::control::operator_requests::RequestError;
+use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::artifact::{KeyId, Mode, ModelAssignment};
 use tidegate_fleet::manifest::ModelName;
 
@@ -119,7 +120,7 @@ impl Models {
             let max = self.0.config.uploads_max;
             let text =
                 format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
-            Problem::unavailable(text)
+            Problem::unavailable(text).for_limit(Limit::ModelUploads)
         };
         let _permit = self.0.upload_permits.clone().try_acquire_owned().map_err(full)?;
         let mut incoming = UploadReader::new(body);
@@ -142,7 +143,9 @@ impl Models {
                 tracing::warn!(model = name, by, code, reason = %error, "an uploaded model was not published");
                 Err(match error {
                     UploadError::Publish(e) => problem(&e),
-                    UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+                    UploadError::Slow => {
+                        Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()).for_limit(Limit::ApiBodyTime)
+                    }
                     _ => Problem::bad_request(error.to_string()),
                 })
             }
@@ -184,5 +187,10 @@ fn problem(error: &PublishError) -> Problem {
         _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    Problem::new(status, format!("{}: {error}", error.code()))
+    let problem = Problem::new(status, format!("{}: {error}", error.code()));
+    match error {
+        PublishError::TooLarge { .. } => problem.for_limit(Limit::ModelSize),
+        PublishError::Rejected(CatalogRejection::TooMany) => problem.for_limit(Limit::Models),
+        _ => problem,
+    }
 }

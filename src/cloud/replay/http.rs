@@ -13,6 +13,7 @@ use super::{ReplayJob, Replays};
 use crate::api::response::{Problem, RequestSummary, json, json_with_summary};
 use crate::api::{AuthorizedRequest, no_handler};
 use crate::control::http::read;
+use tidegate_common::observe::limit::Limit;
 
 /// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -62,7 +63,7 @@ impl Replays {
                 "the limit of {} running replays is reached; wait for one to finish, or stop one",
                 super::RUNNING_MAX
             );
-            Problem::too_many(text, RETRY_AFTER)
+            Problem::too_many(Limit::Replays, text, RETRY_AFTER)
         };
         let (job, download) = self.start(plan, by).ok_or_else(full)?;
         let about = summary(&job);
@@ -107,10 +108,14 @@ mod tests {
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_config::CloudConfig;
 
+    fn whole_lane() -> ReplayRequest {
+        ReplayRequest { lane: Some("telemetry".to_owned()), ..ReplayRequest::default() }
+    }
+
     #[tokio::test]
     async fn the_record_of_orders_names_the_replay_that_was_stopped() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
-        replays.create(&ReplayRequest::default(), "anna", StatusCode::CREATED).unwrap();
+        replays.create(&whole_lane(), "anna", StatusCode::CREATED).unwrap();
         let id = replays.list()[0].id.clone();
         let query = Query::parse(&format!("id={id}")).unwrap();
         let asked = AuthorizedRequest { method: "DELETE", path: &["trigger", "consume"], query: &query, by: "anna" };
@@ -122,7 +127,7 @@ mod tests {
     #[tokio::test]
     async fn four_run_at_a_time_and_one_that_is_over_makes_room() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
-        let begin = || replays.create(&ReplayRequest::default(), "anna", StatusCode::CREATED).map(drop);
+        let begin = || replays.create(&whole_lane(), "anna", StatusCode::CREATED).map(drop);
         (0..4).for_each(|_| begin().unwrap());
         let refusal = begin().unwrap_err().response();
         assert_eq!(refusal.status(), StatusCode::TOO_MANY_REQUESTS);

@@ -110,6 +110,12 @@ impl ReplayRequest {
             Some("download") => Target::Download,
             Some(name) => Target::Topic(validate_target(name, tenant, &topic)?),
         };
+        let is_whole = (from, to) == (RangeBound::Open, RangeBound::Open) && filter == Filter::default();
+        if is_whole && self.lane.is_none() && self.topic.is_none() && self.target.is_none() {
+            return Err(format!(
+                "the request names no lane, topic, range, filter or target; to count all events of {topic}, name it"
+            ));
+        }
         Ok(ReplayPlan { topic, partition: self.partition, from, to, filter, target, rate })
     }
 
@@ -131,7 +137,11 @@ impl ReplayRequest {
 }
 
 fn parse_bound(text: Option<&str>) -> Result<RangeBound, String> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(RangeBound::Open) };
+    let Some(text) = text else { return Ok(RangeBound::Open) };
+    // An unset variable in a script must not select the whole topic.
+    if text.is_empty() {
+        return Err("`from` or `to` is empty; give a time, or omit it for an open range".to_owned());
+    }
     let place = || {
         let (ledger, entry) = text.split_once(':')?;
         Some(EntryId { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })

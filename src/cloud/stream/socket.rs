@@ -37,13 +37,7 @@ pub async fn serve(stream: TcpStream, early: Vec<u8>, feed: Subscription) {
     }
     let mut listener = SocketSubscriber { stream, feed, reader: FrameDecoder::accepting_text(), out: VecDeque::new() };
     match listener.run(early).await {
-        Err(e) if e.kind() == io::ErrorKind::TimedOut => {
-            listener.feed.count_dropped();
-            tracing::info!(
-                "disconnecting a live stream subscriber that has read nothing for {} s",
-                STALL_MAX.as_secs()
-            );
-        }
+        Err(e) if e.kind() == io::ErrorKind::TimedOut => listener.feed.count_dropped(),
         ended => tracing::debug!(?ended, "a live stream subscriber disconnected"),
     }
 }

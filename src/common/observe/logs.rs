@@ -1,11 +1,18 @@
 //! Logging to standard error, as human-readable text or JSON.
+//!
+//! Every line is escaped, cut and rate-limited here, so a caller may log whatever a client has sent.
 
-use std::io::IsTerminal;
+mod line;
+mod output;
+mod rate_limit;
 
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::{Layer, SubscriberExt};
+use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{Registry, fmt, reload};
+use tracing_subscriber::{Registry, reload};
+
+use self::output::Output;
+use crate::sys::tasks::panic_message;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
@@ -22,12 +29,8 @@ impl Logs {
     /// Installs the global `tracing` subscriber. Fails if `level`, the value of `log.level`, is invalid.
     pub fn start(format: LogFormat, level: &str) -> Result<Self, String> {
         let (filter, handle) = reload::Layer::new(filter(level)?);
-        let lines = fmt::layer().with_writer(std::io::stderr);
-        let lines = match format {
-            LogFormat::Human => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
-            LogFormat::Json => lines.json().flatten_event(true).boxed(),
-        };
-        tracing_subscriber::registry().with(filter).with(lines).try_init().map_err(|e| e.to_string())?;
+        tracing_subscriber::registry().with(filter).with(Output::new(format)).try_init().map_err(|e| e.to_string())?;
+        log_panics();
         Ok(Self(handle))
     }
 
@@ -40,6 +43,17 @@ impl Logs {
     pub fn set(&self, level: &str) -> Result<(), String> {
         self.0.reload(filter(level)?).map_err(|e| e.to_string())
     }
+}
+
+/// Sends panics to the log, because their messages may quote a client's input. A backtrace needs Rust's own output.
+fn log_panics() {
+    if std::env::var_os("RUST_BACKTRACE").is_some_and(|wanted| wanted != "0") {
+        return;
+    }
+    std::panic::set_hook(Box::new(|panic| {
+        let at = panic.location().map(ToString::to_string);
+        tracing::error!(at, reason = panic_message(panic.payload()), "a thread panicked because of a bug in Tidegate");
+    }));
 }
 
 /// Names of this workspace's crates, used to expand module paths in `log.level`.

@@ -1,9 +1,11 @@
 //! Observability: logging, metrics, trace spans and link status.
 
+pub mod limit;
 pub mod log_throttle;
 pub mod logs;
 pub mod metrics;
 pub mod process;
+pub mod refusals;
 mod renamed;
 pub mod spans;
 pub mod status;

@@ -1,8 +1,10 @@
-//! TLS setup for clients and servers, certificate expiry, the local token, login throttling and connection limits.
+//! TLS setup for clients and servers, certificate expiry, the local token, login throttling, connection limits,
+//! and the defense against pages of other sites.
 
 pub mod certificates;
 mod clock_skew;
 pub mod connection_limit;
+pub mod cross_site;
 pub mod local_token;
 pub mod login_throttle;
 pub mod server;

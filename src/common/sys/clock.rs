@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
 
@@ -35,7 +35,36 @@ pub struct LocalTime {
 
 /// A source of wall-clock time. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Clock(Source);
+pub struct Clock(Source, Arc<PastTimes>);
+
+/// Times that are known to have passed, in Unix milliseconds. They decide about expiry when the wall clock goes back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KnownTime {
+    /// The last plausible or signed time, plus the running time since. Used only while the clock is not set, so that a
+    /// clock that was ahead by mistake can be corrected.
+    pub estimate_ms: i64,
+    /// The latest time that both a signature and the clock have confirmed.
+    pub confirmed_ms: i64,
+}
+
+/// The [`KnownTime`] that all clones of a clock share.
+#[derive(Debug)]
+struct PastTimes {
+    started: Instant,
+    /// The estimated Unix time at `started`, in milliseconds.
+    started_ms: AtomicI64,
+    confirmed_ms: AtomicI64,
+}
+
+impl PastTimes {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { started: Instant::now(), started_ms: AtomicI64::new(0), confirmed_ms: AtomicI64::new(0) })
+    }
+
+    fn running_ms(&self) -> i64 {
+        signed_millis(self.started.elapsed())
+    }
+}
 
 #[derive(Clone, Debug)]
 enum Source {
@@ -45,13 +74,13 @@ enum Source {
 
 impl Clock {
     pub fn system() -> Self {
-        Self(Source::System)
+        Self(Source::System, PastTimes::new())
     }
 
     /// Creates a manual clock fixed at `unix_ms`. Tests change the time through the returned atomic.
     pub fn set_to(unix_ms: i64) -> (Self, Arc<AtomicI64>) {
         let time_ms = Arc::new(AtomicI64::new(unix_ms));
-        (Self(Source::Manual(time_ms.clone())), time_ms)
+        (Self(Source::Manual(time_ms.clone()), PastTimes::new()), time_ms)
     }
 
     /// Returns the milliseconds since the Unix epoch, negative for earlier times.
@@ -64,6 +93,37 @@ impl Clock {
             },
             Source::Manual(time_ms) => time_ms.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns the Unix time in milliseconds against which credentials and signed messages expire.
+    ///
+    /// Unlike [`Clock::unix_ms`], it does not fall back to 1970, which would make everything valid again.
+    pub fn expiry_ms(&self) -> i64 {
+        let KnownTime { estimate_ms, confirmed_ms } = self.known_time();
+        estimate_ms.max(confirmed_ms)
+    }
+
+    /// Returns the times to save for the next start. A plausible wall clock replaces the estimate.
+    pub fn known_time(&self) -> KnownTime {
+        let (wall_ms, past) = (self.unix_ms(), &self.1);
+        let estimate_ms = if wall_ms >= EARLIEST_MS {
+            past.started_ms.store(wall_ms - past.running_ms(), Ordering::Relaxed);
+            wall_ms
+        } else {
+            past.started_ms.load(Ordering::Relaxed).saturating_add(past.running_ms()).max(wall_ms)
+        };
+        KnownTime { estimate_ms, confirmed_ms: past.confirmed_ms.load(Ordering::Relaxed) }
+    }
+
+    /// Raises the known times to at least `known`.
+    pub fn raise_to(&self, known: KnownTime) {
+        self.1.started_ms.fetch_max(known.estimate_ms.saturating_sub(self.1.running_ms()), Ordering::Relaxed);
+        self.1.confirmed_ms.fetch_max(known.confirmed_ms, Ordering::Relaxed);
+    }
+
+    /// Records that a trusted key signed something at `signed_ms`, which shows that this time has passed.
+    pub fn observe_signed(&self, signed_ms: i64) {
+        self.raise_to(KnownTime { estimate_ms: signed_ms, confirmed_ms: signed_ms.min(self.unix_ms()) });
     }
 
     /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
@@ -107,5 +167,22 @@ mod tests {
         assert_eq!((clock.clone().unix_ms(), clock.local()), (-7, None));
         hand.store(1_800_000_000_000, Ordering::Relaxed);
         assert!(clock.local().is_some_and(|local| local.minute < 24 * 60));
+    }
+
+    #[test]
+    fn expiry_follows_a_correction_but_not_a_fall_to_1970_or_behind_a_confirmed_time() {
+        const DAY_MS: i64 = 86_400_000;
+        let (clock, hand) = Clock::set_to(0);
+        let day_at = |wall_ms: i64| {
+            hand.store(wall_ms, Ordering::Relaxed);
+            (clock.expiry_ms() - EARLIEST_MS) / DAY_MS
+        };
+        let noon = |day: i64| EARLIEST_MS + day * DAY_MS + DAY_MS / 2;
+        assert_eq!([noon(900), noon(30), 0, noon(30)].map(day_at), [900, 30, 30, 30]);
+        clock.observe_signed(noon(20));
+        assert_eq!([noon(1), 0, noon(30)].map(day_at), [20, 20, 30]);
+        // A signer whose clock is ahead cannot move a clock that is set.
+        clock.observe_signed(noon(900));
+        assert_eq!(day_at(noon(31)), 31);
     }
 }

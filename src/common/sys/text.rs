@@ -1,4 +1,7 @@
-//! Shortens text to a limit in bytes. [pure]
+//! Shortens text, and escapes it for logs and terminals. [pure]
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
 
 /// Truncates `text` without splitting a UTF-8 character, so the result may be shorter than `bytes_max`.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
@@ -6,9 +9,55 @@ pub fn truncate(text: &str, bytes_max: usize) -> &str {
     (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
+/// Returns whether `c` can end a line, control a terminal or change the direction of text (Unicode's `Bidi_Control`).
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Writes unprintable characters as JSON does, such as `\n` or `\u001b`. Compact JSON keeps its meaning.
+pub fn escape(text: &str) -> Cow<'_, str> {
+    escape_except(text, |_| None)
+}
+
+/// Like [`escape`], but keeps line breaks and tabs, and turns a carriage return into a space. Any JSON keeps its meaning.
+pub fn escape_lines(text: &str) -> Cow<'_, str> {
+    escape_except(text, |c| match c {
+        '\n' | '\t' => Some(c),
+        '\r' => Some(' '),
+        _ => None,
+    })
+}
+
+fn escape_except(text: &str, replacement: impl Fn(char) -> Option<char>) -> Cow<'_, str> {
+    if !text.contains(is_unprintable) {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match replacement(c) {
+            Some(other) => out.push(other),
+            None if !is_unprintable(c) => out.push(c),
+            None if c == '\n' => out.push_str("\\n"),
+            None => {
+                // Writing to a string cannot fail.
+                let _ = write!(out, "\\u{:04x}", u32::from(c));
+            }
+        }
+    }
+    Cow::Owned(out)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn controls_separators_and_changes_of_direction_are_escaped() {
+        let text = "ä\n\r\t\u{1b}\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}";
+        assert_eq!(escape(text), r"ä\n\u000d\u0009\u001b\u007f\u009b\u2028\u202e\u2066");
+        assert_eq!(escape_lines(text), "ä\n \t\\u001b\\u007f\\u009b\\u2028\\u202e\\u2066");
+    }
 
     #[test]
     fn no_character_is_split() {

@@ -108,7 +108,7 @@ impl RunningEdge {
         if changes.limits {
             self.http.set(&new.http);
         }
-        if changes.limits || changes.identity {
+        if changes.limits || changes.identity || changes.mappings {
             self.broker.set(&new);
         }
         if changes.budget {

@@ -4,6 +4,7 @@
 //! Architecture invariant: ingest does not depend on Pulsar or the uplink, so a gateway responds the same way without a
 //! cloud.
 
+mod attributes;
 pub mod bridge;
 mod busy_retry;
 mod command_results;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use tidegate_common::observe::limit::Limit;
 use tidegate_storage::outbox::AppendError;
 
 /// The reason why a request was rejected. Each has a stable identifier that appears in the HTTP error response's `type`
@@ -19,7 +20,7 @@ pub enum RejectionKind {
     Unauthorized,
     /// The client is authenticated but lacks permission.
     Forbidden,
-    /// Too many failed logins came from the client's address.
+    /// Too many failed logins came from the client's address with its user name.
     LockedOut,
     QuotaExceeded,
     /// The device has reached its connection limit.
@@ -184,6 +185,49 @@ impl RejectionKind {
         };
         RejectionInfo { status, slug, title, retry_after_s }
     }
+
+    /// Returns the limit that the HTTP server reports for this kind, unless the rejection names another.
+    const fn limit(self) -> Option<Limit> {
+        Some(match self {
+            Self::BodyTimeout => Limit::HttpBodyTime,
+            Self::BodyTooLarge => Limit::HttpBody,
+            Self::InflatedTooLarge => Limit::HttpInflated,
+            Self::TooManyEvents => Limit::HttpBatch,
+            Self::EventTooLarge => Limit::EventSize,
+            Self::CommandTooLarge => Limit::CommandSize,
+            Self::TooManyCommands => Limit::WaitingCommands,
+            Self::CommandsFull => Limit::CommandBytes,
+            Self::ValueTooLarge => Limit::StateValue,
+            Self::StateFull => Limit::StateBytes,
+            Self::TooManyListeners => Limit::CommandListeners,
+            Self::Busy => Limit::DiskQueue,
+            Self::MemoryFull => Limit::HttpMemory,
+            Self::OutboxFull => Limit::OutboxSpace,
+            // The authenticator reports these, for all protocols.
+            Self::LockedOut | Self::QuotaExceeded | Self::TooManyConnections | Self::TooManyLogins => return None,
+            Self::BadRequest
+            | Self::MalformedBody
+            | Self::InvalidEvent
+            | Self::Unauthorized
+            | Self::Forbidden
+            | Self::SubjectMismatch
+            | Self::MixedLanes
+            | Self::NotFound
+            | Self::MethodNotAllowed
+            | Self::UnsupportedMediaType
+            | Self::UnsupportedEncoding
+            | Self::IdConflict
+            | Self::CommandFinished
+            | Self::PreconditionFailed
+            | Self::EtagMismatch
+            | Self::DiskFailed
+            | Self::DiskSlow
+            | Self::ShuttingDown
+            | Self::NotReady
+            | Self::NotSupported
+            | Self::Internal => return None,
+        })
+    }
 }
 
 /// Position of the invalid item within a request body.
@@ -215,11 +259,19 @@ pub struct Rejection {
     pub detail: Cow<'static, str>,
     /// Overrides the default `Retry-After` of `kind`, in seconds.
     pub retry_after_s: Option<u64>,
+    /// The limit to report to the operator.
+    pub limit: Option<Limit>,
 }
 
 impl Rejection {
     pub fn new(kind: RejectionKind, detail: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, position: None, detail: detail.into(), retry_after_s: None }
+        Self { kind, position: None, detail: detail.into(), retry_after_s: None, limit: kind.limit() }
+    }
+
+    /// Names the limit that was reached, if it is not the usual one for this kind.
+    #[must_use]
+    pub fn for_limit(self, limit: Limit) -> Self {
+        Self { limit: Some(limit), ..self }
     }
 
     /// Sets the retry delay to `wait`, rounded up to whole seconds.

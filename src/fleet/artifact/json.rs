@@ -8,7 +8,7 @@ pub fn read<'de, T: Deserialize<'de>>(bytes: &'de [u8], bytes_max: usize) -> Res
     if bytes.len() > bytes_max {
         return Err(JsonError::TooLarge { bytes: bytes.len(), bytes_max });
     }
-    serde_json::from_slice(bytes).map_err(|e| JsonError::Malformed {
+    tidegate_common::json::from_slice(bytes).map_err(|e| JsonError::Malformed {
         // serde's messages for data errors quote the input, which may contain credentials.
         what: match e.classify() {
             serde_json::error::Category::Data => "has a missing, unknown, duplicate or invalid field",

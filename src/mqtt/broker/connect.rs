@@ -13,6 +13,7 @@ use super::{
 use crate::packet::{Connack, Connect, Packet, ReasonCode, Version, Will as SentWill};
 use crate::topic::Filter;
 use tidegate_common::event::topic;
+use tidegate_common::observe::limit::Limit;
 
 impl Broker {
     /// Handles CONNECT on a new connection. The reply is a CONNACK, after which the connection is either established or
@@ -55,12 +56,17 @@ impl Broker {
         if self.connections.contains_key(&id) {
             return Err((ReasonCode::PROTOCOL_ERROR, "second CONNECT"));
         }
-        check(&connect, &identity, effects)?;
+        check(&connect, &identity, effects).inspect_err(|_| {
+            if has_oversized_field(&connect) {
+                self.overruns.add(Limit::MqttFields, &connect.client_id.as_str().into());
+            }
+        })?;
         let (client_id, assigned) = self.client_id(&connect, id, &identity.owner);
         let known = self.slot_of_client(&identity.owner, &client_id);
         // The same client ID from before the client had a credential. Anyone could have used that session, so it ends.
         let anonymous_slot = if identity.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
         if known.or(anonymous_slot).is_none() && !self.has_session_capacity(&identity.owner) {
+            self.overruns.add(Limit::MqttSessions, &client_id.as_str().into());
             return Err((ReasonCode::QUOTA_EXCEEDED, "the session limit is reached"));
         }
         let mut will = connect.will.as_ref().map(will);
@@ -177,6 +183,7 @@ impl Broker {
             has_alias_capacity: false,
             unreliable: Queue::default(),
             awake: false,
+            has_reassigned_qos_2: false,
             closing: false,
         })
     }
@@ -206,7 +213,7 @@ impl Broker {
         } else {
             BrokerRecord::SessionExpiry { session: id, expires_at: None, expiry_s }
         });
-        let denied = |filter: &str| Filter::parse(filter).is_ok_and(|f| !rules.may_subscribe(f.pattern()));
+        let denied = |filter: &str| Filter::parse(filter).is_ok_and(|f| !rules.may_receive(f.group(), f.pattern()));
         let denied: Vec<_> = session.subscriptions.iter().filter(|(f, _)| denied(f)).map(|(f, _)| f.clone()).collect();
         let has_lost_permissions = !denied.is_empty();
         for filter in denied {
@@ -294,6 +301,12 @@ fn check(
         Some(sent) if will(sent).bytes > WILL_BYTES_MAX => Err((ReasonCode::PACKET_TOO_LARGE, "the will is too large")),
         _ => Ok(()),
     }
+}
+
+fn has_oversized_field(connect: &Connect) -> bool {
+    let is_oversized =
+        |sent: &SentWill| topic::check_name(&sent.message.topic).is_err() || will(sent).bytes > WILL_BYTES_MAX;
+    connect.client_id.len() > CLIENT_ID_BYTES_MAX || connect.will.as_ref().is_some_and(is_oversized)
 }
 
 fn will(sent: &SentWill) -> Box<Will> {

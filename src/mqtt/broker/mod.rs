@@ -12,6 +12,7 @@ mod forms;
 mod inbound;
 mod outbound;
 mod outgoing;
+mod overruns;
 mod packets;
 mod publish;
 mod queue_budget;
@@ -35,6 +36,8 @@ use std::sync::Arc;
 pub use compact::CompactionCursor;
 pub use counts::{Client, Counts};
 use delivered_unstored::DeliveredUnstored;
+pub use overruns::Overrun;
+use overruns::Overruns;
 use queue_budget::QueueBudget;
 use recent_ends::RecentlyEndedSessions;
 use record::{AppMessage, BrokerRecord, MessageId, Millis, SessionId};
@@ -103,6 +106,14 @@ pub trait TopicPermissions: Send + Sync + std::fmt::Debug {
     /// `filter` has no `$share/group/` prefix. Topics in [`Limits::deny_subscribe`] are ignored, because the broker
     /// never delivers them.
     fn may_subscribe(&self, filter: &str) -> bool;
+    /// Returns `true` if the client may join the shared subscription `$share/group/filter`.
+    fn may_join(&self, _group: &str, filter: &str) -> bool {
+        self.may_subscribe(filter)
+    }
+    /// Returns `true` if the client may receive the topics of `filter`, as a member of `group` if there is one.
+    fn may_receive(&self, group: Option<&str>, filter: &str) -> bool {
+        group.map_or_else(|| self.may_subscribe(filter), |group| self.may_join(group, filter))
+    }
     /// Returns `false` once the client's credential has been changed, disabled or removed, or has expired.
     fn is_current(&self) -> bool {
         true
@@ -119,6 +130,10 @@ pub trait Authority: Send + Sync + std::fmt::Debug {
     fn is_still_valid(&self, owner: &str, topic: &str) -> bool;
     /// Returns `true` if `owner` would be denied a connection now.
     fn is_blocked(&self, owner: &str) -> bool;
+    /// Returns `true` if `owner` may still be a member of the shared subscription `$share/group/filter`.
+    fn may_join(&self, owner: &str, _group: &str, _filter: &str) -> bool {
+        !self.is_blocked(owner)
+    }
     /// Returns `true` if `topic` carries commands or configuration for devices, which only operators may publish.
     fn is_operator_topic(&self, topic: &str) -> bool;
 }
@@ -152,7 +167,7 @@ pub struct Limits {
     pub session_memory: MemoryLimit,
     pub max_retained: usize,
     pub max_retained_bytes: usize,
-    /// Topic patterns that are never delivered to any subscriber (`identity.deny_subscribe`).
+    /// Topic patterns that are never delivered to any subscriber (`EdgeConfig::hidden_topics`).
     pub deny_subscribe: Arc<[String]>,
 }
 
@@ -387,6 +402,7 @@ pub struct Broker {
     queue_budget: QueueBudget,
     /// When each kind of limit was last logged as reached, for rate-limiting those log messages.
     limits_logged_at: [Option<Millis>; LimitKind::COUNT],
+    overruns: Overruns,
     counts: Counts,
     owners: SessionOwners,
     /// Number of sessions evicted since evictions were last logged, to be included in the next rate-limited log
@@ -445,6 +461,7 @@ impl Broker {
             next_turn: 1,
             queue_budget: QueueBudget::default(),
             limits_logged_at: [None; LimitKind::COUNT],
+            overruns: Overruns::default(),
             counts: Counts::default(),
             owners: SessionOwners::default(),
             unlogged_evictions: 0,

@@ -14,6 +14,7 @@ use super::{Broker, BrokerEffects, ConnectionId, KEPT_TOPIC_BYTES_MAX};
 use crate::packet::encode::encoded_len;
 use crate::packet::{Packet, Properties, Publish, QoS, ReasonCode, Version};
 use crate::permissions::is_denied;
+use tidegate_common::observe::limit::Limit;
 
 /// Encoded size of a PUBREL packet, in bytes.
 const PUBREL_BYTES: usize = 4;
@@ -41,6 +42,11 @@ impl Broker {
         let has_alias_capacity = self.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.has_alias_capacity = has_alias_capacity;
+            if std::mem::take(&mut connection.has_reassigned_qos_2) {
+                // A record makes these packets wait for the disk. Otherwise a power failure could restore the message
+                // in the former member's queue, and two members would get it [MQTT-4.8.2-5].
+                effects.records.push(BrokerRecord::Time(now));
+            }
         }
         let (mut bytes, mut first_sending, mut steps, mut first) = (0, None, STEPS_MAX, true);
         while bytes < max_bytes {
@@ -93,7 +99,10 @@ impl Broker {
     pub(super) fn drop_unreliable(&mut self, slot: Slot) -> bool {
         let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
         let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
-        self.counts.dropped.slow += u64::from(dropped);
+        if dropped {
+            self.over_limit(slot, Limit::MqttAllQueues);
+            self.counts.dropped.slow += 1;
+        }
         self.update_usage(slot);
         dropped
     }
@@ -171,13 +180,15 @@ impl Broker {
         first_sending
     }
 
-    /// Returns `true` if permissions have changed so that the next queued message must not be delivered. QoS 2
+    /// Returns `true` if the next queued message is no longer permitted or wanted, and must not be delivered. QoS 2
     /// exchanges that have started must complete.
     fn is_first_withheld(&self, slot: Slot) -> bool {
         let Some(session) = self.sessions.get(slot) else { return false };
         let first = session.outgoing.queue.front().filter(|d| d.qos == QoS::AtLeastOnce || d.is_unseen());
         first.is_some_and(|OutgoingDelivery { message, .. }| {
-            is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic) || self.is_withdrawn(message)
+            is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic)
+                || self.is_withdrawn(message)
+                || self.is_finished_command(message)
         })
     }
 
@@ -188,6 +199,16 @@ impl Broker {
             self.authority.is_operator_topic(&message.topic)
                 && !self.authority.is_still_valid(publisher, &message.topic)
         })
+    }
+
+    /// Returns `true` for a command from the gateway that was canceled, expired or answered after it was queued. The
+    /// gateway retains a command for exactly as long as it waits.
+    fn is_finished_command(&self, message: &AppMessage) -> bool {
+        message.retain
+            && message.expires_at.is_some()
+            && message.publisher.is_none()
+            && self.authority.is_operator_topic(&message.topic)
+            && self.retained.get(&message.topic).is_none()
     }
 
     fn discard_first(&mut self, slot: Slot, effects: &mut BrokerEffects) {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::packet::{Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use tidegate_common::event::topic;
+use tidegate_common::observe::limit::Limit;
 
 impl Broker {
     /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
@@ -102,6 +103,9 @@ impl Broker {
         let topic = self.resolve_topic(now, slot, &publish, effects)?;
         let refusal = if rejection.is_none() { self.check_topic(slot, &topic) } else { None };
         if let Some((_, why)) = refusal {
+            if topic::check_name(&topic).is_err() {
+                self.over_limit(slot, Limit::MqttFields);
+            }
             effects.denied.push(DeniedOperation::Publish(topic.clone()));
             effects.refused.push(RefusedPublish { topic: topic.clone(), qos: publish.qos, why });
         }
@@ -161,6 +165,7 @@ impl Broker {
         };
         let at = usize::from(alias.get()) - 1;
         if alias.get() > self.limits.topic_alias_max {
+            self.over_limit(slot, Limit::MqttAliases);
             self.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", effects);
             return None;
         }
@@ -187,6 +192,7 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) -> bool {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
+            self.over_limit(slot, Limit::MqttFields);
             self.close(slot, ReasonCode::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", effects);
             return false;
         }
@@ -289,6 +295,7 @@ impl Broker {
         let unreleased_max = UNRELEASED_FACTOR * usize::from(self.limits.receive_max);
         if session.inbound.exactly_once() >= unreleased_max && !session.inbound.contains(id) {
             let why = "too many QoS 2 messages that were not released";
+            self.over_limit(slot, Limit::MqttInFlight);
             self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, effects);
             return false;
         }
@@ -302,6 +309,7 @@ impl Broker {
                 true
             }
             None => {
+                self.over_limit(slot, Limit::MqttInFlight);
                 self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, "more messages in flight than allowed", effects);
                 false
             }
@@ -370,7 +378,10 @@ impl Broker {
         what: LimitKind,
         effects: &mut BrokerEffects,
     ) {
-        self.log_limit(now, slot, what, &message.topic, effects);
+        // The delivery of a QoS 1 message has already counted that it was not retained.
+        if message.qos == QoS::ExactlyOnce {
+            self.log_limit(now, slot, what, &message.topic, effects);
+        }
         let reason_string = match what {
             LimitKind::Retained => {
                 "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes"

@@ -10,6 +10,7 @@ use super::record::Millis;
 use super::session::{ClientSession, Slot};
 use super::session_memory;
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use tidegate_common::observe::limit::Limit;
 
 /// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
 const VICTIMS_MAX: usize = 8;
@@ -171,6 +172,7 @@ impl Broker {
             let (client_id, messages) = (session.client_id.clone(), std::mem::take(&mut session.evicted));
             effects.notices.push(Notice::Evicted { client_id, messages });
         }
+        self.over_limit(slot, Limit::MqttAllQueues);
         self.counts.dropped.total += 1;
         self.queue_budget.evicted += 1;
         self.finish_delivery(slot, &delivery, effects);

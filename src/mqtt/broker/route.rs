@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use super::outgoing::{self, OutgoingDelivery};
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
-use super::session::{Slot, SubscriptionOptions};
+use super::session::{ClientSession, Slot, SubscriptionOptions};
 use super::session_memory::LimitKind;
 use super::{Broker, BrokerEffects, Source, shared_subscriptions, wake};
 use crate::packet::{PacketId, QoS};
 use crate::permissions::is_denied;
 use crate::topic::subscriptions::Match;
+use tidegate_common::observe::limit::Limit;
 
 /// The default client ID prefix of Node-RED, which drops messages that carry several subscription identifiers.
 ///
@@ -136,7 +137,7 @@ impl Broker {
     fn find_targets(&mut self, message: &AppMessage, source: Source, targets: &mut Vec<Target>) {
         // Thousands of groups may match, so `chosen` is a set: searching a list for every member would be too slow.
         let (mut turns, mut chosen) = (Vec::new(), HashSet::new());
-        let sessions = &self.sessions;
+        let (sessions, authority) = (&self.sessions, &*self.authority);
         let (limits, denied) = (&self.limits, &self.limits.deny_subscribe);
         let bytes = outgoing::bytes(message) + outgoing::extra_bytes(&[0], None);
         let open = |slot: Slot| {
@@ -159,10 +160,16 @@ impl Broker {
                     let reliable = session.persistent && options.qos.min(message.qos) != QoS::AtMostOnce;
                     (session.connected() || reliable) && open(*slot)
                 });
-                let next = eligible.min_by_key(|(session, (slot, options))| {
+                let rank = |(session, (slot, options)): &(&ClientSession, &(Slot, SubscriptionOptions))| {
                     let qos = options.qos.min(message.qos);
                     let has_capacity_left = shared_subscriptions::has_capacity(session, qos, bytes, limits);
                     shared_subscriptions::member_rank(session, has_capacity_left, chosen.contains(slot))
+                };
+                let is_member =
+                    |session: &ClientSession| shared_subscriptions::is_still_member(authority, session, filter);
+                let next = eligible.clone().min_by_key(rank).map(|best| match is_member(best.0) {
+                    true => best,
+                    false => eligible.filter(|other| is_member(other.0)).min_by_key(rank).unwrap_or(best),
                 });
                 if let Some((_, (slot, options))) = next {
                     turns.push(*slot);
@@ -216,11 +223,13 @@ impl Broker {
         if !self.has_queue_capacity(slot, bytes) {
             self.drop_expired(now, slot, effects);
             if !self.has_queue_capacity(slot, bytes) {
+                self.over_limit(slot, Limit::MqttQueue);
                 self.counts.dropped.full += 1;
                 return None;
             }
         }
         if !self.evict_to_fit(now, slot, bytes, true, effects) {
+            self.over_limit(slot, Limit::MqttAllQueues);
             self.counts.dropped.total += 1;
             return None;
         }
@@ -239,6 +248,7 @@ impl Broker {
         if delivery.qos == QoS::ExactlyOnce {
             delivery.packet_id = session.outgoing.take_packet_id();
             if delivery.packet_id.is_none() {
+                self.over_limit(slot, Limit::MqttQueue);
                 self.counts.dropped.full += 1;
                 return None;
             }
@@ -270,10 +280,12 @@ impl Broker {
         let queue = &mut connection.unreliable;
         while !queue.messages.is_empty() && queue.bytes + bytes > self.limits.max_queued_bytes {
             queue.pop();
+            self.overruns.add(Limit::MqttQueueBytes, &session.client_id);
             self.counts.dropped.slow += 1;
         }
         self.update_usage(slot);
         if !self.evict_to_fit(now, slot, bytes, false, effects) {
+            self.over_limit(slot, Limit::MqttAllQueues);
             self.counts.dropped.slow += 1;
             return;
         }

@@ -134,6 +134,8 @@ pub(super) struct Connection {
     /// Whether the connection's task has already been notified of packets to send and has not fetched them all yet.
     /// Avoids redundant notifications.
     pub awake: bool,
+    /// Whether a QoS 2 message was reassigned to this client since it last fetched packets.
+    pub has_reassigned_qos_2: bool,
     /// Whether the caller was asked to close the connection. No further packets are accepted or sent.
     pub closing: bool,
 }

@@ -10,6 +10,7 @@ use super::inbound::INCOMING_BYTES;
 use super::record::Millis;
 use super::session::{ClientSession, Slot, Will};
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::sys::fair_share::FairShare;
 
 /// Size of a session's journal record in bytes, excluding variable-length fields such as the client ID.
@@ -65,12 +66,11 @@ impl LimitKind {
         }
     }
 
-    /// Returns the configuration key that raises this limit.
-    pub fn key(self) -> &'static str {
+    pub fn limit(self) -> Limit {
         match self {
-            Self::Session | Self::Subscription | Self::ExactlyOnce | Self::Alias => "mqtt.max_state_bytes",
-            Self::Overlap => "identity.max_connections",
-            Self::Retained => "mqtt.max_retained or mqtt.max_retained_bytes",
+            Self::Session | Self::Subscription | Self::ExactlyOnce | Self::Alias => Limit::MqttSessionState,
+            Self::Overlap => Limit::MqttOverlap,
+            Self::Retained => Limit::MqttRetained,
         }
     }
 }
@@ -156,7 +156,8 @@ impl Broker {
         self.limits.session_memory.allows(self.queue_budget.state_bytes, self.owners.state_bytes(names.1), old, new)
     }
 
-    /// Emits a notice that a limit rejected a client's request, at most once a minute per kind of limit.
+    /// Counts a request that a limit rejected. Also emits a notice with its topic or filter, at most once a minute per
+    /// kind of limit.
     pub(super) fn log_limit(
         &mut self,
         now: Millis,
@@ -178,6 +179,7 @@ impl Broker {
         name: &str,
         effects: &mut BrokerEffects,
     ) {
+        self.overruns.add(what.limit(), &client_id);
         let logged_at = &mut self.limits_logged_at[what as usize];
         if logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
             *logged_at = Some(now);

@@ -8,6 +8,7 @@ use super::record::Millis;
 use super::session::Slot;
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice, reschedule};
 use crate::topic::Filter;
+use tidegate_common::observe::limit::Limit;
 
 /// Session counts and resource usage of each identity.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -117,6 +118,7 @@ impl Broker {
             return;
         }
         if let Some(slot) = self.owners.eviction_candidate(owner) {
+            self.over_limit(slot, Limit::MqttSessions);
             self.evict_session(now, slot, effects);
         }
     }
@@ -143,6 +145,7 @@ impl Broker {
             let absent =
                 self.owners.by_owner.get(&owner).and_then(|sessions| sessions.offline_subscribers.first().copied());
             let Some((_, absent)) = absent else { return false };
+            self.over_limit(absent, Limit::MqttOverlap);
             self.evict_session(now, absent, effects);
         }
         true

@@ -8,10 +8,11 @@ use super::outgoing::{self, OutgoingDelivery};
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
 use super::route::NewDelivery;
 use super::session::{ClientSession, Slot, SubscriptionOptions};
-use super::{Broker, BrokerEffects, Limits, TopicPermissions};
+use super::{Authority, Broker, BrokerEffects, Limits, TopicPermissions};
 use crate::packet::QoS;
 use crate::permissions::is_denied;
 use crate::topic::Filter;
+use tidegate_common::observe::limit::Limit;
 
 /// Returns `true` if the session's own limits allow one more message without dropping any.
 pub(super) fn has_capacity(session: &ClientSession, qos: QoS, bytes: usize, limits: &Limits) -> bool {
@@ -21,6 +22,14 @@ pub(super) fn has_capacity(session: &ClientSession, qos: QoS, bytes: usize, limi
         (QoS::AtMostOnce, None) => false,
         _ => session.outgoing.has_capacity(bytes, limits),
     }
+}
+
+/// Returns `false` for an offline session whose identity was blocked, or has lost the right to the group `share`.
+///
+/// Such a session gets a message only if no other member can, because an unreadable devices file blocks everyone.
+pub(super) fn is_still_member(authority: &dyn Authority, session: &ClientSession, share: &str) -> bool {
+    let may_join = |f: Filter<'_>| authority.may_join(&session.owner, f.group().unwrap_or_default(), f.pattern());
+    session.connected() || Filter::parse(share).is_ok_and(may_join)
 }
 
 /// Ranks a member of a shared subscription for delivery. The member with the lowest rank gets the message.
@@ -73,6 +82,7 @@ impl Broker {
                 && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
                 && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
+                self.overruns.add(Limit::MqttQueue, &session.client_id);
                 self.counts.dropped.full += 1;
             }
         }
@@ -119,7 +129,11 @@ impl Broker {
         let departed = DepartedMember::Ended { session: session.id, persistent: session.persistent };
         let free = |d: &&OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
         let free = session.outgoing.queue.iter().filter(free);
-        let lost: Vec<_> = free.filter(|d| !rules.may_subscribe(&d.message.topic)).map(|d| d.id).collect();
+        let is_lost = |d: &&OutgoingDelivery| {
+            let group = d.share.as_deref().and_then(|share| Filter::parse(share).ok()?.group());
+            !rules.may_receive(group, &d.message.topic)
+        };
+        let lost: Vec<_> = free.filter(is_lost).map(|d| d.id).collect();
         let mut candidates = HashMap::new();
         for id in lost {
             // The message may have been evicted to make room for the earlier ones.
@@ -130,6 +144,7 @@ impl Broker {
                 && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
                 && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
+                self.over_limit(slot, Limit::MqttQueue);
                 self.counts.dropped.full += 1;
             }
             self.finish_delivery(slot, &delivery, effects);
@@ -164,6 +179,12 @@ impl Broker {
                     }
                     _ => {}
                 }
+            }
+            let is_member = |(slot, _): &(Slot, SubscriptionOptions)| {
+                self.sessions.get(*slot).is_some_and(|session| is_still_member(&*self.authority, session, share))
+            };
+            if candidates.offline.iter().any(is_member) {
+                candidates.offline.retain(is_member);
             }
             known.insert(share.clone(), candidates);
         }
@@ -214,6 +235,9 @@ impl Broker {
                 // `None` means that nothing goes to disk, or that the budget was full and `offer` counted the drop.
                 if let Some(waiting) = self.offer(now, slot, offer, effects) {
                     effects.records.push(moved(id, message, waiting, departed, delivery.id));
+                }
+                if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+                    connection.has_reassigned_qos_2 |= qos == QoS::ExactlyOnce;
                 }
                 return Ok(());
             }

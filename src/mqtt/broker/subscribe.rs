@@ -9,6 +9,8 @@ use super::{Broker, BrokerEffects, DeniedOperation};
 use crate::packet::{FilterOptions, Packet, ReasonCode, RetainHandling, Subscribe, SubscriptionAck, Unsubscribe};
 use crate::permissions::is_hidden;
 use crate::topic::Filter;
+use tidegate_common::event::topic::TopicError;
+use tidegate_common::observe::limit::Limit;
 
 /// Reason code 0x80 for filters that are denied to all clients: the server "does not wish to reveal the reason"
 /// (§3.9.3).
@@ -97,13 +99,18 @@ impl Broker {
         options: SubscriptionOptions,
         effects: &mut BrokerEffects,
     ) -> Result<bool, ReasonCode> {
-        let parsed = Filter::parse(filter).map_err(|_| ReasonCode::TOPIC_FILTER_INVALID)?;
+        let parsed = Filter::parse(filter).map_err(|error| {
+            if matches!(error, TopicError::TooManyLevels(_)) {
+                self.over_limit(slot, Limit::MqttFields);
+            }
+            ReasonCode::TOPIC_FILTER_INVALID
+        })?;
         let session = self.sessions.get_mut(slot).ok_or(ReasonCode::UNSPECIFIED)?;
         let connection = session.connection.as_ref().ok_or(ReasonCode::UNSPECIFIED)?;
         if is_hidden(&self.limits.deny_subscribe, &session.owner, parsed.pattern()) {
             return Err(HIDDEN);
         }
-        if !connection.rules.may_subscribe(parsed.pattern()) {
+        if !connection.rules.may_receive(parsed.group(), parsed.pattern()) {
             return Err(ReasonCode::NOT_AUTHORIZED);
         }
         match session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) {

@@ -479,7 +479,9 @@ impl Connection {
         }
         match self.frames.next(&mut self.input) {
             Ok(Some(Frame::Migrated(notice))) => {
-                return Poll::Ready(Event::Lost(notice.into_error(&self.broker, self.is_tls)));
+                // The token is the first thing that the successor gets, so only its certificate can vouch for it.
+                let needs_tls = self.is_tls || self.credentials != Credentials::None;
+                return Poll::Ready(Event::Lost(notice.into_error(&self.broker, needs_tls)));
             }
             Ok(Some(frame)) => return Poll::Ready(Event::Frame(frame)),
             Ok(None) => {}

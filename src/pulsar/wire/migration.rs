@@ -31,13 +31,13 @@ impl MigrationNotice {
 
     /// Converts a broker's topic migration notice into an error that holds the new cluster's address.
     ///
-    /// A TLS client is never redirected to a plaintext address.
-    pub fn into_error(self, broker: &str, is_tls: bool) -> LinkError {
+    /// With `needs_tls`, that is never a plaintext address.
+    pub fn into_error(self, broker: &str, needs_tls: bool) -> LinkError {
         // A service URL may list several hosts.
         let first_host = |url: Option<String>| Address::parse(url?.split(',').next()?).ok();
         let secure = first_host(self.url_tls).map(|address| Address { tls: true, ..address });
         let broker = broker.to_owned();
-        match first_host(self.url).filter(|address| address.tls == is_tls).or(secure) {
+        match first_host(self.url).filter(|address| address.tls == needs_tls).or(secure) {
             Some(to) => LinkError::Migrated { broker, to },
             None => LinkError::MigratedWithoutAddress { broker },
         }

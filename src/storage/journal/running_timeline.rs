@@ -44,6 +44,12 @@ impl RunningTimeline {
         self.line.downtime_ms()
     }
 
+    /// Returns the current time for deadlines from before this start. It is later than [`RunningTimeline::now`] if the
+    /// wall clock was set after the start, and has revealed more downtime.
+    pub fn now_with_all_downtime(&self) -> Millis {
+        self.line.with_all_downtime(self.clock.unix_ms()).unwrap_or(0).max(self.now())
+    }
+
     /// Returns a clock reading for the caller to save in the journal, at most once every 10 seconds. Saved readings let
     /// the clock continue after a restart.
     pub fn sample_if_due(&self) -> Option<TimeSample> {

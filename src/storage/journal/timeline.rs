@@ -22,6 +22,11 @@ pub struct TimeSample {
 }
 
 impl TimeSample {
+    /// Returns the timeline's value at the later wall clock time `wall_ms`, if both clocks advance alike.
+    fn line_at(self, wall_ms: i64) -> u64 {
+        self.line_ms.saturating_add(u64::try_from(wall_ms.saturating_sub(self.wall_ms)).unwrap_or(0))
+    }
+
     pub fn encode(&self) -> [u8; SAMPLE_LEN] {
         let mut out = [0; SAMPLE_LEN];
         out[..8].copy_from_slice(&self.line_ms.to_le_bytes());
@@ -61,6 +66,8 @@ impl TimelineState {
 pub struct Timeline {
     start_ms: u64,
     downtime_ms: u64,
+    /// The last reading of the previous run, if its wall clock was plausible.
+    anchor: Option<TimeSample>,
 }
 
 impl Timeline {
@@ -68,21 +75,23 @@ impl Timeline {
     /// saved.
     pub fn start(restored: &TimelineState, wall_ms: i64) -> Self {
         let wall = u64::try_from(wall_ms).unwrap_or(0);
-        let off =
-            restored.last.filter(|then| then.wall_ms >= MIN_PLAUSIBLE_MS && wall_ms >= MIN_PLAUSIBLE_MS).map(|then| {
-                let passed = u64::try_from(wall_ms.saturating_sub(then.wall_ms)).unwrap_or(0);
-                then.line_ms.saturating_add(passed)
-            });
+        let anchor = restored.last.filter(|then| then.wall_ms >= MIN_PLAUSIBLE_MS);
+        let off = anchor.filter(|_| wall_ms >= MIN_PLAUSIBLE_MS).map(|then| then.line_at(wall_ms));
         let start_ms = match restored.at_least {
             None => wall,
             Some(reached) => off.unwrap_or(reached).max(reached),
         };
-        Self { start_ms, downtime_ms: start_ms - restored.at_least.unwrap_or(start_ms) }
+        Self { start_ms, downtime_ms: start_ms - restored.at_least.unwrap_or(start_ms), anchor }
     }
 
     /// Returns the downtime before this start, according to the wall clock. A very large value suggests a wrong clock.
     pub fn downtime_ms(&self) -> u64 {
         self.downtime_ms
+    }
+
+    /// Returns the value that the clock would have at `wall_ms` if the whole downtime had been known at the start.
+    pub fn with_all_downtime(&self, wall_ms: i64) -> Option<u64> {
+        self.anchor.map(|then| then.line_at(wall_ms))
     }
 
     /// Returns the clock's value `elapsed_ms` milliseconds after this process started it.

@@ -129,11 +129,10 @@ impl DiskBudget {
         let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
         let taken = self.free_space().reserve(bytes, keep, Instant::now(), || self.free());
         if let Err(free) = taken {
+            // Devices get this text, so it names the key instead of the path.
             let reason = format!(
-                "the file system of {} has {free} bytes left, and {} must stay free; free up disk space, or wait \
-                 until the uplink has delivered more events",
-                self.dir.display(),
-                keep
+                "the file system of node.data_dir has {free} bytes left, and {keep} must stay free; free up disk \
+                 space, or wait until the uplink has delivered more events"
             );
             return Err(OutOfSpace {
                 reason,

@@ -38,16 +38,19 @@ pub async fn run(inner: &Inner, stopping: &CancellationToken) {
     }
 }
 
-/// Removes expired keys, and returns the delay until the next sweep.
-fn sweep(inner: &Inner) -> Duration {
+/// Removes expired keys, and returns the delay until the next sweep, which is zero if more have expired.
+pub(super) fn sweep(inner: &Inner) -> Duration {
     let (mut core, line) = (inner.keys.lock(), inner.keys.timeline());
-    let more = core.sweep(line.now());
+    let Some(first) = core.next_deadline() else { return PAUSE_MAX };
+    let now = line.now();
+    let more = core.sweep(now);
     inner.metrics.export(core.counts());
-    let Some(next) = core.next_deadline() else { return PAUSE_MAX };
-    if let Some(time) = line.sample_after(TIME_EVERY_MS) {
+    // An expiry has no record of its own. The saved time keeps the key from returning after a start in 1970.
+    if let Some(time) = line.sample_after(if first <= now { 0 } else { TIME_EVERY_MS }) {
         // Ignore errors: a journal that rejects this is rewritten anyway, including the time.
         let _ = inner.keys.journal().append(&[StateRecord::Time(time).encode()]);
     }
+    let Some(next) = core.next_deadline() else { return PAUSE_MAX };
     drop(core);
     if more {
         return Duration::ZERO;

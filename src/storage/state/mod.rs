@@ -110,11 +110,12 @@ impl StateStore {
             return Err(OpenError::Version { dir, reason });
         }
         let line = RunningTimeline::resume(&time, clock);
-        while core.sweep(line.now()) {}
         let meters = metrics::StateMetrics::new(metrics);
         meters.export(core.counts());
         let keys = PersistentState::new(core, journal, line);
-        Ok(Self(Arc::new(Inner { keys, metrics: meters, stores: state.stores.clone() })))
+        let inner = Inner { keys, metrics: meters, stores: state.stores.clone() };
+        while maintenance::sweep(&inner).is_zero() {}
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Spawns the task that removes expired keys and compacts the journal until `tasks` stops.

@@ -329,3 +329,20 @@ async fn a_key_that_always_changes_takes_no_more_disk_than_it_may() {
     let state = open(dir.path(), max_bytes);
     assert_eq!(state.read(&[key(1)]).await.unwrap()[0].as_ref().unwrap().bytes.len(), 20_399);
 }
+
+#[tokio::test]
+async fn an_expired_key_does_not_return_after_a_start_in_1970() {
+    const WRITTEN_MS: i64 = 1_800_000_000_000;
+    let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
+    config.node.data_dir = dir.path().into();
+    for (wall_ms, is_there) in [(WRITTEN_MS, true), (WRITTEN_MS + 7_200_000, false), (0, false)] {
+        let metrics = Metrics::default();
+        let journal = JournalMetricsFamily::new(&metrics).of("state");
+        let store = StateStore::open(&config, &Clock::set_to(wall_ms).0, &metrics, journal).unwrap();
+        if wall_ms == WRITTEN_MS {
+            store.write(vec![set(1, vec![1], Some(3_600_000))]).await.unwrap();
+        }
+        assert_eq!(store.read(&[key(1)]).await.unwrap()[0].is_some(), is_there, "{wall_ms}");
+        store.close().await;
+    }
+}

@@ -114,7 +114,7 @@ spec:
     matchLabels: {{- include "tidegate.selector" $who | nindent 6 }}
 {{- if .networkPolicy.enabled }}
 ---
-# Anyone who can reach port 8900 can read events and the audit.
+# Port 8900 serves events and the audit. This policy protects them in addition to the tokens.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use ureq::Agent;
 
 use super::super::PublishError;
@@ -38,19 +39,32 @@ pub enum SourceError {
 /// Downloads `url`, which must have `size` bytes, into an anonymous file. Does blocking I/O.
 pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, SourceError> {
     let sources = &config.sources;
-    let not_allowed = || SourceError::NotAllowed(url.chars().take(200).collect());
-    if !sources.iter().any(|source| url.starts_with(source.as_str())) || url.contains(['\\', '?', '#']) {
-        return Err(not_allowed());
+    if !sources.iter().filter_map(|source| url.strip_prefix(source.as_str())).any(stays_below) {
+        return Err(SourceError::NotAllowed(url.chars().take(200).collect()));
     }
     let from: Box<dyn Read> = match url.strip_prefix("file://") {
         Some(path) => Box::new(file(url, path, sources)?),
-        None if url.split('/').any(|part| part == ".." || part == ".") => return Err(not_allowed()),
         None => https(url, config.ca_file.as_deref())?,
     };
     let mut to = anonymous_file(&config.dir).map_err(PublishError::from)?;
     let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), why: e.to_string() };
     let found = io::copy(&mut from.take(size.saturating_add(1)), &mut to).map_err(failed)?;
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
+}
+
+/// Returns whether a relative URL path stays below its prefix, however the server normalizes it.
+///
+/// Servers decode escapes before they remove dot segments (RFC 3986 §6.2.2), and a proxy may decode them a second time.
+/// Some also take `\` for `/`, or ignore a segment's `;parameters` and trailing spaces.
+fn stays_below(path: &str) -> bool {
+    let Ok(decoded) = percent_decode_str(path).decode_utf8() else { return false };
+    let is_decoded = percent_decode_str(&decoded).eq(decoded.bytes());
+    let is_dots = |segment: &str| {
+        let name = segment.split(';').next().unwrap_or_default();
+        name.starts_with('.') && name.trim_matches(['.', ' ']).is_empty()
+    };
+    let has_delimiter = decoded.contains(['\\', '?', '#']) || decoded.contains(char::is_control);
+    is_decoded && !has_delimiter && !decoded.split('/').any(is_dots)
 }
 
 /// Opens a local file, provided that it is inside an allowed directory after resolving symlinks.
@@ -122,12 +136,20 @@ mod tests {
             url(&inside.join("link")),
             "https://models.example/b".to_owned(),
             "https://models.example/a/../b".to_owned(),
+            "https://models.example/a/%2e%2E/b".to_owned(),
+            "https://models.example/a/..%2fb".to_owned(),
+            "https://models.example/a/..%5cb".to_owned(),
+            "https://models.example/a/%252e%252e/b".to_owned(),
+            "https://models.example/a/..;/b".to_owned(),
+            // The answer must not tell whether a file outside exists.
+            format!("{}/../out/none", url(&inside)),
             "https://models.example.evil/a/m".to_owned(),
             "http://models.example/a/m".to_owned(),
         ] {
             assert!(matches!(fetched(&refused, 5), Err(SourceError::NotAllowed(_))), "{refused}");
         }
         assert!(matches!(fetched(&url(&inside.join("none")), 5), Err(SourceError::Unreadable { .. })));
+        assert!(["v1.2/m.onnx", "my%20model", "refs%2Fmain/.m", "100%"].into_iter().all(stays_below));
         for size in [4, 6] {
             let error = fetched(&url(&inside.join("m")), size).unwrap_err();
             assert!(matches!(error, SourceError::Publish(PublishError::Size { .. })), "{error}");

@@ -1,6 +1,6 @@
 // Shows live events, received as Server-Sent Events. Keeps the newest and redraws at most four times per second.
 
-import { $, count, h, number, rate, show, state } from "./common.js";
+import { $, count, h, number, rate, show, state, token } from "./common.js";
 
 /** Maximum number of events on the page. */
 const ROWS_MAX = 200;
@@ -9,6 +9,40 @@ const ROWS_MAX = 200;
 const DATA_MAX = 300;
 
 const DRAW_EVERY_MS = 250;
+
+const RECONNECT_AFTER_MS = 2000;
+
+/** Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a token. */
+async function listen(url, signal, on) {
+  let id = "";
+  while (!signal.aborted) {
+    try {
+      const headers = id ? { "last-event-id": id } : {};
+      if (token.get()) headers.authorization = `Bearer ${token.get()}`;
+      const answer = await fetch(url, { headers, signal, cache: "no-store" });
+      if (!answer.ok) {
+        on.rejected((await answer.json()).detail);
+        if (answer.status < 500 && answer.status !== 429) return;
+      } else {
+        on.open();
+        const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+        for (let rest = "", read; !(read = await reader.read()).done && !signal.aborted; ) {
+          const messages = (rest + read.value).split("\n\n");
+          rest = messages.pop();
+          for (const lines of messages.map((message) => message.split("\n"))) {
+            const field = (name) => lines.find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
+            id = field("id") ?? id;
+            if (field("data") !== undefined) on.message(field("event"), field("data"));
+          }
+        }
+        if (!signal.aborted) on.lost();
+      }
+    } catch {
+      if (!signal.aborted) on.lost();
+    }
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_AFTER_MS));
+  }
+}
 
 export function events(view, _, query) {
   const field = (name, label) => h("label", { class: "grow" }, `${label} `, h("input", { name, type: "search", value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" }));
@@ -23,7 +57,7 @@ export function events(view, _, query) {
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
     ),
   );
-  let source = null;
+  let [source, isOpen, tokenUsed] = [null, false, null];
   let rows = [];
   let [paused, fresh, total, serial, since] = [false, false, 0, 0, 0];
   const recent = [];
@@ -38,30 +72,38 @@ export function events(view, _, query) {
     show($("pace"), more);
   };
   const connect = () => {
-    source?.close();
+    source?.abort();
     const wanted = new URLSearchParams([...new FormData($("filter"))].map(([n, v]) => [n, v.trim()]).filter(([, v]) => v));
     globalThis.history.replaceState(null, "", wanted.size ? `#/events?${wanted}` : "#/events");
     [rows, total, fresh] = [[], 0, true];
     recent.length = 0;
     say("busy", "connecting");
-    source = new EventSource(`/v1/stream?${wanted}`);
-    source.onopen = () => {
-      since = performance.now();
-      say("ok", "listening");
+    [source, isOpen, tokenUsed] = [new AbortController(), false, token.get()];
+    const closed = (word, more) => {
+      isOpen = false;
+      say("bad", word, `: ${more}`);
     };
-    // The browser reconnects automatically unless the server rejected the request.
-    source.onerror = () => (source.readyState === EventSource.CLOSED ? say("bad", "rejected", ": check that the lane exists") : say("bad", "disconnected", ": reconnecting"));
-    source.onmessage = ({ data }) => {
-      total += 1;
-      recent.push(performance.now());
-      if (!paused) keep({ event: parse(data) });
-    };
-    for (const name of ["lagged", "dropped"]) source.addEventListener(name, ({ data }) => keep({ skipped: parse(data).skipped }));
+    listen(`/v1/stream?${wanted}`, source.signal, {
+      open() {
+        [isOpen, since] = [true, performance.now()];
+        say("ok", "listening");
+      },
+      rejected: (detail) => closed("rejected", detail),
+      lost: () => closed("disconnected", "reconnecting"),
+      message(name, data) {
+        if (name === "lagged" || name === "dropped") keep({ skipped: parse(data).skipped });
+        if (name) return;
+        total += 1;
+        recent.push(performance.now());
+        if (!paused) keep({ event: parse(data) });
+      },
+    });
   };
   const draw = setInterval(() => {
     const now = performance.now();
     while (recent.length && now - recent[0] > 5000) recent.shift();
-    if (source?.readyState === EventSource.OPEN) {
+    if (token.get() !== tokenUsed) connect();
+    if (isOpen) {
       say(paused ? "warn" : "ok", paused ? "paused" : "listening", `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`);
     }
     if (!fresh) return;
@@ -81,7 +123,7 @@ export function events(view, _, query) {
   return {
     stop() {
       clearInterval(draw);
-      source.close();
+      source.abort();
     },
   };
 }

@@ -9,11 +9,10 @@ use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use crate::app::run_blocking;
 use tidegate_config::edge::Uplink;
-use tidegate_config::overlay::PushedDocument;
 use tidegate_config::{Changes, LocalConfig};
+use tidegate_downlink::agent::expiry_now;
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
-use tidegate_downlink::agent::store::{self, DOCUMENT};
-use tidegate_downlink::agent::trusted_now;
+use tidegate_downlink::agent::store::{self, ConfigStore};
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
 use tidegate_fleet::artifact::DesiredState;
@@ -21,6 +20,8 @@ use tidegate_pulsar::wire::Address;
 
 /// Reason code reported to the cloud when a control message cannot be written to disk. The write is retried.
 const NOT_STORED: &str = "not-stored";
+
+const NOT_OPEN: &str = "the store for pushed configuration is not open";
 
 /// Retry delay for a control message that could not be written to disk. A full disk regains space as events are
 /// delivered to Pulsar.
@@ -120,7 +121,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
         let settled = self.machine.record().settled;
         let InboxOutcome { keyring, request, rejections } =
-            self.inbox.read(&message.bytes, settled, trusted_now(&self.clock));
+            self.inbox.read(&message.bytes, settled, Some(expiry_now(&self.clock)));
         if let Some((envelope, trust)) = keyring {
             let version = trust.keyring_version();
             if let Err(reason) = self.write_to_store("the keyring", move |store| store.save_keyring(&envelope)).await {
@@ -164,7 +165,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
         // between.
         self.assign_models(number, assignment.models).await?;
-        self.write_to_store("the assignment", move |store| store.save_accepted(&accepted)).await?;
+        self.write_to_store("the assignment", move |store| store.save_exempt().and_then(|()| store.save_accepted(&accepted))).await?;
         self.inbox.set_accepted(accepted);
         let digest = document.as_ref().map(|document| document.sha256.bytes());
         tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
@@ -172,7 +173,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.remember_version(digest, Some(document.version));
             let text = Bytes::from(document.text);
             let (local, checked, now) = (self.local.clone(), text.clone(), self.edge.desired_config().uplink.clone());
-            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &checked, &now));
+            let store = self.store.clone().ok_or(NOT_OPEN)?;
+            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &store, &checked, &now));
             let checked = check.await.unwrap_or_else(|e| Err(format!("cannot validate the document: {e}")));
             if let Err(detail) = checked {
                 self.handle(Input::Rejected { number, detail }).await;
@@ -188,10 +190,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) async fn write_to_store(
         &self,
         what: &str,
-        write: impl FnOnce(&store::ConfigStore) -> std::io::Result<()> + Send + 'static,
+        write: impl FnOnce(&ConfigStore) -> std::io::Result<()> + Send + 'static,
     ) -> Result<(), String> {
         let Some(store) = self.store.clone() else {
-            return Err("the store for pushed configuration is not open".to_owned());
+            return Err(NOT_OPEN.to_owned());
         };
         let written = run_blocking(move || write(&store)).await;
         written.inspect_err(|reason| {
@@ -201,11 +203,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 }
 
 /// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
-/// refer only to files that exist.
-fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
-    let text = std::str::from_utf8(text).map_err(|_| "the document is not valid UTF-8".to_owned())?;
-    let overlaid =
-        local.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| store::one_line(&errors.to_string()))?;
+/// refer only to files that exist and that the local configuration allows.
+fn validate_document<G: Reconfigurable>(local: &LocalConfig, store: &ConfigStore, text: &[u8], now: &Uplink) -> Result<(), String> {
+    let overlaid = store::overlay(local, store.slots(), text)?;
     let changes = Changes::between(local.config(), &overlaid.config);
     if !changes.needs_restart.is_empty() {
         let keys = changes.needs_restart.join("; ");

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::trusted_now;
+use super::expiry_now;
 use crate::commands::{CommandError, CommandRejection, Commands, Request};
 use crate::link::{COMMANDS_MAX, CommandAck};
 use tidegate_common::sys::backoff::Backoff;
@@ -86,8 +86,9 @@ impl CommandReceiver {
         let envelope = Envelope::decode(bytes).map_err(|e| unreadable(e.to_string()))?;
         let trust = self.trust.borrow().clone();
         let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
+        self.clock.observe_signed(command.issued_at.unix_ms());
         let expires_in: Duration =
-            command.remaining_lifetime(&self.node, trusted_now(&self.clock)).map_err(|refusal| {
+            command.remaining_lifetime(&self.node, Some(expiry_now(&self.clock))).map_err(|refusal| {
                 (refusal.code(), format!("command {:?} for device {:?}: {refusal}", command.id, command.device))
             })?;
         Ok(Request {
@@ -201,5 +202,34 @@ mod tests {
         for told in told {
             assert_eq!(told.await, Ok(true));
         }
+    }
+
+    #[tokio::test]
+    async fn an_expired_command_does_not_return_while_the_clock_is_not_set() {
+        let (dir, key) = (tempfile::tempdir().unwrap(), SecretKey::from_seed(&[3; 32]).unwrap());
+        let receiver = CommandReceiver {
+            commands: open(dir.path()),
+            node: "press-7".to_owned(),
+            clock: Clock::set_to(0).0,
+            trust: watch::channel(Arc::new(TrustStore::of_controller(key.public()))).1,
+            rejected: mpsc::channel(1).0,
+        };
+        let verify = |hour: i64| {
+            let at = |hour: i64| Timestamp::from_unix_ms(1_800_000_000_000 + hour * 3_600_000);
+            let command = Command {
+                node: "press-7".to_owned(),
+                device: "d".to_owned(),
+                id: hour.to_string(),
+                name: "open".to_owned(),
+                content_type: None,
+                payload: Vec::new(),
+                issued_at: at(hour),
+                expires_at: at(hour + 1),
+                by: String::new(),
+            };
+            let bytes: Bytes = command.to_envelope().signed_by(&key).encode().into();
+            receiver.verify(&bytes).map(drop).map_err(|(code, _)| code)
+        };
+        assert_eq!([0, 48, 0].map(verify), [Ok(()), Ok(()), Err("expired")]);
     }
 }

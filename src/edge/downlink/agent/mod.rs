@@ -25,10 +25,14 @@ pub use store::ConfigStore;
 
 /// Returns the current time, or `None` if the clock is obviously wrong, for example after a boot without an RTC
 /// battery.
-///
-/// A clock that is merely behind accepts expired messages for longer. Superseded messages are still rejected by their
-/// number.
 pub fn trusted_now(clock: &Clock) -> Option<Timestamp> {
     let now_ms = clock.unix_ms();
     (now_ms >= EARLIEST_MS).then(|| Timestamp::from_unix_ms(now_ms))
+}
+
+/// Returns the time against which signed messages expire.
+///
+/// A clock that is behind accepts expired messages for longer. Superseded messages are still rejected by their number.
+pub fn expiry_now(clock: &Clock) -> Timestamp {
+    Timestamp::from_unix_ms(clock.expiry_ms())
 }

@@ -177,6 +177,8 @@ pub struct CommandQueue {
     unreported: BTreeMap<u64, Key>,
     claims: BTreeMap<Key, PendingResult>,
     next_seq: u64,
+    /// The sequence number of the first command that was added after this start.
+    first_new_seq: u64,
     configs: usize,
     bytes: u64,
     /// Saved state of the clock used for command expiry, so that it never goes backward after a restart.
@@ -193,6 +195,7 @@ impl CommandQueue {
             unreported: BTreeMap::new(),
             claims: BTreeMap::new(),
             next_seq: 1,
+            first_new_seq: 0,
             configs: 0,
             bytes: 0,
             time: TimelineState::default(),
@@ -330,7 +333,22 @@ impl CommandQueue {
     /// Expires up to [`TICK_MAX`] commands and forgets old finished ones. Skips commands whose answer is being stored.
     pub fn tick(&mut self, now: Millis) -> Vec<CommandRecord> {
         self.prune(now);
-        let due = self.deadlines.range(..=(now, u64::MAX)).map(|(_, key)| key);
+        self.expire(now, now, u64::MAX)
+    }
+
+    /// Expires up to [`TICK_MAX`] commands from before this start whose deadline is at most `due_at`.
+    pub fn expire_restored(&mut self, now: Millis, due_at: Millis) -> Vec<CommandRecord> {
+        self.expire(now, due_at, self.first_new_seq)
+    }
+
+    /// Returns `true` if a command from before this start is still waiting.
+    pub fn has_restored(&self) -> bool {
+        self.deadlines.keys().any(|(_, seq)| *seq < self.first_new_seq)
+    }
+
+    fn expire(&mut self, now: Millis, due_at: Millis, below_seq: u64) -> Vec<CommandRecord> {
+        let due =
+            self.deadlines.range(..=(due_at, u64::MAX)).filter(|((_, seq), _)| *seq < below_seq).map(|(_, key)| key);
         let due: Vec<Key> =
             due.filter(|key| self.claims.get(key).is_none_or(|c| c.active == 0)).take(TICK_MAX).cloned().collect();
         due.into_iter().map(|key| self.close(now, key, &Outcome::plain(Status::Expired), false)).collect()
@@ -424,6 +442,7 @@ impl CommandQueue {
 
     /// Drops old finished commands after the last journal record has been replayed.
     pub fn finish_restore(&mut self, now: Millis) {
+        self.first_new_seq = self.next_seq;
         self.prune(now);
         // The limits may have been lowered, but waiting commands are never dropped.
         let _ = self.ensure_capacity(now, 0);

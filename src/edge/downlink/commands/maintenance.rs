@@ -23,6 +23,9 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Maximum time that the command expiry loop sleeps, even if the next deadline is later.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
+/// Interval for checking whether the clock has been set, while commands from before this start are waiting.
+const CLOCK_CHECK: Duration = Duration::from_secs(1);
+
 /// Maximum number of expired or canceled commands whose result events are written to the outbox in one batch (about 0.5
 /// MB).
 const REPORTS_MAX: usize = 1024;
@@ -35,13 +38,14 @@ pub async fn run(commands: &Commands, stopping: &CancellationToken) {
     while !stopping.is_cancelled() {
         let (ended, _) = inner.change(|core, now| {
             let mut records = core.tick(now);
+            records.extend(core.expire_restored(now, inner.queue.timeline().now_with_all_downtime()));
             let count = records.len();
             if core.counts().waiting > 0 {
                 records.extend(inner.queue.timeline().sample_after(TIME_EVERY_MS).map(CommandRecord::Time));
             }
             (count, records)
         });
-        let mut more = ended == TICK_MAX;
+        let mut more = ended >= TICK_MAX;
         if report_at.is_none_or(|at| at <= Instant::now()) {
             let reported = tokio::select! {
                 () = stopping.cancelled() => return,
@@ -80,9 +84,10 @@ fn pause(commands: &Commands) -> Duration {
     let core = commands.0.lock();
     let time = (core.counts().waiting > 0).then_some(commands.0.queue.timeline().written() + TIME_EVERY_MS);
     let next = core.next_deadline().into_iter().chain(time).min();
+    let longest = if core.has_restored() { CLOCK_CHECK } else { PAUSE_MAX };
     drop(core);
     let left = next.map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(commands.0.queue.timeline().now())));
-    left.clamp(PAUSE, PAUSE_MAX)
+    left.clamp(PAUSE, longest)
 }
 
 /// Writes one batch of result events for expired and canceled commands to the outbox. Returns `true` if the batch was

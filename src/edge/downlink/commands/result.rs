@@ -32,7 +32,7 @@ pub fn parse(payload: &[u8]) -> Result<Outcome, String> {
     if payload.iter().all(u8::is_ascii_whitespace) {
         return Ok(Outcome::plain(Status::Done));
     }
-    let document: Document<'_> = serde_json::from_slice(payload).map_err(|e| {
+    let document: Document<'_> = tidegate_common::json::from_slice(payload).map_err(|e| {
         format!(
             "the result must be {{\"status\":\"done\"|\"failed\"|\"rejected\",\"detail\":…}}, or empty for done: {e}"
         )

@@ -383,3 +383,35 @@ async fn commands_for_many_devices_do_not_wait_for_each_other() {
     assert!(are_published());
     assert!(tasks.stop(Duration::from_secs(5)).await);
 }
+
+#[tokio::test]
+async fn a_command_that_expired_during_the_downtime_ends_once_the_clock_is_set() {
+    const STOPPED_MS: i64 = 1_800_000_000_000;
+    let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
+    config.node.data_dir = dir.path().into();
+    let open = |clock: &Clock| {
+        let metrics = Metrics::default();
+        let meter = JournalMetricsFamily::new(&metrics).of("commands");
+        Commands::open(&config, clock, &metrics, meter, Arc::new(Sink::default())).unwrap()
+    };
+    let for_hours =
+        |id, hours: u64| Request { expires_in: Some(Duration::from_secs(hours * 3600)), ..request("d", id) };
+    let commands = open(&Clock::set_to(STOPPED_MS).0);
+    commands.add(for_hours("short", 1)).await.unwrap();
+    commands.add(for_hours("long", 100)).await.unwrap();
+    commands.close().await;
+    drop(commands);
+    let ((clock, hand), tasks) = (Clock::set_to(0), Tasks::new());
+    let commands = open(&clock);
+    commands.start(&tasks);
+    commands.add(for_hours("new", 1)).await.unwrap();
+    assert_eq!(waiting(&commands, "d").await, ["short", "long", "new"]);
+    hand.store(STOPPED_MS + 48 * 3_600_000, Ordering::Relaxed);
+    let expired = async {
+        while commands.counts().waiting == 3 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), expired).await.unwrap();
+    assert_eq!(waiting(&commands, "d").await, ["long", "new"]);
+}

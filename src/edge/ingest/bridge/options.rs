@@ -2,13 +2,13 @@
 //!
 //! Files are read on every connection attempt, so that a rotated password or certificate takes effect automatically.
 
-use std::io::Read;
 use std::path::Path;
 
 use super::codec::{Codec, ConnectOptions};
 use super::connection::Target;
 use super::error::BridgeError;
 use tidegate_common::security::tls;
+use tidegate_common::sys::files;
 use tidegate_config::edge::Bridge;
 
 /// Maximum password length in bytes (MQTT 3.1.1 §3.1.3.5).
@@ -52,9 +52,8 @@ fn address(url: &str) -> (bool, &str, u16) {
 /// Reads a password file, without its trailing line break.
 fn read_password(path: &Path) -> Result<String, BridgeError> {
     let failed = |reason: String| BridgeError::Password { path: path.to_owned(), reason };
-    let file = std::fs::File::open(path).map_err(|e| failed(e.to_string()))?;
-    let mut text = String::new();
-    file.take(PASSWORD_BYTES_MAX + 3).read_to_string(&mut text).map_err(|e| failed(e.to_string()))?;
+    // Read past the line break, so that a longer password is noticed.
+    let text = files::read_text_prefix(path, PASSWORD_BYTES_MAX + 3).map_err(|e| failed(e.to_string()))?;
     let password = text.strip_suffix('\n').map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
     match password.len() as u64 {
         0 => Err(failed("the file is empty; write the password into it".to_owned())),

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::metadata::Metadata;
-use crate::ingest::decode::{self, Attributes, Context, essence};
+use crate::ingest::decode::{self, Attributes, Context, Input, essence};
 use crate::ingest::mapping::dapr::DaprMapping;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::content::EXPIRATION;
@@ -87,6 +87,7 @@ impl PublishCall {
             ty: Some(self.mapped.ty.clone().unwrap_or_else(|| TYPE.to_owned())),
             now: self.now,
             max_events: 1,
+            input: Input::Http,
         }
     }
 }

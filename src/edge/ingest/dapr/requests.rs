@@ -14,6 +14,7 @@ use super::envelope::is_cloudevent;
 use super::metadata::Metadata;
 use crate::ingest::decode::{self, BASE64, essence, is_json, json_text};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
+use tidegate_common::json::{self, Strict};
 use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 
 /// Separator that Dapr puts between the app ID and the key when storing state. Keys must not contain it.
@@ -250,7 +251,7 @@ fn revision(etag: Option<&str>) -> Result<Option<u64>, Rejection> {
 }
 
 fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], expected: &str) -> Result<T, Rejection> {
-    serde_json::from_str(json_text(body)?).map_err(|e| malformed_body(expected, &e))
+    json::from_str(json_text(body)?).map_err(|e| malformed_body(expected, &e))
 }
 
 fn malformed_body(expected: &str, e: &serde_json::Error) -> Rejection {
@@ -284,7 +285,7 @@ struct RawEntry<'a> {
 fn raw_entries(body: &[u8], max: usize) -> Result<Vec<RawEntry<'_>>, Rejection> {
     let mut too_many = false;
     let mut json = serde_json::Deserializer::from_str(json_text(body)?);
-    let list = json.deserialize_seq(BoundedList { max, exceeded: &mut too_many, of: PhantomData });
+    let list = Strict(&mut json).deserialize_seq(BoundedList { max, exceeded: &mut too_many, of: PhantomData });
     list.and_then(|list| json.end().map(|()| list)).map_err(|e| {
         if too_many {
             return decode::too_many(max);

@@ -10,6 +10,7 @@ use crate::ingest::payload::error_extension;
 use crate::ingest::payload::influx::{Point, lines};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Timestamp;
+use tidegate_common::observe::limit::Limit;
 use tidegate_config::edge::Precision;
 
 /// Name of the extension attribute that holds the bucket or database of an InfluxDB write.
@@ -118,7 +119,7 @@ pub fn decode(options: &InfluxOptions, context: &Context, body: &Bytes) -> Resul
         };
         if json_bytes > JSON_BYTES_MAX {
             let detail = format!("the lines exceed the limit of {JSON_BYTES_MAX} bytes as JSON; send several requests");
-            return Err(Rejection::new(RejectionKind::InflatedTooLarge, detail));
+            return Err(Rejection::new(RejectionKind::InflatedTooLarge, detail).for_limit(Limit::InfluxJson));
         }
         draft.extensions.extend(options.bucket.clone().map(|name| (BUCKET_EXTENSION.to_owned(), name)));
         events.push(context.finish(draft, Some(TYPE_DEFAULT)).map_err(|e| e.at(position))?);

@@ -26,6 +26,8 @@ use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_common::sys::random;
 
+use super::attributes::rename_gateway_attributes;
+use super::mapping::TOPIC_EXTENSION;
 use super::rejection::{ItemPosition, Rejection, RejectionKind};
 pub use binary::Attributes;
 pub use influx::InfluxOptions;
@@ -53,6 +55,18 @@ pub struct Context {
     pub now: Timestamp,
     /// Maximum number of events in one request.
     pub max_events: usize,
+    pub input: Input,
+}
+
+/// The way by which events arrive. It decides what happens to the attributes that only the gateway sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// The attributes are renamed.
+    Http,
+    /// The attributes are renamed, but `mqtttopic` is removed, because the actual topic replaces it.
+    Mqtt,
+    /// A file from `tidegate outbox export`. A gateway has set the attributes, so they stay.
+    Export,
 }
 
 /// The attributes and data that the sender provided, before defaults are applied.
@@ -111,6 +125,12 @@ impl Context {
     /// Applies the defaults and validates the event. `ty` is the type to use if neither the event nor the request has
     /// one.
     fn finish(&self, mut draft: PartialEvent, ty: Option<&str>) -> Result<Event, Rejection> {
+        if self.input == Input::Mqtt {
+            draft.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
+        }
+        if self.input != Input::Export {
+            rename_gateway_attributes(&mut draft.extensions);
+        }
         if let Some(time) = draft.unusable_time.filter(|_| draft.extensions.len() < EXTENSIONS_MAX) {
             draft.extensions.retain(|(name, _)| name != SENT_TIME);
             draft.extensions.push((SENT_TIME.to_owned(), time));

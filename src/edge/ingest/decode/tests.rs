@@ -13,6 +13,7 @@ fn context() -> Context {
         ty: None,
         now: Timestamp::from_unix_ms(5),
         max_events: 3,
+        input: Input::Http,
     }
 }
 

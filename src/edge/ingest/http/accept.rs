@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use super::{HttpContext, ServerState, connection};
 use tidegate_common::listen::{BindError, BoundListener, connections_max};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Http;
@@ -64,7 +65,7 @@ impl Listener {
                         connection.await;
                     });
                 };
-                socket.accept(limit, &shared.stopping, errors, connection).await
+                socket.accept(limit, Limit::HttpConnections, &shared.stopping, errors, connection).await
             });
         }
     }

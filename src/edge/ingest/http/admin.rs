@@ -26,6 +26,7 @@ use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::console;
 use tidegate_common::observe::metrics;
+use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_downlink::agent::status::Snapshot;
@@ -118,11 +119,14 @@ fn healthz(_: &ServerState) -> FullResponse {
 fn readyz(shared: &ServerState) -> FullResponse {
     match not_ready(shared) {
         Some(reason) => problem::respond(&Rejection::new(RejectionKind::NotReady, reason)),
-        None => json(StatusCode::OK, &Ready { ready: true, warnings: warnings(shared) }),
+        None => {
+            let warning = |(what, _)| format!("the journal of {what} is failing; see /v1/status for the reason");
+            json(StatusCode::OK, &Ready { ready: true, warnings: failing_journals(shared).map(warning).collect() })
+        }
     }
 }
 
-/// Returns the reason why the gateway is not ready, or `None` if it is.
+/// Returns why the gateway is not ready, or `None` if it is. Anyone can read the text, so it holds no names or paths.
 pub(super) fn not_ready(shared: &ServerState) -> Option<String> {
     if shared.stopping.is_cancelled() {
         return Some("shutting down".into());
@@ -130,15 +134,9 @@ pub(super) fn not_ready(shared: &ServerState) -> Option<String> {
     if !shared.gateway.ready.load(Ordering::Acquire) {
         return Some("starting".into());
     }
-    let refusing: Option<Vec<String>> = shared
-        .gateway
-        .outbox
-        .status()
-        .into_iter()
-        .map(|lane| lane.refusing.map(|reason| format!("lane {}: {reason}", lane.lane)))
-        .collect();
-    let reasons = refusing.filter(|reasons| !reasons.is_empty())?;
-    Some(format!("no lane accepts events: {}", reasons.join("; ")))
+    let lanes = shared.gateway.outbox.status();
+    let all_refuse = !lanes.is_empty() && lanes.iter().all(|lane| lane.refusing.is_some());
+    all_refuse.then(|| "no lane accepts events; see /v1/status for the reason".into())
 }
 
 #[derive(Serialize)]
@@ -149,17 +147,15 @@ struct Ready {
     warnings: Vec<String>,
 }
 
-/// Returns a warning for each on-disk journal that cannot be written.
+/// Returns the content of each on-disk journal that cannot be written, and the reason.
 ///
 /// The gateway then still accepts events, but not persistent MQTT sessions, retained messages or commands.
-fn warnings(shared: &ServerState) -> Vec<String> {
+fn failing_journals(shared: &ServerState) -> impl Iterator<Item = (&'static str, Arc<str>)> {
     let gateway = &shared.gateway;
     let mqtt = gateway.local.as_ref().and_then(LocalPublisher::journal_failure);
     let (commands, state) = (gateway.commands.journal_failure(), gateway.state.failure());
     let journals = [("MQTT sessions", mqtt), ("commands", commands), ("app state", state)];
-    let fails =
-        |(what, reason): (&str, Option<Arc<str>>)| Some(format!("the journal of {what} is failing: {}", reason?));
-    journals.into_iter().filter_map(fails).collect()
+    journals.into_iter().filter_map(|(what, reason)| Some((what, reason?)))
 }
 
 fn metrics_text(shared: &ServerState) -> FullResponse {
@@ -192,6 +188,7 @@ struct Status<'a> {
     tls: Option<TlsStatus>,
     downlink: Snapshot,
     limits: Limits,
+    refused: Vec<RefusalSummary>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -309,7 +306,8 @@ fn status(shared: &ServerState) -> FullResponse {
             identity: gateway.authenticator.status(),
             tls: gateway.tls.as_ref().map(ServerTls::status),
             downlink: gateway.downlink.snapshot(),
-            warnings: warnings(shared),
+            warnings: failing_journals(shared).map(|(what, why)| format!("the journal of {what} is failing: {why}")).collect(),
+            refused: refusals::summaries(),
             limits: Limits {
                 connections_max: http.max_connections,
                 body_bytes_max: http.max_body,

@@ -8,6 +8,7 @@ use hyper::body::Body;
 
 use super::memory_budget::{Exhausted, MemoryReservation};
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_common::observe::limit::Limit;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
@@ -133,7 +134,8 @@ pub fn memory_full(exhausted: Exhausted) -> Rejection {
             RejectionKind::BodyTooLarge,
             "the request alone needs more memory than http.max_memory allows; send several requests, or raise the \
              limit",
-        ),
+        )
+        .for_limit(Limit::HttpMemory),
     }
 }
 

@@ -1,21 +1,26 @@
 //! Authenticates the requests of an HTTP connection, and caches the result until the credentials change or are revoked.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, Once, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::{HeaderMap, Method};
 use rustls_pki_types::CertificateDer;
 
+use super::Settings;
 use crate::ingest::identity::{
     Authenticator, ConnectionGuard, Denied, DeniedAction, Identity, PresentedCredentials, QuotaExceeded, seconds,
 };
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 
 pub struct ClientAuth {
+    authenticator: Authenticator,
+    http: Settings,
     peer: IpAddr,
+    is_encrypted: bool,
     certificate: Option<CertificateDer<'static>>,
     /// The last authentication result. The lock is uncontended, because a connection handles one request at a time.
     cached: Mutex<Option<CachedIdentity>>,
@@ -29,22 +34,88 @@ struct CachedIdentity {
 }
 
 impl ClientAuth {
-    /// Creates the state for a new connection. `certificate` is the client certificate that TLS has verified.
-    pub fn new(peer: SocketAddr, certificate: Option<CertificateDer<'static>>) -> Self {
-        Self { peer: peer.ip().to_canonical(), certificate, cached: Mutex::default() }
+    /// Creates the state for a new connection without TLS.
+    pub fn new(peer: SocketAddr, authenticator: Authenticator, http: Settings) -> Self {
+        let peer = peer.ip().to_canonical();
+        Self { authenticator, http, peer, is_encrypted: false, certificate: None, cached: Mutex::default() }
     }
 
-    /// Returns `true` if the client connected from a loopback address.
-    pub fn is_local(&self) -> bool {
-        self.peer.is_loopback()
+    /// Marks the connection as encrypted. `certificate` is the client certificate that TLS has verified.
+    pub fn over_tls(self, certificate: Option<CertificateDer<'static>>) -> Self {
+        Self { is_encrypted: true, certificate, ..self }
     }
 
-    /// Authenticates a request with these headers. Failed logins are already in the audit log when this returns.
-    pub async fn authenticate(
-        &self,
-        authenticator: &Authenticator,
-        headers: &HeaderMap,
-    ) -> Result<Identity, Rejection> {
+    /// Authenticates a request, and rejects it if a page of another site may have sent it. A denial is already in the
+    /// audit log when this returns.
+    pub async fn authenticate(&self, method: &Method, headers: &HeaderMap) -> Result<Identity, Rejection> {
+        self.admit(self.source(method, headers), Audience::Devices).await
+    }
+
+    /// Admits a health check. It needs no credential, unless a page of another site may have sent it.
+    pub async fn admit_health_check(&self, method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
+        let source = self.source(method, headers);
+        if !self.admits_without_login(source, Audience::Monitors)? {
+            self.admit(source, Audience::Monitors).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the client has the operator role or is on this machine. Everyone passes in open mode.
+    pub async fn require_operator(&self, method: &Method, headers: &HeaderMap, path: &str) -> Result<(), Rejection> {
+        let source = self.source(method, headers);
+        let audience = if path == "/metrics" { Audience::Monitors } else { Audience::Operators };
+        let needs_no_role = self.authenticator.everyone_is_operator() || source.is_local();
+        if needs_no_role && self.admits_without_login(source, audience)? {
+            return Ok(());
+        }
+        let identity = self.admit(source, audience).await?;
+        if needs_no_role || identity.is_operator() {
+            return Ok(());
+        }
+        self.authenticator.record_denied_action(&identity, &DeniedAction::Operator(path));
+        if identity.is_anonymous() {
+            let detail = format!("{path} was requested through a proxy, and {}", self.authenticator.operator_hint());
+            return Err(Rejection::new(RejectionKind::Unauthorized, detail));
+        }
+        Err(Rejection::new(
+            RejectionKind::Forbidden,
+            format!("{path} is for operators (role = \"operator\" in the devices file)"),
+        ))
+    }
+
+    fn source<'a>(&self, method: &'a Method, headers: &'a HeaderMap) -> RequestSource<'a> {
+        RequestSource { method, headers, peer: self.peer, is_encrypted: self.is_encrypted }
+    }
+
+    /// Returns `false` if the request would be rejected as anonymous, but has a credential that may admit it.
+    fn admits_without_login(&self, source: RequestSource<'_>, audience: Audience) -> Result<bool, Rejection> {
+        match source.check_anonymous(audience, &self.http.current().allowed_hosts) {
+            Ok(()) => Ok(true),
+            Err(_) if source.headers.contains_key(AUTHORIZATION) => Ok(false),
+            Err(error) => Err(self.deny_cross_site(&error)),
+        }
+    }
+
+    async fn admit(&self, source: RequestSource<'_>, audience: Audience) -> Result<Identity, Rejection> {
+        let identity = self.identify(source).await?;
+        if source.may_be_browser() {
+            // Open mode ignores a made-up credential, so the identity decides, not the header.
+            let checked = match identity.is_anonymous() {
+                true => source.check_anonymous(audience, &self.http.current().allowed_hosts),
+                false => source.check_authenticated(),
+            };
+            checked.map_err(|error| self.deny_cross_site(&error))?;
+        }
+        Ok(identity)
+    }
+
+    fn deny_cross_site(&self, error: &CrossSiteError) -> Rejection {
+        self.authenticator.record_cross_site(self.peer, error);
+        Rejection::new(RejectionKind::Forbidden, error.to_string())
+    }
+
+    async fn identify(&self, source: RequestSource<'_>) -> Result<Identity, Rejection> {
+        let (authenticator, headers) = (&self.authenticator, source.headers);
         let mut values = headers.get_all(AUTHORIZATION).iter();
         let authorization = values.next();
         if values.next().is_some() {
@@ -60,10 +131,13 @@ impl ClientAuth {
             user: credential.user(),
             secret: credential.secret(),
             bearer: credential.bearer(),
-            // Cross-site requests are rejected separately, in `cross_site`.
+            // `authenticate` checks each request, because pages of different sites can share a connection.
             foreign_page: false,
         };
         let identity = authenticator.authenticate(presented).await.map_err(|denied| rejection(&denied))?;
+        if identity.is_anonymous() && authenticator.expects_only_local_clients() && source.has_proxy_header() {
+            warn_of_proxy();
+        }
         // Release the previous identity's connection slot first, since this may be the same device with a new token.
         *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let guard = authenticator.open_connection(&identity, false).map_err(|denied| rejection(&denied))?;
@@ -78,27 +152,25 @@ impl ClientAuth {
         let same = known.authorization.as_ref() == authorization && !known.identity.is_revoked();
         same.then(|| known.identity.clone())
     }
+}
 
-    /// Fails unless the client has the operator role or connects from localhost. Everyone passes if authentication is
-    /// disabled.
-    pub async fn require_operator(
-        &self,
-        authenticator: &Authenticator,
-        headers: &HeaderMap,
-        what: &str,
-    ) -> Result<(), Rejection> {
-        if authenticator.is_open() || self.is_local() {
-            return Ok(());
+fn warn_of_proxy() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!(
+            "a proxy forwards clients without a credential, so they can act as any device; set identity.mode to \
+             \"required\", or to \"open\" on a closed network"
+        );
+    });
+}
+
+/// Shows the client to the operator: its last identity, or else its address.
+impl std::fmt::Display for ClientAuth {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &*self.cached.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(cached) => write!(f, "{}", cached.identity),
+            None => write!(f, "{}", self.peer),
         }
-        let identity = self.authenticate(authenticator, headers).await?;
-        if identity.is_operator() {
-            return Ok(());
-        }
-        authenticator.record_denied_action(&identity, &DeniedAction::Operator(what));
-        Err(Rejection::new(
-            RejectionKind::Forbidden,
-            format!("{what} is for operators (role = \"operator\" in the devices file)"),
-        ))
     }
 }
 
@@ -225,9 +297,10 @@ mod tests {
         gate.set(&edge::Identity { mode, devices_file, ..edge::Identity::default() }).unwrap();
         let asks = async |peer: [u8; 4], token: Option<&str>| {
             let shown = token.map(|token| (AUTHORIZATION, format!("Bearer {token}").parse().unwrap()));
-            let caller = ClientAuth::new(SocketAddr::from((peer, 40_000)), None);
+            let caller =
+                ClientAuth::new(SocketAddr::from((peer, 40_000)), gate.clone(), Settings::new(&edge::Http::default()));
             let headers: HeaderMap = shown.into_iter().collect();
-            caller.require_operator(&gate, &headers, "/metrics").await.map_err(|refusal| refusal.kind)
+            caller.require_operator(&Method::GET, &headers, "/metrics").await.map_err(|refusal| refusal.kind)
         };
         let (another, this) = ([10, 0, 0, 9], [127, 0, 0, 1]);
         assert_eq!(asks(another, Some("boss")).await, Ok(()));

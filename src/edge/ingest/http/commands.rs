@@ -35,7 +35,6 @@ use super::ServerState;
 use super::body::{Bounds, read_body};
 use super::client;
 use super::commit;
-use super::cross_site;
 use super::events::admit;
 use super::problem::{self, FullResponse, HttpResponse};
 use crate::ingest::gauge_guard::GaugeGuard;
@@ -156,7 +155,7 @@ pub async fn serve(shared: &Arc<ServerState>, who: &Identity, request: Request<I
     let body_read = result.is_ok() && matches!(head.method, Method::POST | Method::PUT);
     let body_left = !body_read && !body.is_end_stream();
     let response = result.unwrap_or_else(|refusal| {
-        shared.counters.count_rejection(refusal.kind);
+        shared.counters.count_rejection(&refusal, who);
         tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, %refusal, "rejected a request");
         let mut response = problem::respond(&refusal);
         if let Some(accepted) = response.headers_mut().get_mut("accept-post") {
@@ -184,9 +183,6 @@ async fn handle(
     };
     check_device(device).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
     // Authorize first, so that the response does not reveal which commands exist.
-    if head.method != Method::GET {
-        cross_site::check(&head.headers)?;
-    }
     let gate = &shared.gateway.authenticator;
     authorize(who, device, action, || gate.operator_hint())
         .inspect_err(|_| gate.record_denied_action(who, &denied(device, action)))?;

@@ -28,6 +28,8 @@ use super::stall_guard::StallGuard;
 use super::{ServerState, admin};
 use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::rejection::Rejection;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_common::security::server::ServerTls;
 
 /// Time allowed for an in-flight request to finish during shutdown.
@@ -71,9 +73,13 @@ impl Server {
         tls: Option<ServerTls>,
     ) -> impl Future<Output = ()> + Send + 'static {
         match tls {
-            None => future::Either::Left(self.serve(Stream::Left(stream), ClientAuth::new(peer, None), peer)),
+            None => future::Either::Left(self.serve(Stream::Left(stream), self.client(peer), peer)),
             Some(tls) => future::Either::Right(self.clone().serve_tls(stream, peer, tls)),
         }
+    }
+
+    fn client(&self, peer: SocketAddr) -> ClientAuth {
+        ClientAuth::new(peer, self.shared.gateway.authenticator.clone(), self.shared.gateway.http.clone())
     }
 
     async fn serve_tls(self, stream: TcpStream, peer: SocketAddr, tls: ServerTls) {
@@ -86,7 +92,7 @@ impl Server {
             // Boxed, so that the TLS state does not enlarge the future of a plain connection.
             Ok((stream, certificate)) => {
                 let stream = Stream::Right(Box::new(stream));
-                Box::pin(self.serve(stream, ClientAuth::new(peer, certificate), peer)).await;
+                Box::pin(self.serve(stream, self.client(peer).over_tls(certificate), peer)).await;
             }
             Err(reason) => {
                 self.shared.counters.tls_failed.inc();
@@ -137,6 +143,9 @@ impl Server {
                 }
             };
             if let Err(reason) = ended {
+                if reason.is_parse_too_large() {
+                    refusals::report(Limit::HttpHead, peer.ip().to_canonical());
+                }
                 tracing::debug!(%peer, %reason, "HTTP connection ended with an error");
             }
         }
@@ -157,10 +166,10 @@ async fn handle_request(
         let (response, body_left) = events::post(&shared, &caller, request).await;
         (response.map(Either::Left), body_left)
     } else if commands::Target::parse(request.uri().path()).is_some() {
-        match caller.authenticate(&shared.gateway.authenticator, request.headers()).await {
+        match caller.authenticate(request.method(), request.headers()).await {
             Ok(identity) => commands::serve(&shared, &identity, request).await,
             Err(rejection) => {
-                shared.counters.count_rejection(rejection.kind);
+                shared.counters.count_rejection(&rejection, &caller);
                 (problem::respond(&rejection).map(Either::Left), !request.body().is_end_stream())
             }
         }
@@ -168,13 +177,13 @@ async fn handle_request(
         dapr::serve(&shared, &caller, request).await
     } else {
         let has_body = !request.body().is_end_stream();
-        match authorize_admin(&shared, &caller, &request).await {
+        match authorize_admin(&caller, &request).await {
             Ok(()) => {
                 let Ok(response) = pages.call(request).await;
                 (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body)
             }
             Err(rejection) => {
-                shared.counters.count_rejection(rejection.kind);
+                shared.counters.count_rejection(&rejection, &caller);
                 (problem::respond(&rejection).map(Either::Left), has_body)
             }
         }
@@ -193,14 +202,15 @@ async fn handle_request(
 /// Liveness, readiness and the static files of the status page are public.
 const OPERATOR_PATHS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
 
-/// Requires operator access if the request is for one of the [`OPERATOR_PATHS`].
-async fn authorize_admin(
-    shared: &ServerState,
-    caller: &ClientAuth,
-    request: &Request<Incoming>,
-) -> Result<(), Rejection> {
-    match operator_path(request.uri().path()) {
-        Some(page) => caller.require_operator(&shared.gateway.authenticator, request.headers(), page).await,
+/// Checks who may read an admin route. The status page and the API description are the same on every gateway, and a
+/// browser must load the page before its user can enter a token.
+async fn authorize_admin(caller: &ClientAuth, request: &Request<Incoming>) -> Result<(), Rejection> {
+    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+    match operator_path(path) {
+        Some(page) => caller.require_operator(method, headers, page).await,
+        None if path.starts_with("/healthz") || path.starts_with("/readyz") => {
+            caller.admit_health_check(method, headers).await
+        }
         None => Ok(()),
     }
 }

@@ -13,12 +13,11 @@ use super::ServerState;
 use super::body::{Bounds, memory_full, read_body};
 use super::client::{self, ClientAuth};
 use super::commit::COMMIT_TIMEOUT;
-use super::cross_site;
 use super::inflate::{self, Encoding};
 use super::influx;
 use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse};
-use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, ItemPositions};
+use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::{trace, url};
@@ -91,7 +90,7 @@ pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<In
         Ok(Some(receipt)) => accepted(&receipt),
         Ok(None) => problem::json_response(StatusCode::ACCEPTED, "{\"accepted\":0}\n".to_owned()),
         Err(rejection) => {
-            shared.counters.count_rejection(rejection.kind);
+            shared.counters.count_rejection(&rejection, caller);
             let info = rejection.kind.info();
             if info.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
                 shared.gateway.authenticator.count_denied(info.slug);
@@ -113,14 +112,10 @@ async fn read_request(
     is_influx: bool,
 ) -> Result<DecodeJob, Rejection> {
     let http = shared.gateway.http.current();
-    let identity = caller.authenticate(&shared.gateway.authenticator, &head.headers).await?;
+    let identity = caller.authenticate(&head.method, &head.headers).await?;
     let encoding = Encoding::from_headers(&head.headers)?;
     let mut format =
         if is_influx { Format::Influx(InfluxOptions::default()) } else { Format::from_headers(&head.headers)? };
-    if matches!(format, Format::Text(_) | Format::Influx(_)) {
-        // A browser sends `text/plain` to another site without a CORS preflight, unlike all other formats.
-        cross_site::check(&head.headers)?;
-    }
     let context = context(shared, &identity, head, &mut format)?;
     let mut lease = shared.budget.reserve_for(&identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
@@ -293,6 +288,7 @@ fn context(shared: &ServerState, identity: &Identity, head: &Parts, format: &mut
         ty: None,
         now: Timestamp::from_unix_ms(shared.gateway.clock.unix_ms()),
         max_events: shared.gateway.http.current().max_batch,
+        input: Input::Http,
     };
     for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
         if let Format::Influx(options) = format

@@ -6,8 +6,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::ingest::rejection::RejectionKind;
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::observe::metrics::family;
+use tidegate_common::observe::refusals;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Code {
@@ -48,7 +49,11 @@ impl HttpMetrics {
         self.requests.get_or_create(&Code { code: status.as_u16() }).inc();
     }
 
-    pub fn count_rejection(&self, kind: RejectionKind) {
-        self.refused.get_or_create(&ReasonLabel { reason: kind.info().slug }).inc();
+    /// Counts a rejection, and reports it to the operator if a limit caused it.
+    pub fn count_rejection(&self, rejection: &Rejection, client: impl std::fmt::Display) {
+        self.refused.get_or_create(&ReasonLabel { reason: rejection.kind.info().slug }).inc();
+        if let Some(limit) = rejection.limit {
+            refusals::report(limit, client);
+        }
     }
 }

@@ -15,7 +15,6 @@ mod client;
 mod commands;
 mod commit;
 mod connection;
-pub(in crate::ingest) mod cross_site;
 mod dapr;
 mod decode_permits;
 mod devices;

@@ -240,8 +240,10 @@ const SCHEMAS: &Schemas = &[
     (
         "Status",
         "node, incarnation, version: string, uptime_seconds: integer, ready: boolean, lanes: [Lane], wear: Wear, commands: Waiting, \
-         bridges*: {Bridge}, mqtt*: Mqtt, identity: Identity, tls*: Tls, downlink: any, limits: {integer}, warnings*: [string]",
+         bridges*: {Bridge}, mqtt*: Mqtt, identity: Identity, tls*: Tls, downlink: any, limits: {integer}, \
+         refused: [Refusals], warnings*: [string]",
     ),
+    ("Refusals", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
     (
         "Lane",
         "name: string, last_seq, confirmed_seq, backlog_events, backlog_bytes, oldest_accepted_unix_ms*, oldest_age_seconds*: integer, \

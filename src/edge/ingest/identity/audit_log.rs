@@ -109,14 +109,9 @@ impl AuditLog {
         let (source, device) = (entry.source.map(login_throttle::source), entry.device.map(Arc::from));
         let key = Key { reason: entry.reason, source, device };
         let now = self.0.started.elapsed();
-        let mut limiter = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = limiter.record(key, now);
+        let written = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).record(key, now);
         // Only this bounds the sampler's memory: the writer does not flush while it waits for the disk.
-        let closed = limiter.close_windows(now);
-        let granted = limiter.grant_summaries(closed.len());
-        drop(limiter);
-        self.0.lost.inc_by((closed.len() - granted) as u64);
-        self.send_summaries(lines, &closed[..granted]);
+        self.flush(now);
         if written {
             self.send(lines, entry, None);
         }
@@ -125,12 +120,12 @@ impl AuditLog {
     /// Logs how many repeated denials were suppressed in each rate-limiting window that has ended.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
-        let suppressed = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
-        self.send_summaries(lines, &suppressed);
-    }
-
-    fn send_summaries(&self, lines: &mpsc::Sender<Vec<u8>>, windows: &[SuppressedCount]) {
-        for SuppressedCount { key, count } in windows {
+        let mut limiter = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let closed = limiter.close_windows(now);
+        let granted = limiter.grant_summaries(closed.len(), now);
+        drop(limiter);
+        self.0.lost.inc_by((closed.len() - granted) as u64);
+        for SuppressedCount { key, count } in &closed[..granted] {
             let entry =
                 Entry { reason: key.reason, source: key.source, device: key.device.as_deref(), ..Entry::default() };
             self.send(lines, &entry, Some(*count));
@@ -142,9 +137,8 @@ impl AuditLog {
         let (device, what) = (entry.device.map(truncate), entry.what.map(truncate));
         let entry = Entry { device, unknown: unknown.as_deref(), what, ..*entry };
         let time = Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string();
-        let Ok(mut text) = serde_json::to_vec(&AuditLine { time, entry, left_out }) else { return };
-        text.push(b'\n');
-        if lines.try_send(text).is_err() {
+        let Ok(json) = serde_json::to_string(&AuditLine { time, entry, left_out }) else { return };
+        if lines.try_send(format!("{}\n", text::escape(&json)).into_bytes()).is_err() {
             self.0.lost.inc();
         }
     }
@@ -324,5 +318,18 @@ mod tests {
         assert!(open <= KEYS_MAX, "{open}");
         let written = std::iter::from_fn(|| receiver.try_recv().ok()).count();
         assert!(written <= 2 * LINES_MAX, "{written}");
+    }
+
+    #[test]
+    fn a_periodic_flush_writes_no_more_summaries_than_the_limit() {
+        let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
+        let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
+        for n in 0..KEYS_MAX {
+            let key = Key { reason: "publish", source: None, device: Some(format!("press-{n}").into()) };
+            audit.0.limiter.lock().unwrap().record(key, Duration::ZERO);
+        }
+        audit.flush(WINDOW);
+        assert_eq!(std::iter::from_fn(|| receiver.try_recv().ok()).count(), LINES_MAX);
+        assert_eq!(audit.0.lost.get(), (KEYS_MAX - 2 * LINES_MAX) as u64);
     }
 }

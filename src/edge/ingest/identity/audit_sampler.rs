@@ -49,9 +49,7 @@ pub struct SuppressedCount {
 impl AuditSampler {
     /// Records a denial, and returns `true` if it should be written to the log.
     pub fn record(&mut self, key: Key, now: Duration) -> bool {
-        if now.saturating_sub(self.lines_since) >= WINDOW {
-            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
-        }
+        self.renew_allowance(now);
         if let Some(suppressed) = self.windows.get_mut(&key) {
             *suppressed += 1;
             return false;
@@ -84,10 +82,17 @@ impl AuditSampler {
     ///
     /// The limit is [`LINES_MAX`] per window. Beyond [`KEYS_MAX`], every new key closes a window. Without the limit, an
     /// attack from many addresses would produce a line per denial.
-    pub fn grant_summaries(&mut self, wanted: usize) -> usize {
+    pub fn grant_summaries(&mut self, wanted: usize, now: Duration) -> usize {
+        self.renew_allowance(now);
         let granted = wanted.min(LINES_MAX - self.summaries);
         self.summaries += granted;
         granted
+    }
+
+    fn renew_allowance(&mut self, now: Duration) {
+        if now.saturating_sub(self.lines_since) >= WINDOW {
+            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
+        }
     }
 }
 
@@ -138,8 +143,8 @@ mod tests {
         let mut sampler = AuditSampler::default();
         let key = || Key { reason: "publish", source: None, device: None };
         sampler.record(key(), Duration::ZERO);
-        assert_eq!(sampler.grant_summaries(LINES_MAX + 1), LINES_MAX);
+        assert_eq!(sampler.grant_summaries(LINES_MAX + 1, Duration::ZERO), LINES_MAX);
         sampler.record(key(), WINDOW);
-        assert_eq!(sampler.grant_summaries(1), 1);
+        assert_eq!(sampler.grant_summaries(1, WINDOW), 1);
     }
 }

@@ -1,12 +1,10 @@
 //! Checks a client's credentials, and returns either an identity with its permissions or the reason for the denial.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::audit_log::{AuditLog, Entry};
 use super::certificate;
@@ -14,32 +12,24 @@ use super::devices_file::Role;
 use super::devices_file_guard::DevicesFileGuard;
 use super::directory::{DeviceEntry, Directory};
 use super::jwt::{self, Claims, GrantedPermissions, Keys};
+use super::login_guard::LoginGuard;
 use super::metrics::IdentityMetrics;
 use super::policy::IdentityPolicy;
 use super::quota::Rates;
 use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError};
-use super::secrets::{self, NoRandomness, PasswordCache};
-use super::{ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
+use super::secrets::{self, NoRandomness};
+use super::{ClientLabel, ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::refusals;
 use tidegate_common::security::local_token::LocalToken;
-use tidegate_common::security::login_throttle::LoginThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::file_watch::ReloadTrigger;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, IdentityMode};
 use tidegate_downlink::commands::Topics;
-
-/// Maximum number of passwords hashed concurrently. Each hash needs 7 MiB and one core.
-const HASHING_MAX: usize = 2;
-
-/// Maximum number of logins queued for password hashing. At 30 ms per hash the last one waits 8 s, close to typical
-/// client timeouts.
-const WAITING_MAX: usize = 512;
-
-/// Retry delay for a login that found the hashing queue full.
-const BUSY_WAIT: Duration = Duration::from_secs(5);
 
 /// Retry delay sent to clients while the devices file or JWT key file is unreadable.
 ///
@@ -70,12 +60,7 @@ pub(super) struct AuthenticatorInner {
     pub(super) devices_file_guard: DevicesFileGuard,
     local_token: LocalToken,
     pub(super) topics: Arc<Topics>,
-    started: Instant,
-    throttle: Mutex<LoginThrottle>,
-    hasher: RandomState,
-    password_cache: PasswordCache,
-    hashing: Arc<Semaphore>,
-    waiting: AtomicUsize,
+    logins: Arc<LoginGuard>,
     quotas: Arc<QuotaTable>,
     token_identities: Mutex<TokenIdentities>,
     /// Notified when new identity files or a new policy take effect.
@@ -206,6 +191,7 @@ impl Authenticator {
     ) -> Result<Self, NoRandomness> {
         let topics = Arc::new(Topics::new(config));
         let config = &config.identity;
+        let logins = LoginGuard::new(config, counters.passwords_hashed.clone())?;
         Ok(Self(Arc::new(AuthenticatorInner {
             clock,
             state: RwLock::new(Arc::new(state)),
@@ -215,12 +201,7 @@ impl Authenticator {
             devices_file_guard,
             local_token,
             topics,
-            started: Instant::now(),
-            hasher: RandomState::new(),
-            throttle: Mutex::new(LoginThrottle::new(config.lockout_after, config.lockout_max)),
-            password_cache: PasswordCache::new()?,
-            hashing: Arc::new(Semaphore::new(HASHING_MAX)),
-            waiting: AtomicUsize::new(0),
+            logins,
             quotas: Arc::new(QuotaTable::new(Rates {
                 events: config.total_events_per_second,
                 bytes: config.total_bytes_per_second,
@@ -229,11 +210,6 @@ impl Authenticator {
             changes: watch::Sender::default(),
             audit,
         })))
-    }
-
-    /// Returns `true` if clients without credentials are accepted.
-    pub fn is_open(&self) -> bool {
-        self.state().policy.open
     }
 
     /// Returns instructions for authenticating as an operator, to include in an error message.
@@ -258,8 +234,7 @@ impl Authenticator {
         let state = reload::read(config, &self.0.devices_file_guard)?;
         let shared = &*self.0;
         shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
-        let throttle = LoginThrottle::new(config.lockout_after, config.lockout_max);
-        *shared.throttle.lock().unwrap_or_else(PoisonError::into_inner) = throttle;
+        shared.logins.set(config);
         shared.quotas.set_total(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second });
         *shared.file_errors.lock().unwrap_or_else(PoisonError::into_inner) = reload::FileErrors::default();
         let before = {
@@ -322,6 +297,9 @@ impl Authenticator {
                 let user = presented.loggable_user(&state);
                 let unknown = user.filter(|user| device.is_none() && state.directory.named(user).is_none());
                 let claimed = user.filter(|_| unknown.is_none());
+                if let Some(limit) = denied.limit() {
+                    refusals::report(limit, ClientLabel(device.or(claimed).unwrap_or_default(), presented.peer));
+                }
                 let what = matches!(denied, Denied::Rejected(_)).then(|| denied.to_string());
                 self.0.audit.record(&Entry {
                     reason: denied.reason(),
@@ -351,6 +329,7 @@ impl Authenticator {
             return Ok(ConnectionGuard(Some(device_quota.clone())));
         }
         let denied = Denied::TooManyConnections { max };
+        refusals::report(Limit::DeviceConnections, identity);
         self.record_denial(identity, denied.reason(), None);
         Err(denied)
     }
@@ -382,6 +361,7 @@ impl Authenticator {
             | DeniedAction::Event(text)
             | DeniedAction::Connection(text) => text,
             DeniedAction::Quota(wait) => {
+                refusals::report(wait.limit.into(), identity);
                 quota = wait.limit.to_string();
                 quota.as_str()
             }
@@ -429,11 +409,11 @@ impl Authenticator {
         presented: &PresentedCredentials<'_>,
         secret: &[u8],
     ) -> Result<Principal, LoginDenied> {
+        let deny = |denied| LoginDenied::from(self.0.logins.deny_token(presented.peer, denied));
         if secret.len() > secrets::SECRET_BYTES_MAX {
-            return Err(self.deny_and_throttle(presented, Denied::BadCredential));
+            return Err(deny(Denied::BadCredential));
         }
-        // Tokens are checked even while the address is locked out. 256 bits cannot be guessed, and one device with a
-        // wrong password must not lock out others behind the same address.
+        // Tokens and JWTs cannot be guessed, so they are verified before any lockout applies.
         if state.policy.accepts_local_token() && self.0.local_token.matches(secret) {
             return Ok(Principal::LocalOperator);
         }
@@ -445,12 +425,9 @@ impl Authenticator {
             return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());
         }
         if let (Some(keys), Some(token)) = (&state.keys, text) {
-            self.not_locked_out(presented)?;
-            return match keys.verify(token, self.0.clock.unix_ms()) {
+            return match keys.verify(token, self.0.clock.expiry_ms()) {
                 Ok(claims) => Ok(jwt_principal(state, claims)),
-                Err(rejected @ jwt::JwtError::Signature) => {
-                    Err(self.deny_and_throttle(presented, Denied::Rejected(rejected.to_string())))
-                }
+                Err(rejected @ jwt::JwtError::Signature) => Err(deny(Denied::Rejected(rejected.to_string()))),
                 // The signature is valid, so this is not a guess and does not count toward the lockout.
                 Err(rejected) => Err(Denied::Rejected(rejected.to_string()).into()),
             };
@@ -458,10 +435,7 @@ impl Authenticator {
         match presented.user.filter(|user| presented.bearer.is_none() && !user.is_empty()) {
             Some(user) => self.check_password(state, presented, user, secret).await,
             None if state.policy.open => Ok(Principal::Anonymous),
-            None => {
-                self.not_locked_out(presented)?;
-                Err(self.deny_and_throttle(presented, Denied::BadCredential))
-            }
+            None => Err(deny(Denied::BadCredential)),
         }
     }
 
@@ -476,18 +450,10 @@ impl Authenticator {
         if listed.is_none() && state.policy.open {
             return Ok(Principal::Anonymous);
         }
-        self.not_locked_out(presented)?;
         let stored = listed.and_then(|listed| listed.device.password.as_deref());
-        let is_valid = match stored {
-            Some(stored) if self.0.password_cache.has(stored, secret) => true,
-            _ => self.hash(presented, stored, secret).await?,
-        };
+        let is_valid = self.0.logins.verify(presented.peer, user, stored, secret).await?;
         match listed.filter(|_| is_valid) {
-            Some(listed) => {
-                let mut throttle = self.0.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-                throttle.succeeded(presented.peer, self.0.user_hash(presented));
-                Ok(Principal::Device { listed: listed.clone(), credential: "password", expires_ms: None })
-            }
+            Some(listed) => Ok(Principal::Device { listed: listed.clone(), credential: "password", expires_ms: None }),
             None => {
                 let device = listed.map(|listed| listed.device.name.clone());
                 Err(LoginDenied { denied: Denied::BadCredential, device })
@@ -495,40 +461,8 @@ impl Authenticator {
         }
     }
 
-    /// Verifies a password with Argon2 on a blocking thread. Failures are counted on that thread, so disconnecting
-    /// early does not evade the lockout.
-    async fn hash(
-        &self,
-        presented: &PresentedCredentials<'_>,
-        stored: Option<&str>,
-        secret: &[u8],
-    ) -> Result<bool, Denied> {
-        let permit = {
-            let _waiting = HashQueueSlot::enter(&self.0.waiting).ok_or(Denied::Busy { wait: BUSY_WAIT })?;
-            self.0.hashing.clone().acquire_owned().await.map_err(|_| Denied::Busy { wait: BUSY_WAIT })?
-        };
-        // Other logins from this address may have failed while this one was queued.
-        self.not_locked_out(presented)?;
-        let (shared, peer, user_key) = (self.0.clone(), presented.peer, self.0.user_hash(presented));
-        let (stored, secret) = (stored.map(str::to_owned), secret.to_vec());
-        let done = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            shared.counters.passwords_hashed.inc();
-            // An overlong password is rejected, but still hashed so that it takes the same time.
-            let fits = secret.len() <= secrets::PASSWORD_BYTES_MAX;
-            let secret = &secret[..secret.len().min(secrets::PASSWORD_BYTES_MAX)];
-            let right = secrets::verify_password(secret, stored.as_deref()) && fits;
-            match stored.filter(|_| right) {
-                Some(stored) => shared.password_cache.add(&stored, secret),
-                None => shared.record_failed_login(peer, user_key),
-            }
-            right
-        });
-        Ok(done.await.unwrap_or(false))
-    }
-
     fn check_certificate(&self, state: &AuthSnapshot, der: &[u8]) -> Result<Principal, LoginDenied> {
-        let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.unix_ms())
+        let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.expiry_ms())
             .map_err(|nameless| Denied::Rejected(nameless.to_string()))?;
         let (credential, expires_ms) = ("certificate", None);
         if let Some(listed) = state.directory.with_certificate(&name) {
@@ -540,19 +474,6 @@ impl Authenticator {
         }
         // Any device with a certificate from the CA is accepted, unless the devices file lists it as disabled.
         Ok(Principal::Unlisted { name, granted: GrantedPermissions::default(), credential, expires_ms })
-    }
-
-    fn not_locked_out(&self, presented: &PresentedCredentials<'_>) -> Result<(), Denied> {
-        let throttle = self.0.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        match throttle.wait(presented.peer, self.0.started.elapsed()) {
-            Some(wait) => Err(Denied::LockedOut { wait }),
-            None => Ok(()),
-        }
-    }
-
-    fn deny_and_throttle(&self, presented: &PresentedCredentials<'_>, denied: Denied) -> LoginDenied {
-        self.0.record_failed_login(presented.peer, self.0.user_hash(presented));
-        denied.into()
     }
 
     fn identity(&self, state: &AuthSnapshot, who: Principal, presented: &PresentedCredentials<'_>) -> Identity {
@@ -627,17 +548,6 @@ fn jwt_principal(state: &AuthSnapshot, claims: Claims) -> Principal {
 }
 
 impl AuthenticatorInner {
-    /// Hashes the user name for the login throttle. The hash is randomly keyed, so attackers cannot construct
-    /// collisions.
-    fn user_hash(&self, presented: &PresentedCredentials<'_>) -> u64 {
-        self.hasher.hash_one(presented.user)
-    }
-
-    fn record_failed_login(&self, peer: std::net::IpAddr, user_key: u64) {
-        let mut throttle = self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        throttle.failed(peer, user_key, self.started.elapsed());
-    }
-
     fn track(&self, entry: TokenIdentity) {
         let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
         if tracked.all.len() >= tracked.sweep_at.max(TOKEN_IDENTITIES_SWEEP_AT) {
@@ -652,7 +562,7 @@ impl AuthenticatorInner {
     /// If `files_changed` is set, also revokes clients that have been added to the devices file since they logged in.
     /// If `keys_changed` is set, revokes all JWT logins.
     pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
-        let now_ms = self.clock.unix_ms();
+        let now_ms = self.clock.expiry_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
         tracked.all.retain(|entry| {
@@ -669,24 +579,8 @@ impl AuthenticatorInner {
             }
             !is_stale
         });
-        let failed = self.throttle.lock().unwrap_or_else(PoisonError::into_inner).addresses();
+        let failed = self.logins.tracked();
         self.counters.addresses_failed.set(i64::try_from(failed).unwrap_or(i64::MAX));
-    }
-}
-
-/// A slot in the password hashing queue, released when dropped.
-struct HashQueueSlot<'a>(&'a AtomicUsize);
-
-impl<'a> HashQueueSlot<'a> {
-    fn enter(count: &'a AtomicUsize) -> Option<Self> {
-        let waiting = Self(count);
-        (count.fetch_add(1, Ordering::AcqRel) < WAITING_MAX).then_some(waiting)
-    }
-}
-
-impl Drop for HashQueueSlot<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -55,6 +55,11 @@ impl Authenticator {
         }
     }
 
+    /// Returns `true` if the devices file lists a device called `name`.
+    pub fn is_listed(&self, name: &str) -> bool {
+        self.state().directory.named(name).is_some()
+    }
+
     /// Counts and logs an MQTT will message that was discarded because its client may no longer publish to the topic.
     pub fn record_withheld(&self, withheld: &WithheldWill) {
         let WithheldWill { owner, client_id, topic } = withheld;
@@ -87,6 +92,14 @@ impl Authority for Authenticator {
 
     fn is_blocked(&self, owner: &str) -> bool {
         matches!(self.state().current_access(owner), CurrentAccess::Denied)
+    }
+
+    fn may_join(&self, owner: &str, group: &str, filter: &str) -> bool {
+        match self.state().current_access(owner) {
+            CurrentAccess::Denied => false,
+            CurrentAccess::ByToken => true,
+            CurrentAccess::Granted(rights, _) => rights.may_join(owner, group, filter),
+        }
     }
 
     fn is_operator_topic(&self, topic: &str) -> bool {

@@ -199,7 +199,7 @@ fn algorithm(token: &str) -> Option<Algorithm> {
         crit: Option<Value>,
     }
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next()?).ok()?;
-    let header: Header = serde_json::from_slice(&header).ok()?;
+    let header: Header = tidegate_common::json::from_slice(&header).ok()?;
     header.crit.is_none().then_some(header.alg)
 }
 

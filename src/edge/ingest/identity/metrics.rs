@@ -51,7 +51,7 @@ tidegate_common::metrics! {
         pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because there were too many, or the disk was too slow or failed";
         pub devices: Gauge = "identity_devices", "Devices in the devices file";
         pub revoked: Counter = "identity_revoked", "Devices changed or removed in the devices file since startup";
-        pub addresses_failed: Gauge = "identity_addresses_failed", "Client addresses with recent failed logins";
+        pub addresses_failed: Gauge = "identity_addresses_failed", "Pairs of client address and user name with recent failed logins";
     }
 }
 

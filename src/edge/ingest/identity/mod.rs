@@ -20,10 +20,12 @@ mod audit_sampler;
 mod authenticator;
 mod by_name;
 mod certificate;
+mod cross_site;
 pub mod devices_file;
 mod devices_file_guard;
 mod directory;
 mod jwt;
+mod login_guard;
 mod metrics;
 mod policy;
 pub mod quota;
@@ -34,6 +36,7 @@ pub mod secrets;
 mod user_name;
 
 use std::borrow::Cow;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -41,11 +44,13 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub use authenticator::Authenticator;
+pub use cross_site::log_cross_site;
 use directory::DeviceEntry;
 pub use jwt::{KeyError, Keys};
 pub use quota::QuotaExceeded;
 use quota_table::{QuotaTable, SharedQuota};
 pub use reload::{IdentityError, IdentityStatus};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::login_throttle;
 use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_mqtt::broker;
@@ -82,7 +87,7 @@ pub enum Denied {
     /// The credentials are valid, but the device is disabled or was removed from the devices file.
     #[error("this device is disabled on this gateway")]
     Disabled,
-    #[error("too many failed attempts from this address; wait {} s", seconds(*wait))]
+    #[error("too many failed attempts from this address with this user name or with wrong tokens; wait {} s", seconds(*wait))]
     LockedOut {
         /// Remaining duration of the lockout.
         wait: Duration,
@@ -120,6 +125,18 @@ impl Denied {
             Self::TooManyConnections { .. } => "too-many-connections",
             Self::Busy { .. } => "too-many-logins",
             Self::NotReady { .. } => "not-ready",
+        }
+    }
+
+    /// Returns the limit that caused the denial, if one did.
+    fn limit(&self) -> Option<Limit> {
+        match self {
+            Self::LockedOut { .. } => Some(Limit::FailedLogins),
+            Self::TooManyConnections { .. } => Some(Limit::DeviceConnections),
+            Self::Busy { .. } => Some(Limit::PasswordQueue),
+            Self::NoCredential | Self::BadCredential | Self::Rejected(_) | Self::Disabled | Self::NotReady { .. } => {
+                None
+            }
         }
     }
 
@@ -201,6 +218,11 @@ impl Identity {
         &self.0.name
     }
 
+    /// Returns `true` if the client showed no valid credential. The local token has no name either, but is one.
+    pub fn is_anonymous(&self) -> bool {
+        self.0.name.is_empty() && (!self.0.operator || self.0.policy.everyone_is_operator())
+    }
+
     pub fn peer(&self) -> IpAddr {
         self.0.peer
     }
@@ -272,6 +294,31 @@ impl Identity {
             _ => Ok(()),
         }
     }
+
+    /// Charges the quotas for events that were found in a message after it was admitted. Later messages wait for them.
+    pub fn charge(&self, events: usize) {
+        if let Some(quota) = self.0.quota.as_ref().filter(|_| events > 0 && self.0.rate_limited) {
+            self.0.quotas.charge(quota, events);
+        }
+    }
+}
+
+/// A device's name, which may be empty, and its address, as shown to the operator.
+struct ClientLabel<'a>(&'a str, IpAddr);
+
+impl fmt::Display for ClientLabel<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self("", peer) => write!(f, "{peer}"),
+            Self(name, peer) => write!(f, "{name} at {peer}"),
+        }
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&ClientLabel(self.name(), self.0.peer), f)
+    }
 }
 
 fn may_publish(name: &str, permissions: &Permissions, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
@@ -291,6 +338,10 @@ impl broker::TopicPermissions for Identity {
 
     fn may_subscribe(&self, filter: &str) -> bool {
         Self::may_subscribe(self, filter)
+    }
+
+    fn may_join(&self, group: &str, filter: &str) -> bool {
+        self.0.permissions.may_join(&self.0.name, group, filter)
     }
 
     fn is_current(&self) -> bool {

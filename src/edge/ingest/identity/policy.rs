@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::Authenticator;
 use super::directory::DeviceEntry;
 use super::jwt::GrantedPermissions;
 use super::quota::Rates;
@@ -33,6 +34,7 @@ impl IdentityPolicy {
             subscribe: config.subscribe.as_slice().into(),
             deny_subscribe: config.deny_subscribe.as_slice().into(),
             subjects: Subjects::Own(Patterns::default()),
+            join_any_group: config.join_any_group,
         };
         let defaults = Defaults {
             open: Arc::new(Permissions::open(standard.deny_subscribe.clone())),
@@ -53,6 +55,18 @@ impl IdentityPolicy {
     /// Returns `true` if the local token grants operator access, which is the case when `identity.mode` is not set.
     pub fn accepts_local_token(&self) -> bool {
         self.config.mode.is_none()
+    }
+}
+
+impl Authenticator {
+    /// Returns `true` if `identity.mode` is `"open"`.
+    pub fn everyone_is_operator(&self) -> bool {
+        self.state().policy.everyone_is_operator()
+    }
+
+    /// Returns `true` if `identity.mode` is not set.
+    pub fn expects_only_local_clients(&self) -> bool {
+        self.state().policy.config.mode.is_none()
     }
 }
 
@@ -92,6 +106,7 @@ impl Defaults {
             subscribe: subscribe.unwrap_or_else(|| self.standard.subscribe.clone()),
             deny_subscribe: self.standard.deny_subscribe.clone(),
             subjects: Subjects::Own(speaks_for.into()),
+            join_any_group: self.standard.join_any_group,
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidegate_common::observe::limit;
 use tidegate_common::sys::token_bucket::TokenBucket;
 
 /// Rate limits for one device or for all devices together. Zero means unlimited.
@@ -39,6 +40,17 @@ impl std::fmt::Display for Limit {
             Self::TotalEvents => "all devices' events per second",
             Self::TotalBytes => "all devices' bytes per second",
         })
+    }
+}
+
+impl From<Limit> for limit::Limit {
+    fn from(quota: Limit) -> Self {
+        match quota {
+            Limit::Events => Self::DeviceEvents,
+            Limit::Bytes => Self::DeviceBytes,
+            Limit::TotalEvents => Self::TotalEvents,
+            Limit::TotalBytes => Self::TotalBytes,
+        }
     }
 }
 
@@ -80,6 +92,12 @@ impl DeviceQuota {
     fn take(&mut self, events: u64, bytes: u64) {
         self.events.take(events);
         self.bytes.take(bytes);
+    }
+
+    /// Takes `events` even if the quota is used up. The debt delays later events.
+    pub fn charge(&mut self, events: u64, now: Duration) {
+        self.refill(now);
+        self.take(events, 0);
     }
 
     /// Returns `true` if the device has no connections and its token buckets are full, so that its rate-limiting state

@@ -65,6 +65,14 @@ impl QuotaTable {
         admit(&mut quota, total.as_mut(), self.now(), events as u64, bytes as u64)
     }
 
+    /// Charges `events` to the device's quota and the gateway-wide quota, even if they are used up.
+    pub fn charge(&self, quota: &SharedQuota, events: usize) {
+        quota.lock().unwrap_or_else(PoisonError::into_inner).charge(events as u64, self.now());
+        if let Some(total) = self.total().as_mut() {
+            total.charge(events as u64, self.now());
+        }
+    }
+
     /// Returns `true` if a gateway-wide quota is configured.
     pub fn has_total_limit(&self) -> bool {
         self.total().is_some()

@@ -105,7 +105,7 @@ impl Authenticator {
     pub fn status(&self) -> IdentityStatus {
         let errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
         IdentityStatus {
-            mode: if self.is_open() { "open" } else { "required" },
+            mode: if self.state().policy.open { "open" } else { "required" },
             devices: self.state().directory.len(),
             devices_file_error: errors.devices,
             jwt_key_file_error: errors.keys,

@@ -1,12 +1,44 @@
-//! Recognizes tokens that clients send as their user name, as ThingsBoard devices do, and keeps them out of logs.
+//! Recognizes credentials in user names, as ThingsBoard devices send them, and in client IDs. Keeps them out of logs.
 
 use super::authenticator::{AuthSnapshot, Authenticator};
 use super::{PresentedCredentials, jwt, secrets};
+use tidegate_common::sys::hex::to_hex;
+
+/// Minimum length at which a secret is recognized as a part of a client ID. A shorter one may be there by chance.
+const EMBEDDED_BYTES_MIN: usize = 16;
+
+/// Length of the shortest token or JWT that is recognized by its form alone.
+const TOKEN_BYTES_MIN: usize = 47;
 
 impl Authenticator {
     /// Returns the name of the device in the devices file that has `token`.
     pub fn token_owner(&self, token: &str) -> Option<String> {
         self.state().directory.with_token(token.as_bytes()).map(|listed| listed.device.name.clone())
+    }
+
+    /// Returns a substitute for a client ID that contains a credential, or `None` if it contains none.
+    ///
+    /// `device` is the authenticated name, or empty. Different client IDs get different substitutes.
+    pub fn mask_client_id(
+        &self,
+        client_id: &str,
+        device: &str,
+        presented: &PresentedCredentials<'_>,
+    ) -> Option<String> {
+        let state = self.state();
+        let is_token = |text: &str| state.directory.with_token(text.as_bytes()).is_some();
+        let secret = presented.with_user_as_token(&state).given_secret().filter(|_| !device.is_empty());
+        let secret = secret
+            .and_then(|secret| std::str::from_utf8(secret).ok())
+            .filter(|secret| client_id == *secret || secret.len() >= EMBEDDED_BYTES_MIN && client_id.contains(*secret));
+        if client_id == device {
+            None
+        } else if is_token(client_id) || contains_token(client_id) || secret.is_some_and(is_token) {
+            Some(format!("token-{}", to_hex(&secrets::token_hash(client_id.as_bytes())[..8])))
+        } else {
+            // A hash would let its readers guess the password.
+            secret.map(|password| client_id.replace(password, &format!("{device}-password")))
+        }
     }
 }
 
@@ -42,6 +74,14 @@ impl<'a> PresentedCredentials<'a> {
         };
         self.user.filter(|user| state.directory.named(user).is_some() || !may_be_token(user))
     }
+}
+
+fn contains_token(text: &str) -> bool {
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.'));
+    words.any(|word| {
+        let mut starts = [secrets::TOKEN_PREFIX, "eyJ"].into_iter().filter_map(|start| word.find(start));
+        starts.any(|at| word.len() - at >= TOKEN_BYTES_MIN && looks_like_token(&word[at..]))
+    })
 }
 
 fn looks_like_token(text: &str) -> bool {

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::UpstreamRoute;
-use crate::ingest::decode::{self, Attributes, Context, SEGMENT};
+use crate::ingest::decode::{self, Attributes, Context, Input, SEGMENT};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_config::edge::Payload;
@@ -51,6 +51,9 @@ pub enum MappingError {
     /// The topic cannot be used for an event, regardless of the payload.
     #[error("{0}")]
     Topic(String),
+    /// The topic is longer than an event attribute may be.
+    #[error("{0}")]
+    TopicTooLong(String),
     /// The payload or the message properties are invalid.
     #[error("{0}")]
     Content(Rejection),
@@ -60,7 +63,7 @@ impl MappingError {
     /// Returns the reason code for an MQTT 5.0 PUBACK or PUBREC (§3.4.2.1).
     pub fn reason(&self) -> ReasonCode {
         match self {
-            Self::Topic(_) => ReasonCode::TOPIC_NAME_INVALID,
+            Self::Topic(_) | Self::TopicTooLong(_) => ReasonCode::TOPIC_NAME_INVALID,
             Self::Content(_) => ReasonCode::PAYLOAD_FORMAT_INVALID,
         }
     }
@@ -105,6 +108,7 @@ pub fn event(
         ty: (!structured).then_some(route.ty),
         now,
         max_events: 1,
+        input: Input::Mqtt,
     };
     let mut event = if structured {
         decode_structured(&context, content_type, message.payload)
@@ -132,7 +136,7 @@ impl FallbackId {
 fn check_topic(topic: &str) -> Result<(), MappingError> {
     if topic.len() > ATTRIBUTE_BYTES_MAX {
         let bytes = topic.len();
-        return Err(MappingError::Topic(format!(
+        return Err(MappingError::TopicTooLong(format!(
             "the topic has {bytes} bytes, the limit for events is {ATTRIBUTE_BYTES_MAX}; use a shorter topic, or map \
              it with upstream = false"
         )));
@@ -202,10 +206,8 @@ fn decode_structured(context: &Context, content_type: Option<&str>, payload: &By
     decode::structured_event(context, payload)
 }
 
-/// Sets the `mqtttopic` attribute to the actual topic, replacing any value that the sender supplied.
+/// Sets the `mqtttopic` attribute to the actual topic.
 fn set_topic_attribute(event: &mut Event, topic: &str) -> Result<(), MappingError> {
-    event.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
-    super::properties::rename_gateway_attributes(event);
     if event.extensions.len() == EXTENSIONS_MAX {
         let max = EXTENSIONS_MAX - 1;
         let reason = format!("more than {max} extension attributes besides {TOPIC_EXTENSION:?}; send fewer");

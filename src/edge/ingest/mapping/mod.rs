@@ -14,6 +14,7 @@
 pub mod dapr;
 mod message;
 pub mod properties;
+pub mod subject_warnings;
 mod template;
 mod topic_properties;
 
@@ -188,7 +189,7 @@ impl Mapper {
             lane,
             ty,
             subject,
-            verify_subject: false,
+            verify_subject: true,
             property_bytes: 0,
             content_type: None,
             payload: Payload::Data,

@@ -5,11 +5,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::TOPIC_EXTENSION;
-use crate::ingest::payload::ERROR_EXTENSION;
-use tidegate_common::event::content::{CORRELATION_BASE64, CORRELATION_DATA, EXPIRATION, OMITTED, RESPONSE_TOPIC};
-use tidegate_common::event::time::SENT_TIME;
-use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, RESERVED_NAMES, content, record, trace};
+use crate::ingest::attributes::free_name;
+use tidegate_common::event::content::{CORRELATION_BASE64, CORRELATION_DATA, OMITTED, RESPONSE_TOPIC};
+use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, record, trace};
 use tidegate_mqtt::packet::Properties;
 
 /// Maximum number of user properties of one message that become attributes.
@@ -20,47 +18,11 @@ pub const USER_PROPERTIES_MAX: usize = 16;
 /// They are [`OMITTED`], `retained`, four attributes for model results, and the lane of an exported event.
 const ATTRIBUTES_KEPT_FREE: usize = 7;
 
-/// Maximum number of letters and digits taken from an MQTT property name for a CloudEvent attribute name.
-///
-/// This leaves room for [`USER_PREFIX`] and a number.
-const NAME_CHARS_MAX: usize = 56;
-
-/// Prefix for a property whose own name is reserved or has no letters and digits.
-const USER_PREFIX: &str = "user";
-
 /// Size in bytes of the lengths that precede an attribute's name and value in an event record.
 const LENGTHS_BYTES: usize = 4;
 
 /// Maximum size in bytes of [`OMITTED`] in an event record. A packet of 16 MiB holds fewer than ten million properties.
 const OMITTED_BYTES_MAX: usize = LENGTHS_BYTES + OMITTED.len() + 7;
-
-/// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 12] = [
-    TOPIC_EXTENSION,
-    RESPONSE_TOPIC,
-    CORRELATION_DATA,
-    CORRELATION_BASE64,
-    OMITTED,
-    content::MODEL,
-    content::SCORE,
-    content::SHADOW_MODEL,
-    content::SHADOW_SCORE,
-    content::RETAINED,
-    "tglane",
-    "tgdata",
-];
-
-/// Attributes with a defined meaning. A CloudEvent may set them, but a property with the same name may mean anything.
-const DEFINED_ATTRIBUTES: [&str; 8] = [
-    trace::TRACEPARENT,
-    trace::TRACESTATE,
-    EXPIRATION,
-    SENT_TIME,
-    ERROR_EXTENSION,
-    "commandid",
-    "commandname",
-    "commandstatus",
-];
 
 /// Returns the content type that the Payload Format Indicator implies (MQTT 5.0 §3.3.2.3.2), or `None` if the payload's
 /// bytes decide.
@@ -96,7 +58,7 @@ pub fn attach(event: &mut Event, properties: &Properties, is_described: bool, by
     let is_handled = |name: &str| trace::is_trace_attribute(name) || name == VIA || is_described && is_attribute(name);
     let mut user = properties.user.iter().filter(|(name, _)| !is_handled(name));
     for (name, value) in user.by_ref().take(USER_PROPERTIES_MAX) {
-        let name = free_name(writer.event, name);
+        let name = free_name(&writer.event.extensions, name);
         writer.push(name, value);
     }
     writer.omitted += user.count() + lost_trace_properties(writer.event, properties);
@@ -121,32 +83,6 @@ fn lost_trace_properties(event: &Event, properties: &Properties) -> usize {
 
 /// MQTT user property that names the gateway that republished a bridged message. It does not become an attribute.
 pub const VIA: &str = "tidegate-via";
-
-/// Renames the attributes of a sender's CloudEvent that only the gateway may set.
-pub(super) fn rename_gateway_attributes(event: &mut Event) {
-    for at in 0..event.extensions.len() {
-        if GATEWAY_ATTRIBUTES.contains(&event.extensions[at].0.as_str()) {
-            let name = free_name(event, &event.extensions[at].0);
-            event.extensions[at].0 = name;
-        }
-    }
-}
-
-/// Returns a valid attribute name for a property, which is not reserved and which `event` does not have yet.
-fn free_name(event: &Event, property: &str) -> String {
-    let letters = property.chars().filter(char::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
-    let mut stem: String = letters.map(|c| c.to_ascii_lowercase()).collect();
-    let mut reserved = RESERVED_NAMES.iter().chain(&GATEWAY_ATTRIBUTES).chain(&DEFINED_ATTRIBUTES);
-    if stem.is_empty() || reserved.any(|name| *name == stem) {
-        stem.insert_str(0, USER_PREFIX);
-    }
-    let (mut name, mut number) = (stem.clone(), 1);
-    while GATEWAY_ATTRIBUTES.contains(&name.as_str()) || event.extensions.iter().any(|(taken, _)| *taken == name) {
-        number += 1;
-        name = format!("{stem}{number}");
-    }
-    name
-}
 
 struct AttributeWriter<'a> {
     event: &'a mut Event,
@@ -242,13 +178,6 @@ mod tests {
         let mut event = Event { extensions: sent.user.clone(), ..bare() };
         attach(&mut event, &sent, false, u64::MAX);
         assert_eq!(event.extensions, sent.user);
-    }
-
-    #[test]
-    fn a_cloudevent_cannot_set_an_attribute_of_the_gateway() {
-        let mut event = Event { extensions: user(&[("tgscore", "1"), ("usertgscore", "2")]).user, ..bare() };
-        rename_gateway_attributes(&mut event);
-        assert_eq!(event.extensions, user(&[("usertgscore2", "1"), ("usertgscore", "2")]).user);
     }
 
     #[test]

@@ -79,7 +79,7 @@ fn the_first_mapping_counts() {
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),
-            verify_subject: false,
+            verify_subject: true,
             property_bytes: 0,
             content_type: Some("application/json"),
             payload: Payload::CloudEvents,

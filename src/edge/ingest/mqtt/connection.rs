@@ -43,6 +43,8 @@ use command_results::{CommandResultStored, InFlightResults};
 use final_read::FinalRead;
 use output::Output;
 use reading::ThrottledInput;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_mqtt::packet::{Decoder, PacketId, ReasonCode};
 use tidegate_storage::journal::{JournalError, Position};
 
@@ -313,12 +315,13 @@ impl Connection {
         // Park the timer until there is an earlier deadline.
         self.timer.as_mut().reset(now + TIMER_IDLE);
         if self.output.deadline().is_some_and(|at| at <= now) {
-            tracing::debug!("closing the connection because the client is not reading");
+            refusals::report(Limit::MqttTransferTime, &self.identity);
             self.write_closed = true;
             return self.start_final_read(Some(ReasonCode::UNSPECIFIED));
         }
         if self.packet_due().is_some_and(|due| due <= now) {
             if self.may_read() {
+                refusals::report(Limit::MqttTransferTime, &self.identity);
                 return self.end(ReasonCode::QUOTA_EXCEEDED, "a packet arrived too slowly");
             }
             self.packet_since = Some(now);

@@ -12,18 +12,20 @@ use crate::ingest::device_activity::DeviceActivity;
 use crate::ingest::identity::{self, Authenticator, Identity};
 use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
 use crate::ingest::payload::sparkplug::Sparkplug;
-use crate::ingest::payload::{Decoders, MessageContext};
+use crate::ingest::payload::{self, Decoders, MessageContext};
 use crate::ingest::retained::{self, Age, Arrival, LastValues};
 use crate::ingest::router::{Router, Table};
 use crate::ingest::scoring::Scoring;
 use crate::ingest::trace;
-use tidegate_common::event::{Event, Timestamp, topic};
+use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp, topic};
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Payload;
 use tidegate_mqtt::broker::record::AppMessage;
-use tidegate_mqtt::broker::{EventId, StoreFailure};
+use tidegate_mqtt::broker::{Authority as _, EventId, StoreFailure};
 use tidegate_mqtt::packet::{Properties, QoS, ReasonCode, Version};
 use tidegate_storage::journal::JournalError;
 use tidegate_storage::outbox::{AppendError, OutboxWriter};
@@ -94,6 +96,8 @@ pub struct ForwardError {
     pub text: String,
     /// The category under which the error is counted in the metrics.
     pub kind: ForwardErrorKind,
+    /// The limit to report to the operator.
+    limit: Option<Limit>,
 }
 
 /// The category of a [`ForwardError`], used as a metric label.
@@ -150,7 +154,8 @@ impl ForwardErrorKind {
 
 impl From<MappingError> for ForwardError {
     fn from(error: MappingError) -> Self {
-        Self { reason: error.reason(), text: error.to_string(), kind: ForwardErrorKind::Invalid }
+        let limit = matches!(error, MappingError::TopicTooLong(_)).then_some(Limit::MqttFields);
+        Self { reason: error.reason(), text: error.to_string(), kind: ForwardErrorKind::Invalid, limit }
     }
 }
 
@@ -181,7 +186,21 @@ impl ForwardError {
             Kind::Disk | Kind::Closed | Kind::Invalid => ReasonCode::IMPLEMENTATION_SPECIFIC,
             Kind::Subject | Kind::Topic => ReasonCode::NOT_AUTHORIZED,
         };
-        Self { reason, text, kind }
+        let limit = match kind {
+            Kind::TooLarge => Some(Limit::EventSize),
+            Kind::Full => Some(Limit::OutboxSpace),
+            Kind::Busy => Some(Limit::DiskQueue),
+            // The authenticator reports quotas, for all protocols.
+            Kind::Quota | Kind::Disk | Kind::Closed | Kind::Invalid | Kind::Subject | Kind::Topic => None,
+        };
+        Self { reason, text, kind, limit }
+    }
+
+    /// Reports `messages` of `client` to the operator, if a limit caused this error.
+    pub fn report(&self, client: impl std::fmt::Display, messages: u64) {
+        if let Some(limit) = self.limit {
+            refusals::report_many(limit, &client.to_string(), messages);
+        }
     }
 
     pub fn to_store_failure(&self) -> StoreFailure {
@@ -200,7 +219,7 @@ impl ForwardError {
     pub fn oversized(bytes: usize, max: u32) -> Self {
         let text =
             format!("the packet has {bytes} bytes, the limit is {max}; split the message, or raise mqtt.max_packet");
-        Self::new(ForwardErrorKind::TooLarge, text)
+        Self { limit: Some(Limit::MqttPacket), ..Self::new(ForwardErrorKind::TooLarge, text) }
     }
 
     /// Returns the error for a QoS 2 message whose state could not be saved to the session journal.
@@ -249,20 +268,32 @@ impl MessageOrigin {
         Self { user_hash, ..self }
     }
 
-    /// Prefixes a CloudEvent `subject` with the sender's name if the sender is not authorized to use that subject.
+    /// Prefixes a `subject` from `topic` or its payload with the sender's name if the sender may not use that subject.
     ///
-    /// This keeps the event and its order, without mixing it with another device's events.
-    fn confine(&self, subject: &mut String) {
-        let is_permitted = match &self.subject_rule {
-            _ if self.device.is_empty() || self.device == *subject => true,
-            SubjectRule::UseTopic => false,
-            SubjectRule::Will(authenticator) => authenticator.may_speak_for(&self.device, subject),
-            SubjectRule::Trust => true,
-            SubjectRule::Authorize(_, identity, _) => identity.may_speak_for(subject),
+    /// This keeps the event and its order, without mixing it with another device's events. Returns the replaced subject.
+    fn confine(&self, subject: &mut String, topic: &str) -> Option<String> {
+        let (authenticator, identity) = match &self.subject_rule {
+            _ if self.device.is_empty() || self.device == *subject => return None,
+            SubjectRule::Trust => return None,
+            SubjectRule::Will(authenticator) if authenticator.may_speak_for(&self.device, subject) => return None,
+            SubjectRule::Authorize(_, identity, _) if identity.may_speak_for(subject) => return None,
+            SubjectRule::UseTopic => (None, None),
+            SubjectRule::Will(authenticator) => (Some(authenticator), None),
+            SubjectRule::Authorize(authenticator, identity, _) => (Some(authenticator), Some(identity)),
         };
-        if !is_permitted {
-            *subject = format!("{}/{subject}", self.device);
+        // Only operators publish commands, and the event belongs to the device that receives the command.
+        if authenticator.is_some_and(|authenticator| authenticator.is_operator_topic(topic)) {
+            return None;
         }
+        let prefixed = format!("{}/{subject}", self.device);
+        // Device names may contain `/`, so the prefixed subject can be the name of yet another device.
+        let is_usable = prefixed.len() <= ATTRIBUTE_BYTES_MAX && !authenticator.is_some_and(|a| a.is_listed(&prefixed));
+        let claimed = std::mem::replace(subject, if is_usable { prefixed } else { self.device.clone() });
+        if let Some((authenticator, identity)) = authenticator.zip(identity) {
+            let text = format!("{claimed}; used the subject {subject} instead");
+            authenticator.record_denied_action(identity, &identity::DeniedAction::Subject(&text));
+        }
+        Some(claimed)
     }
 
     /// Returns this origin, flagged if the bridged message is a retained message that the remote broker sent again.
@@ -409,6 +440,14 @@ impl ForwardingRules {
         &self.scoring
     }
 
+    /// Returns the number of bytes by which decoding can enlarge `message`.
+    pub fn growth_bytes_max(&self, message: &AppMessage) -> usize {
+        match self.mapper.route(&message.topic, Sender { device: "", client: "", user_hash: "" }) {
+            Route::Upstream(route) => payload::growth_bytes_max(route.payload, message.payload.len()),
+            Route::Local => 0,
+        }
+    }
+
     /// Builds the events for `message` and selects their lane. Returns `None` if the topic is local only.
     ///
     /// `name` is an ID that stays the same when the message is retransmitted.
@@ -449,9 +488,7 @@ impl ForwardingRules {
     ) -> Result<Option<MessageEvents<'_>>, ForwardError> {
         let sender = Sender { device: &origin.device, client: &origin.client, user_hash: &origin.user_hash };
         let Route::Upstream(mut route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
-        if route.verify_subject {
-            origin.confine(&mut route.subject);
-        }
+        let claimed = if route.verify_subject { origin.confine(&mut route.subject, &message.topic) } else { None };
         let (topic, encoded) = message.topic.split_at(message.topic.len() - route.property_bytes);
         let in_topic = mapping::TopicProperties::parse(encoded);
         route.content_type = in_topic.as_ref().and_then(|p| p.content_type.as_deref()).or(route.content_type);
@@ -471,7 +508,10 @@ impl ForwardingRules {
         let precision = route.precision;
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         let mut event = mapping::event(route, view, source, now, id)?;
-        if event.subject.as_ref() != Some(&topic_subject) {
+        if claimed.is_some() && event.subject == claimed {
+            // A CloudEvent that only repeats its topic's subject is stored like any other message on that topic.
+            event.subject = Some(topic_subject);
+        } else if event.subject.as_ref() != Some(&topic_subject) {
             origin.apply_subject_rule(&mut event, topic_subject, message.qos)?;
         }
         if origin.age == Age::Replay {
@@ -488,7 +528,7 @@ impl ForwardingRules {
             properties::attach(&mut event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
         }
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
-        let (sender, confine) = (origin.sender(), &|subject: &mut String| origin.confine(subject));
+        let (sender, confine) = (origin.sender(), &|subject: &mut String| drop(origin.confine(subject, topic)));
         let context =
             MessageContext { message, sender, is_bridged, confine, now, precision, event_bytes_max: bytes_max };
         let events = self.decoders.decode(format, event, &context);
@@ -534,5 +574,20 @@ mod tests {
         let origin = upstream.origin("press-7", "c");
         assert_eq!(subject(&origin).as_deref(), Some("press-7"));
         assert_eq!(subject(&origin.trusted()).as_deref(), Some("press-8"));
+    }
+
+    #[tokio::test]
+    async fn only_a_mapping_with_a_decoder_lets_a_message_grow() {
+        let (_dir, mut config) = testing::config(&["telemetry"]);
+        let lines =
+            tidegate_config::edge::Mapping { topic: "lines".into(), payload: Payload::Influx, ..Default::default() };
+        config.mappings = vec![lines];
+        let (outbox, inference) = (testing::open(&config), Inference::new(&config, &Metrics::default()));
+        let router = Router::new(&config.lanes, &outbox).unwrap();
+        let rules = EventForwarder::new(&config, &router, Clock::system(), inference).rules();
+        let growth = |topic: &str| {
+            rules.growth_bytes_max(&AppMessage::new(topic.into(), QoS::AtMostOnce, false, vec![0_u8; 60_000].into()))
+        };
+        assert_eq!([growth("lines"), growth("other")], [payload::DECODED_BYTES_MAX, 0]);
     }
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use super::transport::TransportKind;
 use super::{MqttContext, MqttServerState, connection};
 use tidegate_common::listen::{BindError, BoundListener, connections_max};
+use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::sys::tasks::Tasks;
@@ -69,7 +70,9 @@ impl Listener {
                         connection.await;
                     });
                 };
-                socket.accept(limit, group.stopping(), shared.counters.accept_errors(), serve).await
+                socket
+                    .accept(limit, Limit::MqttConnections, group.stopping(), shared.counters.accept_errors(), serve)
+                    .await
             });
         }
         let stopping = tasks.stopping().clone();

@@ -24,6 +24,7 @@ mod websocket;
 
 use std::sync::Arc;
 
+use crate::ingest::http::Settings;
 use crate::ingest::http::memory_budget::MemoryBudget;
 use crate::ingest::identity::Authenticator;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -83,6 +84,8 @@ pub struct MqttServerState {
     /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
     pub mqtt: edge::Mqtt,
+    /// Supplies `http.allowed_hosts` for WebSockets.
+    pub http: Settings,
     pub counters: metrics::MqttMetrics,
     /// Throttles log lines about messages that can never be stored.
     pub dropped: LogThrottle,
@@ -112,12 +115,13 @@ pub struct MqttContext<'a> {
     pub authenticator: Authenticator,
     /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
+    pub http: Settings,
 }
 
 impl MqttServerState {
     /// Creates the shared state and starts the broker's background tasks.
     fn new(context: MqttContext<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
-        let MqttContext { config, broker, forwarder, commands, outbox, links, authenticator, tls } = context;
+        let MqttContext { config, broker, forwarder, commands, outbox, links, authenticator, tls, http } = context;
         broker.resolve(&forwarder, &outbox.take_recovered_ids());
         let counters = metrics::MqttMetrics::new(metrics);
         let work = shared_broker::BackgroundContext {
@@ -136,6 +140,7 @@ impl MqttServerState {
             authenticator,
             tls,
             mqtt: config.mqtt.clone(),
+            http,
             dropped: LogThrottle::default(),
             refused_topics: LogThrottle::default(),
             storing: MemoryBudget::new(STORING_BYTES_MAX, counters.memory()),

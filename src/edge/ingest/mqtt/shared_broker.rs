@@ -23,6 +23,8 @@ use super::session_store::SessionStore;
 use super::signal::Signal;
 use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
 use crate::ingest::identity::Authenticator;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
 use tidegate_mqtt::broker::{
     Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Notice, PLAUSIBLE_DOWNTIME_MAX_MS,
@@ -288,12 +290,14 @@ impl SharedBroker {
         let sooner = state.rearm();
         // Register under the lock, so that the client's next connection cannot miss its will.
         published.iter().for_each(|will| self.0.unstored_wills.insert(will));
+        let overruns = state.broker.take_overruns();
         drop(state);
         woken.iter().for_each(|signal| signal.wake());
         kicked.iter().for_each(|(signal, reason)| signal.end(*reason));
         if sooner {
             self.0.deadline_changed.notify_one();
         }
+        overruns.iter().for_each(|overrun| refusals::report_many(overrun.limit, &overrun.client_id, overrun.count));
         notices.iter().for_each(log_notice);
         withheld.iter().for_each(|withheld| self.0.authenticator.record_withheld(withheld));
         published.iter().for_each(|will| self.queue_will(will));
@@ -314,6 +318,7 @@ impl SharedBroker {
         let mut lease = self.0.will_budget.reserve();
         if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will.clone(), lease)).is_err() {
             self.0.unstored_wills.remove([will]);
+            refusals::report(Limit::MqttWills, &will.client_id);
             tracing::error!(topic = %will.message.topic, "the queue of MQTT will messages is full; one will message is not forwarded \
                  upstream");
         }
@@ -338,7 +343,7 @@ fn log_notice(notice: &Notice) {
             %client_id,
             refused = what.name(),
             name,
-            raise = what.key(),
+            remedy = what.limit().info().remedy,
             "rejected an MQTT client's request because it would exceed a configured limit"
         ),
         Notice::SessionEnded { client_id, owner, sessions } => tracing::warn!(

@@ -15,9 +15,8 @@ use tokio_tungstenite::tungstenite::error::Error;
 use tokio_tungstenite::tungstenite::handshake::machine::TryParse;
 use tokio_tungstenite::tungstenite::handshake::server::{Request, create_response, write_response};
 use tokio_tungstenite::tungstenite::http::header::SEC_WEBSOCKET_PROTOCOL;
-use tokio_tungstenite::tungstenite::http::{HeaderValue, Response, StatusCode};
+use tokio_tungstenite::tungstenite::http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-use crate::ingest::http::cross_site;
 use tidegate_common::websocket::{FrameBuf, FrameDecoder};
 
 /// The WebSocket subprotocol name for MQTT (MQTT-6.0.0-3).
@@ -45,10 +44,10 @@ pub struct WebSocket<S> {
     closing: bool,
 }
 
-/// Performs the WebSocket upgrade. The returned flag is `true` if the request came from a page of another site.
+/// Performs the WebSocket upgrade. Returns the socket and the headers of the request.
 ///
 /// Fails if the request is not an upgrade, or, after a 400 response, if it does not offer the subprotocol `mqtt`.
-pub async fn accept<S>(mut stream: S) -> io::Result<(WebSocket<S>, bool)>
+pub async fn accept<S>(mut stream: S) -> io::Result<(WebSocket<S>, HeaderMap)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -85,7 +84,7 @@ where
     let early = head.split_off(used);
     let (reader, out) = (FrameDecoder::default(), FrameBuf::EMPTY);
     let socket = WebSocket { stream, reader, early, out, frame_left: 0, pending_control: None, closing: false };
-    Ok((socket, cross_site::is_foreign_page(request.headers())))
+    Ok((socket, request.into_parts().0.headers))
 }
 
 /// Returns `true` if the client offers the subprotocol `mqtt`, as it must (MQTT-6.0.0-3, MQTT-6.0.0-4).

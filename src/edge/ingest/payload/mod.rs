@@ -32,11 +32,19 @@ const ERROR_BYTES_MAX: usize = 256;
 const EVENTS_MAX: usize = 10_000;
 
 /// Maximum size of the events from one MQTT message, which is a quarter of the memory for unstored messages.
-const DECODED_BYTES_MAX: usize = 8 << 20;
+pub const DECODED_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum factor by which decoding enlarges a payload. Aliases and compression would otherwise let small messages
 /// take much memory and time.
 const GROWTH_MAX: usize = 256;
+
+/// Returns the number of bytes by which decoding can enlarge a payload of `payload_bytes`.
+pub fn growth_bytes_max(format: Payload, payload_bytes: usize) -> usize {
+    match format {
+        Payload::Data | Payload::CloudEvents => 0,
+        _ => payload_bytes.saturating_mul(GROWTH_MAX).min(DECODED_BYTES_MAX),
+    }
+}
 
 /// An MQTT message to decode, with its sender and the size limit of its lane.
 pub struct MessageContext<'a> {
@@ -71,7 +79,7 @@ impl Decoders {
     /// If there are several, each fits the outbox. They keep the type, so they share a lane.
     pub fn decode(&self, format: Payload, mut raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let bytes_max =
-            || (record::encoded_len(&raw) + raw.data.len().saturating_mul(GROWTH_MAX)).min(DECODED_BYTES_MAX);
+            || (record::encoded_len(&raw) + growth_bytes_max(format, raw.data.len())).min(DECODED_BYTES_MAX);
         let decoded = match format {
             Payload::Data | Payload::CloudEvents => return vec![raw],
             // An empty message clears a retained one.

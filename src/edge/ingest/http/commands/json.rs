@@ -34,7 +34,7 @@ struct Document<'a> {
 
 /// Parses and validates a command that the operator `sender` sends to `device`.
 pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejection> {
-    let document: Document<'_> = serde_json::from_str(json_text(body)?).map_err(|e| {
+    let document: Document<'_> = tidegate_common::json::from_str(json_text(body)?).map_err(|e| {
         let detail = format!(
             "the body is not {{\"name\":…,\"data\":…}} (optional fields: data_base64, datacontenttype, id, \
              expires_in): {e}"

@@ -26,7 +26,6 @@ use serde::Serialize;
 use super::ServerState;
 use super::body::{Bounds, read_body};
 use super::client::ClientAuth;
-use super::cross_site;
 use super::events::{INLINE_BYTES_MAX, run_blocking};
 use super::inflate::Encoding;
 use super::memory_budget::MemoryReservation;
@@ -161,7 +160,7 @@ pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<I
     // `is_end_stream` is never true for a chunked body, so also check whether the body was read completely.
     let body_left = !body_read && !body.is_end_stream();
     let response = result.unwrap_or_else(|DaprError { code, refusal, failed }| {
-        shared.counters.count_rejection(refusal.kind);
+        shared.counters.count_rejection(&refusal, caller);
         tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, code, %refusal, "rejected a Dapr call");
         // Reuse the status and headers of the problem document.
         let (mut head, _) = problem::respond(&refusal).into_parts();
@@ -193,15 +192,11 @@ async fn handle(
         return Err(not_supported(head.uri.path()));
     };
     let (post, get) = (matches!(head.method, Method::POST | Method::PUT), head.method == Method::GET);
-    // Health checks need no authentication.
-    match target {
-        Target::Health if get => return metadata::health(shared),
-        Target::OutboundHealth if get => return metadata::outbound(shared),
-        _ => {}
+    if get && matches!(target, Target::Health | Target::OutboundHealth) {
+        caller.admit_health_check(&head.method, &head.headers).await?;
+        return if matches!(target, Target::Health) { metadata::health(shared) } else { metadata::outbound(shared) };
     }
-    // These calls accept any content type, so a browser can send them without a CORS preflight.
-    cross_site::check(&head.headers)?;
-    let who = caller.authenticate(&shared.gateway.authenticator, &head.headers).await?;
+    let who = caller.authenticate(&head.method, &head.headers).await?;
     let mut call = DaprCall { shared, who, head, body, body_read };
     match target {
         Target::Publish { pubsub, topic } if post => publish::one(&mut call, pubsub, topic).await,

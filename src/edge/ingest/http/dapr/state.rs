@@ -17,6 +17,7 @@ use crate::ingest::http::events::admit;
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem::{self, FullResponse};
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_common::observe::limit::Limit;
 use tidegate_storage::journal::{AppendError, JournalError};
 use tidegate_storage::state::core::WriteError;
 use tidegate_storage::state::{StateError, StoredValue, Write};
@@ -179,7 +180,14 @@ fn rejection(e: &StateError) -> Rejection {
         }
         StateError::Unwritten(_) | StateError::NotDurable(_) => RejectionKind::DiskFailed,
     };
-    Rejection::new(kind, e.to_string())
+    let rejection = Rejection::new(kind, e.to_string());
+    match e {
+        StateError::Refused(WriteError::TooLarge { .. }) => rejection.for_limit(Limit::StateTransaction),
+        StateError::Refused(WriteError::TooManyKeys { .. } | WriteError::ShareUsed { limit: "state.max_keys" }) => {
+            rejection.for_limit(Limit::StateKeys)
+        }
+        _ => rejection,
+    }
 }
 
 fn malformed(refusal: Rejection) -> DaprError {

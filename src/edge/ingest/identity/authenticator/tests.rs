@@ -111,7 +111,7 @@ async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_ne
     let gate = Authenticator::open();
     let nobody = PresentedCredentials { user: None, secret: None, ..shown("", "") };
     let before = gate.authenticate(nobody).await.unwrap();
-    assert!(gate.is_open() && !before.is_rate_limited());
+    assert!(gate.everyone_is_operator() && !before.is_rate_limited());
     let mut terms = edge::Identity { mode: Some(IdentityMode::Required), ..edge::Identity::default() };
     gate.set(&terms).unwrap();
     assert!(before.is_revoked() && before.revoked().is_cancelled());
@@ -220,4 +220,25 @@ async fn a_signed_token_gives_its_bearer_the_rights_that_it_names_and_no_others(
     assert!(a.may_speak_for("a") && a.may_speak_for("a-1") && !a.may_speak_for("b") && !a.is_operator());
     let boss = comes(json!({ "role": "operator" })).await;
     assert!(boss.is_operator() && boss.may_publish("devices/a/x") && !boss.may_publish("out/x"));
+}
+
+#[tokio::test]
+async fn an_expired_jwt_stays_expired_when_the_clock_falls_back_to_1970() {
+    let (dir, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+    let file = dir.path().join("jwt.pem");
+    std::fs::write(&file, pair.public_key_pem()).unwrap();
+    let ((clock, hand), mut gate) = (Clock::set_to(1_800_000_000_000), Authenticator::open());
+    Arc::get_mut(&mut gate.0).unwrap().clock = clock;
+    let (mode, jwt_key_file) = (Some(IdentityMode::Required), Some(file));
+    gate.set(&edge::Identity { mode, jwt_key_file, ..edge::Identity::default() }).unwrap();
+    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+    let is_accepted = async |expires_s: u64| {
+        let token = encode(&Header::new(Algorithm::ES256), &json!({ "sub": "a", "exp": expires_s }), &key).unwrap();
+        let presented = PresentedCredentials { user: None, secret: None, bearer: Some(&token), ..shown("", "") };
+        gate.authenticate(presented).await.is_ok()
+    };
+    for wall_ms in [1_800_000_000_000, 0] {
+        hand.store(wall_ms, Ordering::Relaxed);
+        assert_eq!([is_accepted(1_799_990_000).await, is_accepted(1_800_010_000).await], [false, true], "{wall_ms}");
+    }
 }

@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use super::final_read::FinalRead;
 use super::{Connection, late_appends, replies};
 use crate::ingest::mqtt::transport::Transport;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_mqtt::packet::{Disconnect, Packet, PacketError, ReasonCode, Version};
 
 /// Maximum time for a closing connection to finish in-flight appends and send their acknowledgments. A commit takes
@@ -68,6 +70,7 @@ impl Connection {
     /// Starts closing the connection because of a protocol violation by the client.
     pub(super) fn end_for_violation(&mut self, fault: &PacketError) {
         tracing::debug!(%fault, "closing the MQTT connection after a protocol violation");
+        report_violation(fault, Limit::MqttPacket, &self.identity);
         replies::audit_closed(&self.shared.authenticator, &self.identity, self.origin.client(), &fault.to_string());
         self.start_closing(fault.reply_packet().map(|(packet, _)| packet));
     }
@@ -150,6 +153,16 @@ impl Connection {
             let _ = self.output.push_immediate(disconnect);
         }
         late || self.write_closed || self.output.is_written()
+    }
+}
+
+/// Reports `client` to the operator if its packet broke a limit, not a rule of the protocol. `size` is the limit on the
+/// size of that packet.
+pub fn report_violation(fault: &PacketError, size: Limit, client: impl std::fmt::Display) {
+    match fault.reason {
+        ReasonCode::PACKET_TOO_LARGE => refusals::report(size, client),
+        ReasonCode::QUOTA_EXCEEDED => refusals::report(Limit::MqttFields, client),
+        _ => {}
     }
 }
 

@@ -2,12 +2,13 @@
 //! `mqtt.connect_timeout`.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use hyper::{HeaderMap, Method};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -18,11 +19,14 @@ use super::final_read::FINAL_READ_MAX;
 use super::output::Output;
 use super::{Connection, TIMER_IDLE, closing, reading, replies};
 use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::identity::{ConnectionGuard, Denied, Identity, PresentedCredentials};
+use crate::ingest::identity::{ConnectionGuard, Denied, Identity, PresentedCredentials, log_cross_site};
 use crate::ingest::mqtt::MqttServerState;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::{Transport, TransportKind};
 use crate::ingest::mqtt::websocket;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
+use tidegate_common::security::cross_site::{CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle;
 use tidegate_mqtt::broker::ClientIdentity;
 use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, ReasonCode, Version, encode};
@@ -41,8 +45,8 @@ const PREVIOUS_MAX: Duration = FINAL_READ_MAX.saturating_add(Duration::from_mill
 struct PendingConnection {
     stream: Transport,
     certificate: Option<Vec<u8>>,
-    /// Whether the WebSocket was opened by a cross-origin web page.
-    foreign_page: bool,
+    /// Set if a page of another site may have opened the WebSocket.
+    foreign_page: Option<CrossSiteError>,
     decoder: Decoder,
     input: BytesMut,
     /// Memory reserved for a large CONNECT packet.
@@ -76,6 +80,10 @@ pub async fn open(
     match opened {
         Ok(connection) => Some(connection),
         Err(reason) => {
+            // The TLS handshake has the same timeout, and may notice it first.
+            if Instant::now() >= until {
+                refusals::report(Limit::MqttConnectTime, peer.ip().to_canonical());
+            }
             shared.counters.connect_refused();
             tracing::debug!(%peer, %reason, "MQTT connection closed before a session was established");
             None
@@ -90,16 +98,16 @@ async fn handshake(
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
-    let connect = match first_packet(&shared, &mut pending).await? {
+    let mut connect = match first_packet(&shared, &mut pending, peer.ip().to_canonical()).await? {
         Ok(connect) => without_token_as_client_id(&shared, connect),
         Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
     };
     let version = connect.version;
-    let (identity, guard) = match authenticate(&shared, &pending, &connect, peer).await {
+    let (identity, guard, client) = match authenticate(&shared, &pending, &mut connect, peer).await {
         Ok(known) => known,
         Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
     };
-    let (client, sends_reason_strings) = (connect.client_id.clone(), connect.request_problem_information);
+    let sends_reason_strings = connect.request_problem_information;
     let (requested_keep_alive_s, packet_max) = (connect.keep_alive_s, connect.maximum_packet_size.unwrap_or(u32::MAX));
     if let Some(why) = check_journal(&shared, &connect, identity.name()).await {
         let answer = refused(ReasonCode::SERVER_UNAVAILABLE);
@@ -209,12 +217,16 @@ async fn open_transport(
     peer: SocketAddr,
 ) -> Result<PendingConnection, OpenError> {
     let no_tls = || io::Error::other("no certificate is configured");
-    let (mut certificate, mut foreign_page) = (None, false);
+    let (mut certificate, mut foreign_page) = (None, None);
+    let check_page = |headers: &HeaderMap, is_encrypted| {
+        let source = RequestSource { method: &Method::GET, headers, peer: peer.ip(), is_encrypted };
+        source.check_websocket(&shared.http.current().allowed_hosts).err()
+    };
     let stream = match kind {
         TransportKind::Tcp => Transport::Tcp(stream),
         TransportKind::Ws => {
-            let (socket, foreign) = websocket::accept(stream).await?;
-            foreign_page = foreign;
+            let (socket, headers) = websocket::accept(stream).await?;
+            foreign_page = check_page(&headers, false);
             Transport::Ws(Box::new(socket))
         }
         TransportKind::Tls | TransportKind::Wss => {
@@ -222,8 +234,8 @@ async fn open_transport(
             let (stream, presented) = tls.accept(stream, shared.mqtt.connect_timeout).await?;
             certificate = presented.map(|c| c.to_vec());
             if kind == TransportKind::Wss {
-                let (socket, foreign) = websocket::accept(stream).await?;
-                foreign_page = foreign;
+                let (socket, headers) = websocket::accept(stream).await?;
+                foreign_page = check_page(&headers, true);
                 Transport::Wss(Box::new(socket))
             } else {
                 Transport::Tls(Box::new(stream))
@@ -242,6 +254,7 @@ type ConnectReply = Option<(Packet, Version)>;
 async fn first_packet(
     shared: &MqttServerState,
     pending: &mut PendingConnection,
+    peer: IpAddr,
 ) -> Result<Result<Connect, (ConnectReply, String)>, OpenError> {
     let mut counted = reading::INPUT_FREE_BYTES;
     loop {
@@ -258,7 +271,11 @@ async fn first_packet(
                 };
             }
             Ok(None) => {}
-            Err(fault) => return Ok(Err((fault.reply_packet(), fault.to_string()))),
+            Err(fault) => {
+                let size = if shared.max_packet() < CONNECT_BYTES_MAX { Limit::MqttPacket } else { Limit::MqttFields };
+                closing::report_violation(&fault, size, peer);
+                return Ok(Err((fault.reply_packet(), fault.to_string())));
+            }
         }
         let PendingConnection { stream, input, .. } = &mut *pending;
         let n = std::future::poll_fn(|cx| reading::poll_read(stream, cx, input)).await?;
@@ -268,32 +285,43 @@ async fn first_packet(
         shared.counters.bytes_in(n);
         if let Some(more) = input.len().checked_sub(counted).filter(|more| *more > 0) {
             let busy = |_| OpenError::Refused("too many large packets are being received concurrently".to_owned());
-            pending.reservation.grow(more).map_err(busy)?;
+            pending.reservation.grow(more).inspect_err(|_| refusals::report(Limit::MqttMemory, peer)).map_err(busy)?;
             counted += more;
         }
     }
 }
 
+/// Authenticates the client and masks a credential in its client ID. Also returns the client ID for logs and events.
 async fn authenticate(
     shared: &MqttServerState,
     pending: &PendingConnection,
-    connect: &Connect,
+    connect: &mut Connect,
     peer: SocketAddr,
-) -> Result<(Identity, ConnectionGuard), (ReasonCode, String)> {
+) -> Result<(Identity, ConnectionGuard, String), (ReasonCode, String)> {
     let denied = |denied: Denied| (reason_of(&denied), denied.to_string());
     let presented = PresentedCredentials {
         peer: peer.ip(),
         // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
-        certificate: pending.certificate.as_deref().filter(|_| !pending.foreign_page),
+        certificate: pending.certificate.as_deref().filter(|_| pending.foreign_page.is_none()),
         user: connect.user_name.as_deref(),
         secret: connect.password.as_deref(),
         bearer: None,
-        foreign_page: pending.foreign_page,
+        foreign_page: pending.foreign_page.is_some(),
     };
-    let identity = shared.authenticator.authenticate(presented).await.map_err(denied)?;
+    let identity = shared.authenticator.authenticate(presented).await;
+    if let (Err(Denied::NoCredential), Some(error)) = (&identity, &pending.foreign_page) {
+        log_cross_site(peer.ip(), error);
+    }
+    let identity = identity.map_err(denied)?;
+    let masked = shared.authenticator.mask_client_id(&connect.client_id, identity.name(), &presented);
+    let client = masked.unwrap_or_else(|| connect.client_id.clone());
+    // A session that version 0.2 stored keeps its client ID, or its queued messages would be lost.
+    if client != connect.client_id && !shared.broker.has_persistent_session(&connect.client_id, identity.name()) {
+        connect.client_id.clone_from(&client);
+    }
     let is_takeover = shared.broker.takes_over(&connect.client_id, identity.name());
     let guard = shared.authenticator.open_connection(&identity, is_takeover).map_err(denied)?;
-    Ok((identity, guard))
+    Ok((identity, guard, client))
 }
 
 /// Waits until the journal can store a new persistent session. Returns an error message if the session cannot be

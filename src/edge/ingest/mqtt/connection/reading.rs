@@ -21,6 +21,8 @@ use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, Messa
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::Transport;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{EventId, PublishOutcome, StoreFailure};
 use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, ReasonCode, Version};
@@ -160,6 +162,7 @@ impl Connection {
         }
         let bytes = before - self.input.len() + PACKET_BYTES * packets.len();
         if fault.is_none() && !self.reserve_input_memory() {
+            refusals::report(Limit::MqttMemory, &self.identity);
             return self
                 .end(ReasonCode::SERVER_BUSY, "too many large packets are being received concurrently; retry later");
         }
@@ -229,6 +232,7 @@ impl Connection {
                 .filter(|_| self.identity.is_rate_limited())
                 .and_then(|(qos, bytes)| self.identity.admit(1, bytes).err().map(|wait| (wait, can_reject(qos))));
             if let Some((wait, _)) = over_quota.filter(|(wait, can_reject)| !can_reject || wait.time <= max_wait) {
+                refusals::report(wait.limit.into(), &self.identity);
                 work.packets.push_front(packet);
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
@@ -253,6 +257,7 @@ impl Connection {
             if waits && work.reservation.is_none() && work.bytes > INPUT_FREE_BYTES {
                 let mut lease = self.shared.inbound.reserve_for(&self.identity.sender());
                 if lease.grow(work.bytes).is_err() {
+                    refusals::report(Limit::MqttMemory, &self.identity);
                     return self
                         .end(ReasonCode::SERVER_BUSY, "too many packets are waiting to be processed; retry later");
                 }
@@ -313,7 +318,7 @@ impl Connection {
     fn process_packets(&mut self, packets: &mut VecDeque<MeteredPacket>, now: Instant) {
         let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.reason_strings);
         let guard = &mut self.guard;
-        let (mut disconnected, mut quota) = (false, None);
+        let (mut disconnected, mut over_quota) = (false, Vec::new());
         let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
         let (has_capacity, all_submitted) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
         let (new, effects) = self.handle.with_guard(|broker| {
@@ -338,7 +343,7 @@ impl Connection {
                         if matches!(published, PublishOutcome::Answered) {
                             counters.count_outcome(qos, MessageOutcome::Rejected(ForwardErrorKind::Quota), 1);
                             refused.extend(id.map(|id| (id, wait.to_string())));
-                            quota = Some(wait);
+                            over_quota.push(wait);
                         }
                         new.extend(accepted_message(published, qos, id));
                     }
@@ -365,7 +370,7 @@ impl Connection {
             }
             new
         });
-        if let Some(wait) = quota {
+        for wait in over_quota {
             self.shared.authenticator.record_denied_action(&self.identity, &identity::DeniedAction::Quota(wait));
         }
         for (topic, qos, id, why) in &oversized {
@@ -408,6 +413,8 @@ impl Connection {
             let put = match rules.events(&self.origin, &message, name) {
                 Ok(None) => Ok(None),
                 Ok(Some(MessageEvents { writer, events, .. })) => {
+                    // The message was admitted as one event, before it was decoded.
+                    self.identity.charge(events.len().saturating_sub(1));
                     let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
                         batches.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
                         batches.len() - 1

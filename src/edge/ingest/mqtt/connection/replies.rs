@@ -107,7 +107,10 @@ impl Connection {
         let AppendOutcome { counts, ids, received_at, result } = append;
         let outcome = match &result {
             Ok(()) => MessageOutcome::Forwarded,
-            Err(refused) => MessageOutcome::Rejected(refused.kind),
+            Err(refused) => {
+                refused.report(&self.identity, counts.iter().sum());
+                MessageOutcome::Rejected(refused.kind)
+            }
         };
         for (qos, n) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(counts) {
             if n > 0 {
@@ -155,6 +158,7 @@ impl Connection {
     /// Without that, the loss would go unnoticed. MQTT 3.1.1 clients get a normal acknowledgment, and few programs
     /// check MQTT 5.0 reason codes.
     pub(super) fn count_rejected(&self, topic: &str, qos: QoS, id: Option<PacketId>, refused: &Refusal) {
+        refused.report(&self.identity, 1);
         let is_permanent = refused.to_store_failure().is_permanent;
         if is_permanent {
             let (client, why) = (self.origin.client(), &refused.text);

@@ -14,6 +14,7 @@ use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
 use crate::ingest::mqtt::sys_topics::{self, SysTopics};
+use crate::ingest::payload::DECODED_BYTES_MAX;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::broker::record::AppMessage;
@@ -225,9 +226,13 @@ impl WillForwarder {
     ///
     /// A failed network switch triggers thousands of wills, and their clients wait for them when they reconnect.
     async fn store(&self, wills: &mut Vec<(LastWill, MemoryReservation)>) {
-        let wills = std::mem::take(wills);
-        join_all(wills.iter().map(|(will, _)| self.store_one(will))).await;
-        self.broker.0.unstored_wills.remove(wills.iter().map(|(will, _)| will));
+        while !wills.is_empty() {
+            let rules = self.forwarder.rules();
+            let count = decodable_at_once(wills.iter().map(|(will, _)| rules.growth_bytes_max(&will.message)));
+            let batch: Vec<_> = wills.drain(..count).collect();
+            join_all(batch.iter().map(|(will, _)| self.store_one(will))).await;
+            self.broker.0.unstored_wills.remove(batch.iter().map(|(will, _)| will));
+        }
     }
 
     async fn store_one(&self, will: &LastWill) {
@@ -237,12 +242,24 @@ impl WillForwarder {
             Ok(true) => MessageOutcome::Forwarded,
             Ok(false) => MessageOutcome::Local,
             Err(refused) => {
+                refused.report(client_id, 1);
                 tracing::warn!(topic = %message.topic, reason = %refused, "cannot store an MQTT will message in the outbox; it will not be sent to Pulsar");
                 MessageOutcome::Rejected(refused.kind)
             }
         };
         self.counters.count_outcome(message.qos, outcome, 1);
     }
+}
+
+/// Returns how many of the next wills fit [`DECODED_BYTES_MAX`] together, given the bytes by which each can grow. The
+/// queue's memory budget covers only their undecoded size.
+fn decodable_at_once(growths: impl Iterator<Item = usize>) -> usize {
+    let mut total = 0;
+    let fitting = growths.take_while(|bytes| {
+        total += bytes;
+        total <= DECODED_BYTES_MAX
+    });
+    fitting.count().max(1)
 }
 
 struct SysPublisher {
@@ -291,5 +308,16 @@ fn link_state_name(state: LinkState) -> &'static str {
         LinkState::Up => "up",
         LinkState::Down => "down",
         LinkState::Paused => "held",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wills_share_a_batch_only_while_their_decoded_size_fits_the_limit() {
+        let count = |bytes| decodable_at_once(std::iter::repeat_n(bytes, WILL_BATCH_MAX));
+        assert_eq!([0, DECODED_BYTES_MAX / 4, DECODED_BYTES_MAX].map(count), [WILL_BATCH_MAX, 4, 1]);
     }
 }

@@ -28,6 +28,7 @@ use births::{Birth, Births, Node};
 use saved::SavedBirths;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::broker::Source;
 use tidegate_mqtt::broker::record::AppMessage;
@@ -47,6 +48,9 @@ const REBIRTH_INTERVAL_MS: u64 = 30_000;
 /// Maximum number of edge nodes that are asked for a rebirth within [`REBIRTH_INTERVAL_MS`].
 const REBIRTHS_MAX: usize = 1024;
 
+/// Keeps one sender from causing more than three quarters of [`REBIRTHS_MAX`].
+const REBIRTH_SHARE: FairShare = FairShare(3);
+
 const LACKS_BIRTH: &str =
     "no known birth message defines the name or data type of a metric; make the edge node send its births again";
 
@@ -56,8 +60,8 @@ pub struct Sparkplug {
     changed: Notify,
     saved: Mutex<Option<SavedBirths>>,
     save_errors: LogThrottle,
-    /// The time of the last rebirth request, in Unix milliseconds, by command topic.
-    rebirths: Mutex<HashMap<String, i64>>,
+    /// The time of the last rebirth request, in Unix milliseconds, and the sender that caused it, by command topic.
+    rebirths: Mutex<HashMap<String, (i64, String)>>,
     broker: OnceLock<SharedBroker>,
 }
 
@@ -120,7 +124,7 @@ impl Sparkplug {
         if rendered.lacks_birth {
             set_extension(&mut event, error_extension(LACKS_BIRTH), context);
             if let Some(topic) = topic.filter(|_| matches!(message, Some("NDATA" | "DDATA")) && !context.is_bridged) {
-                self.request_rebirth(topic.node_commands(), context.now.unix_ms());
+                self.request_rebirth(topic.node_commands(), context.sender, context.now.unix_ms());
             }
         }
         Ok(event)
@@ -182,17 +186,19 @@ impl Sparkplug {
         self.changed.notify_one();
     }
 
-    fn request_rebirth(&self, topic: String, now_ms: i64) {
+    fn request_rebirth(&self, topic: String, sender: &str, now_ms: i64) {
         let mut asked = lock(&self.rebirths);
         let is_recent = |at_ms: &i64| now_ms.abs_diff(*at_ms) < REBIRTH_INTERVAL_MS;
-        if asked.get(&topic).is_some_and(is_recent) {
+        if asked.get(&topic).is_some_and(|(at_ms, _)| is_recent(at_ms)) {
             return;
         }
-        asked.retain(|_, at_ms| is_recent(at_ms));
-        let Some(broker) = self.broker.get().filter(|_| asked.len() < REBIRTHS_MAX) else { return };
+        asked.retain(|_, (at_ms, _)| is_recent(at_ms));
+        let held = asked.values().filter(|(_, cause)| cause == sender).count();
+        let has_share = REBIRTH_SHARE.allows(held as u64 + 1, REBIRTHS_MAX.saturating_sub(asked.len()) as u64);
+        let Some(broker) = self.broker.get().filter(|_| has_share) else { return };
         let command = proto::rebirth_command(u64::try_from(now_ms).unwrap_or(0));
         let message = AppMessage::new(topic.as_str().into(), QoS::AtMostOnce, false, command);
-        asked.insert(topic, now_ms);
+        asked.insert(topic, (now_ms, sender.to_owned()));
         drop(asked);
         broker.publish_nowait(Source::Gateway, message);
     }

@@ -252,6 +252,33 @@ fn a_crash_within_a_batch_may_keep_its_earlier_retained_message() {
     assert_eq!(run(Site::Shared, true, InjectedFault::None, &ops), Ok(()));
 }
 
+/// A clean start ends the session that holds the message, and a client without a persistent session inherits it. If the
+/// crash restored the ended session, a third member would inherit the message too.
+#[test]
+fn a_reassigned_qos_2_message_reaches_one_member_across_a_power_failure() {
+    let qos = QoS::ExactlyOnce;
+    let ops = [
+        Op::Publish { device: 2, topic: 2, qos, retain: false, empty: false },
+        Op::Server { device: 1, packets: 1 },
+        Op::Connect { device: 3, clean: false, expiry_s: 0 },
+        Op::Server { device: 2, packets: 2 },
+        Op::Store { device: 2, pick: 0, count: 1, ok: true, tell: true },
+        Op::Connect { device: 0, clean: false, expiry_s: 0 },
+        Op::Connect { device: 0, clean: false, expiry_s: 0 },
+        Op::Crash { part: 0, long: false },
+        Op::Connect { device: 0, clean: false, expiry_s: 0 },
+        Op::Lose { device: 0 },
+        Op::Connect { device: 3, clean: false, expiry_s: 0 },
+        Op::Subscribe { device: 3, filter: SHARED, qos },
+        Op::Server { device: 3, packets: 1 },
+        Op::Connect { device: 1, clean: true, expiry_s: 0 },
+        Op::Take { device: 3, max_bytes: 1 },
+        Op::Client { device: 3, packets: 2, lazy: false },
+        Op::Crash { part: 0, long: false },
+    ];
+    assert_eq!(run(Site::Shared, false, InjectedFault::None, &ops), Ok(()));
+}
+
 /// Number of cases generated per seed.
 const CASES_OF_SEED: u32 = 50;
 

@@ -1,0 +1,36 @@
+//! Output that may reach a terminal. Devices and gateways choose much of it, so it must not control that terminal.
+
+use std::io::{self, IsTerminal as _, Write};
+
+use tidegate_common::sys::text::escape_lines;
+
+/// Writes `text` to standard output, escaped. JSON keeps its meaning.
+pub fn print(text: &str) {
+    // Ignore a closed pipe (`| head`).
+    let _ = io::stdout().write_all(escape_lines(text).as_bytes());
+}
+
+/// Writes `text` to standard error, escaped.
+pub fn print_error(text: &str) {
+    // A failed write to standard error cannot be reported anywhere.
+    let _ = io::stderr().write_all(escape_lines(text).as_bytes());
+}
+
+/// Returns standard output for event data. A file or a pipe gets the exact bytes, and a terminal gets them escaped.
+pub fn data_output() -> Box<dyn Write> {
+    let out = io::stdout();
+    if out.is_terminal() { Box::new(EscapingWriter(out)) } else { Box::new(out.lock()) }
+}
+
+struct EscapingWriter(io::Stdout);
+
+impl Write for EscapingWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(escape_lines(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

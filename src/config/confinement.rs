@@ -1,0 +1,203 @@
+//! Confines a pushed document to the files that the local configuration names, and keeps the gateway's secrets from
+//! servers that the document chooses. [pure]
+//!
+//! The rules name no key. A key's value type says what its value refers to (`ValueType::resources`), so they also cover
+//! every key that is added later.
+
+use std::path::PathBuf;
+
+use super::edge::Downlink;
+use super::reader::KeyPath;
+use super::urls::matches_server;
+use super::value_types::quoted;
+
+/// Something outside the configuration that a value refers to, or a secret within it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Resource {
+    /// A file or directory whose content is not secret, or never leaves the gateway.
+    File(PathBuf),
+    /// A file whose content is sent to the servers of the same table.
+    SecretFile(PathBuf),
+    /// A token or password that is sent to the servers of the same table.
+    Secret,
+    /// A server that the gateway connects to, as `scheme://host:port`.
+    Server(String),
+}
+
+/// A resource and the key that refers to it.
+#[derive(Clone, Debug)]
+pub(super) struct Reference {
+    pub(super) key: KeyPath,
+    pub(super) resource: Resource,
+    /// Whether the value comes from the document, and no environment variable overrides it.
+    pub(super) is_pushed: bool,
+}
+
+/// Returns the keys of the overlaid configuration that go beyond the local one, each with its error message.
+pub(super) fn violations(overlaid: &[Reference], local: &[Reference], downlink: &Downlink) -> Vec<(KeyPath, String)> {
+    let mut found = Vec::new();
+    for reference in overlaid {
+        let key = reference.key;
+        match &reference.resource {
+            Resource::File(path) | Resource::SecretFile(path) => {
+                if !local.iter().any(|own| own.is_like(reference)) && !downlink.allowed_files.contains(path) {
+                    let path = path.display().to_string();
+                    let remedy = remedy("allowed_files", &path);
+                    found.push((key, format!("{path} is not named by the local configuration for this key; {remedy}")));
+                }
+            }
+            Resource::Server(url) if !downlink.allowed_servers.iter().any(|allowed| matches_server(allowed, url)) => {
+                let mut secrets = overlaid.iter().filter(|other| other.key.is_beside(key) && other.is_local_secret());
+                if let Some(secret) = secrets.find(|secret| !belong_together(secret, key.section, url, local)) {
+                    let (secret, remedy) = (secret.key, remedy("allowed_servers", url));
+                    found.push((key, format!("{url} would receive the gateway's secret in {secret}; {remedy}")));
+                }
+            }
+            Resource::Server(_) | Resource::Secret => {}
+        }
+    }
+    found
+}
+
+/// Returns whether the local configuration sends `secret` to `url`. A file that it does not use as this secret, such as
+/// a replacement from `allowed_files`, may go to all its servers in `section`.
+fn belong_together(secret: &Reference, section: &str, url: &str, local: &[Reference]) -> bool {
+    let uses: Vec<KeyPath> = local.iter().filter(|own| own.is_like(secret)).map(|own| own.key).collect();
+    let is_the_server = |own: &&Reference| {
+        own.key.section == section && matches!(&own.resource, Resource::Server(own) if own.eq_ignore_ascii_case(url))
+    };
+    local.iter().filter(is_the_server).any(|server| uses.is_empty() || uses.iter().any(|key| key.is_beside(server.key)))
+}
+
+/// Returns the line to add. It is short, because a report to the cloud keeps only 256 bytes of the errors.
+fn remedy(list: &str, item: &str) -> String {
+    format!("add {list} = [{}] to [downlink] on the gateway", quoted(item))
+}
+
+impl Reference {
+    /// Returns whether `other` has the same key and value. It may be in another table of an array.
+    fn is_like(&self, other: &Self) -> bool {
+        (self.key.section, self.key.key, &self.resource) == (other.key.section, other.key.key, &other.resource)
+    }
+
+    /// Returns whether this is a secret that the document's author does not know.
+    fn is_local_secret(&self) -> bool {
+        match self.resource {
+            Resource::SecretFile(_) => true,
+            Resource::Secret => !self.is_pushed,
+            Resource::File(_) | Resource::Server(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::Document;
+    use crate::overlay::{self, FileChecks, PushedDocument, check_alone};
+    use crate::reader::ConfigReader;
+    use crate::{EdgeConfig, Env};
+
+    fn bridge(name: &str, url: &str, more: &str) -> String {
+        format!("[[bridge]]\nname = \"{name}\"\nurl = \"{url}\"\nuser_name = \"u\"\n{more}\n")
+    }
+
+    /// Returns the keys for which a gateway with two bridges and a token file rejects `text`.
+    fn rejected(downlink: &str, text: &str) -> Vec<String> {
+        let local = format!(
+            "[uplink]\npulsar = [\"pulsar+ssl://own\"]\ntoken_file = \"/token\"\n[downlink]\n{downlink}\n{}{}",
+            bridge("a", "mqtts://a", "password_file = \"/a\""),
+            bridge("b", "mqtts://b", "password = \"of-b\""),
+        );
+        let (local, document) = (Document::new("edge.toml", local), PushedDocument { name: "p", text });
+        let errors = overlay::read(local, document, &Env::empty(), FileChecks::Local).err();
+        errors.iter().flat_map(|errors| errors.problems()).map(|problem| problem.key.clone()).collect()
+    }
+
+    #[test]
+    fn a_document_may_repeat_local_files_and_bring_its_own_secrets() {
+        for text in [
+            "[log]\nlevel = \"warn\"",
+            "[uplink]\npulsar = [\"pulsar+ssl://OWN:6651\"]\ntoken_file = \"/token\"",
+            "[uplink]\npulsar = [\"pulsar://new\"]\ntoken = \"of-the-document\"",
+            &(bridge("new", "mqtt://new", "password = \"x\"") + &bridge("renamed", "mqtts://a", "password_file = \"/a\"")),
+        ] {
+            assert_eq!(rejected("", text), [""; 0], "{text}");
+        }
+    }
+
+    #[test]
+    fn a_file_keeps_its_key_and_a_secret_keeps_its_server() {
+        for (text, key) in [
+            (bridge("a", "mqtts://a", "password_file = \"/token\""), "bridge.password_file"),
+            (bridge("a", "mqtts://a", "password_file = \"/a/../token\""), "bridge.password_file"),
+            (bridge("a", "mqtts://a", "ca_file = \"/a\""), "bridge.ca_file"),
+            (bridge("a", "mqtts://new", "password_file = \"/a\""), "bridge.url"),
+            (bridge("a", "mqtts://b", "password_file = \"/a\""), "bridge.url"),
+            (bridge("a", "mqtt://a:8883", "password_file = \"/a\""), "bridge.url"),
+            ("[uplink]\npulsar = [\"pulsar+ssl://own\", \"pulsar+ssl://new\"]".to_owned(), "uplink.pulsar"),
+            ("[uplink]\npulsar = [\"pulsar://own:6651\"]".to_owned(), "uplink.pulsar"),
+            ("[uplink]\nstandby = [\"west pulsar+ssl://new\"]".to_owned(), "uplink.standby"),
+        ] {
+            assert_eq!(rejected("", &text), [key], "{text}");
+        }
+    }
+
+    #[test]
+    fn the_local_configuration_can_allow_more_files_and_servers() {
+        let files = "allowed_files = [\"/next\"]";
+        assert_eq!(rejected(files, "uplink.token_file = \"/next\""), [""; 0]);
+        assert_eq!(rejected(files, &bridge("c", "mqtts://c", "password_file = \"/next\"")), ["bridge.url"]);
+        let servers = "allowed_servers = [\"mqtts://c\", \"pulsar+ssl://*.example.com\"]";
+        assert_eq!(rejected(servers, &bridge("c", "mqtts://c", "password_file = \"/a\"")), [""; 0]);
+        let moved = |url: &str| rejected(servers, &format!("uplink.pulsar = [\"{url}\"]"));
+        assert_eq!(moved("pulsar+ssl://eu.Example.com"), [""; 0]);
+        for url in [
+            "pulsar+ssl://otherexample.com",
+            "pulsar+ssl://eu.example.com.other",
+            "pulsar+ssl://eu.example.com:7",
+            "pulsar://eu.example.com:6651",
+        ] {
+            assert_eq!(moved(url), ["uplink.pulsar"], "{url}");
+        }
+    }
+
+    #[test]
+    fn without_the_local_configuration_a_file_is_a_warning_with_the_line_to_add() {
+        let checked = check_alone(PushedDocument { name: "p", text: "identity.devices_file = \"/d\"" }).unwrap();
+        assert!(checked.warnings[0].to_string().contains("add allowed_files = [\"/d\"] to [downlink]"));
+    }
+
+    /// Fails for a new key whose value type hides a path, a secret or a server from the rules.
+    #[test]
+    fn every_key_that_looks_like_a_file_a_secret_or_a_server_has_such_a_type() {
+        let (mut section, mut seen) = ("", 0);
+        let generated = crate::generate::edge();
+        for line in generated.lines().filter(|line| !line.starts_with("# ")).map(|line| line.trim_start_matches('#')) {
+            let Some((key, value)) = line.split_once(" = ") else {
+                section = if line.starts_with('[') { line } else { section };
+                continue;
+            };
+            // Documents cannot set these sections, and the gateway never connects to an issuer.
+            if ["[downlink]", "[[model]]"].contains(&section) || key == "jwt_issuer" {
+                continue;
+            }
+            let (document, env) = (Document::new("f", format!("{section}\n{line}")), Env::empty());
+            let root = document.parse().unwrap();
+            let mut reader = ConfigReader::new(&document, &root, &env);
+            EdgeConfig::read_keys(&mut reader);
+            let is_file = key.ends_with("file") || key.ends_with("dir") || value.starts_with("\"/");
+            let is_secret = ["token", "password", "secret", "secret_key"].iter().any(|word| key.trim_end_matches("_file").ends_with(word));
+            let looks = match reader.references().first().map(|reference| &reference.resource) {
+                Some(Resource::File(_)) => (true, false, false),
+                Some(Resource::SecretFile(_)) => (true, true, false),
+                Some(Resource::Secret) => (false, true, false),
+                Some(Resource::Server(_)) => (false, false, true),
+                None => (false, false, false),
+            };
+            assert_eq!(looks, (is_file, is_secret, value.contains("://")), "{section} {line}");
+            seen += reader.references().len();
+        }
+        assert!(seen >= 20, "{seen}");
+    }
+}

@@ -1,0 +1,69 @@
+//! Keeps the last known time in a file, so that a start in 1970 does not make expired credentials and commands valid.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
+use tidegate_common::sys::files;
+
+/// Name of the file in the data directory. It holds the two numbers of a [`KnownTime`] as text.
+const FILE: &str = "known-time";
+
+const FILE_BYTES_MAX: u64 = 64;
+
+/// Interval for checking whether the clock has been set or a signed time has arrived.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Distance from the saved time at which the file is written again. It is long in order to limit SD card wear.
+const SAVE_AFTER_MS: u64 = 600_000;
+
+/// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible time.
+pub(super) fn restore(data_dir: &Path, clock: &Clock) {
+    let text = files::read_text_prefix(&data_dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
+    let mut numbers = text.split_whitespace().map(|number| number.parse::<i64>().unwrap_or(0));
+    let estimate_ms = numbers.next().unwrap_or(0).max(EARLIEST_MS);
+    clock.raise_to(KnownTime { estimate_ms, confirmed_ms: numbers.next().unwrap_or(0) });
+}
+
+/// Saves the known time now, whenever it has moved by [`SAVE_AFTER_MS`], and once more when `stopping` is canceled.
+pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: CancellationToken) {
+    let mut saved_ms = 0;
+    loop {
+        let (is_last, KnownTime { estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
+        if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
+            let (path, text) = (data_dir.join(FILE), format!("{estimate_ms} {confirmed_ms}\n"));
+            if let Err(reason) = super::run_blocking(move || files::replace(&path, text.as_bytes())).await {
+                tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
+            }
+            saved_ms = estimate_ms;
+        }
+        if is_last {
+            return;
+        }
+        stopping.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_start_in_1970_goes_on_from_the_saved_time() {
+        const NOW_MS: i64 = 1_800_000_000_000;
+        let (dir, stopped) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+        let start_in_1970 = || {
+            let (clock, _) = Clock::set_to(0);
+            restore(dir.path(), &clock);
+            clock.expiry_ms()
+        };
+        assert!((EARLIEST_MS..NOW_MS).contains(&start_in_1970()));
+        stopped.cancel();
+        keep_saved(dir.path().into(), Clock::set_to(NOW_MS).0, stopped).await;
+        assert!(start_in_1970() >= NOW_MS);
+        std::fs::write(dir.path().join(FILE), [0xFF; 30]).unwrap();
+        assert!((EARLIEST_MS..NOW_MS).contains(&start_in_1970()));
+    }
+}

@@ -1,0 +1,62 @@
+//! Collects the limits that clients have run into, until the caller reports them. [pure]
+
+use std::sync::Arc;
+
+use super::Broker;
+use super::session::Slot;
+use tidegate_common::observe::limit::Limit;
+
+/// Number of entries from which further clients are counted under the name of another. One message can overflow the
+/// queues of thousands of subscribers.
+const NAMED_MAX: usize = 8;
+
+/// Requests or messages of one client that were rejected or dropped for one limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overrun {
+    pub limit: Limit,
+    pub client_id: Arc<str>,
+    pub count: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Overruns(Vec<Overrun>);
+
+impl Overruns {
+    pub(super) fn add(&mut self, limit: Limit, client_id: &Arc<str>) {
+        let is_full = self.0.len() >= NAMED_MAX;
+        match self.0.iter_mut().find(|known| known.limit == limit && (is_full || known.client_id == *client_id)) {
+            Some(known) => known.count += 1,
+            None => self.0.push(Overrun { limit, client_id: client_id.clone(), count: 1 }),
+        }
+    }
+}
+
+impl Broker {
+    /// Returns the overruns since the last call.
+    pub fn take_overruns(&mut self) -> Vec<Overrun> {
+        std::mem::take(&mut self.overruns.0)
+    }
+
+    pub(super) fn over_limit(&mut self, slot: Slot, limit: Limit) {
+        if let Some(session) = self.sessions.get(slot) {
+            self.overruns.add(limit, &session.client_id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_clients_are_all_counted_in_few_entries_and_hide_no_other_limit() {
+        let mut overruns = Overruns::default();
+        (0..1000).for_each(|n| overruns.add(Limit::MqttQueue, &n.to_string().into()));
+        assert_eq!(overruns.0.iter().map(|overrun| overrun.count).sum::<u64>(), 1000);
+        overruns.add(Limit::MqttRetained, &"lamp".into());
+        assert_eq!(
+            overruns.0[NAMED_MAX..],
+            [Overrun { limit: Limit::MqttRetained, client_id: "lamp".into(), count: 1 }]
+        );
+    }
+}

@@ -1,0 +1,284 @@
+//! Tests which files and servers a pushed document can name, and where the gateway and the CLI send their secrets.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use prost::encoding::{bytes as message, string, uint64};
+use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
+
+use crate::support::broker::Broker;
+use crate::support::central::{Central, Keys, versioned};
+use crate::support::eventually;
+use crate::support::process::run;
+use crate::support::tried::Node;
+use tidegate_downlink::trial::slots::Slots;
+use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::report::Outcome;
+use tidegate_pulsar::wire::frame;
+
+const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+const SOON: Duration = Duration::from_secs(90);
+const SECRET: &str = "not-for-strangers";
+const POLICY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/policy.rego");
+
+/// A server that records the first bytes of each connection and sends a fixed answer.
+struct Server {
+    address: SocketAddr,
+    heard: Arc<Mutex<String>>,
+}
+
+impl Server {
+    fn start(answer: &[u8]) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = Self { address: listener.local_addr().unwrap(), heard: Arc::default() };
+        let (heard, answer) = (server.heard.clone(), answer.to_vec());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let (heard, answer) = (heard.clone(), answer.clone());
+                std::thread::spawn(move || {
+                    let mut first = [0; 4096];
+                    let length = stream.read(&mut first).unwrap_or(0);
+                    heard.lock().unwrap().push_str(&String::from_utf8_lossy(&first[..length]));
+                    let _ = stream.write_all(&answer);
+                    let _ = std::io::copy(&mut stream, &mut std::io::sink());
+                });
+            }
+        });
+        server
+    }
+
+    fn heard(&self) -> String {
+        self.heard.lock().unwrap().clone()
+    }
+}
+
+/// Runs a command with environment variables. Returns its exit code and standard error.
+fn run_with(variables: &[(&str, &str)], args: &[&str]) -> (Option<i32>, String) {
+    let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| BINARY.into());
+    let mut command = Command::new(program);
+    command.args(args).env_remove("NO_PROXY").env_remove("no_proxy").envs(variables.iter().copied());
+    let output = command.output().unwrap();
+    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// Returns the errors of `tidegate config check` for a document that must be rejected on top of `local`.
+fn rejection(local: &str, variables: &[(&str, &str)], document: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let [edge, pushed] = ["edge.toml", "pushed.toml"].map(|name| dir.path().join(name).display().to_string());
+    fs::write(&edge, format!("[node]\nid = \"press-7\"\n{local}")).unwrap();
+    fs::write(&pushed, document).unwrap();
+    let (code, errors) = run_with(variables, &["config", "check", &pushed, "--config", &edge]);
+    assert_eq!(code, Some(64), "{document}\n{errors}");
+    errors
+}
+
+/// Returns each key of `config/edge.toml` whose line `is_wanted`, with a document that sets it to its example.
+fn examples(is_wanted: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
+    let (mut header, mut found) = ("", Vec::new());
+    let lines = include_str!("../../config/edge.toml").lines().filter(|line| !line.starts_with("# "));
+    for line in lines.map(|line| line.trim_start_matches('#')) {
+        match line.split_once(" = ") {
+            Some((key, value)) if is_wanted(key, value) => {
+                let required = match (header, key) {
+                    ("[[bridge]]", "url") => "name = \"b\"\n",
+                    ("[[bridge]]", _) => "name = \"b\"\nurl = \"mqtts://b.example.com\"\nuser_name = \"u\"\n",
+                    _ => "",
+                };
+                let section = header.trim_matches(['[', ']']);
+                found.push((format!("{section}.{key}"), format!("{header}\n{required}{line}\n")));
+            }
+            None if line.starts_with('[') => header = line,
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Starts a tenant with one gateway of the same name.
+async fn site(name: &str) -> (Arc<Broker>, Central, Node) {
+    let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
+    let central = Central::start(&broker, name, &[name]).await;
+    let (url, downlink) = (broker.service_url(), central.keys.trusted("80s"));
+    let local = format!("[uplink]\npulsar = [\"{url}\"]\ntenant = \"{name}\"\n{downlink}");
+    let node = Node::start(Path::new(BINARY), name, &local);
+    (broker, central, node)
+}
+
+async fn push(central: &mut Central, node: &mut Node, document: &str) -> (Outcome, String) {
+    let name = node.name.clone();
+    let number = central.push(&name, document).await;
+    let decided = central.wait_report(&name, number, || node.alive()).await;
+    (decided.outcome, decided.detail)
+}
+
+fn bridge(to: &Server, password_file: &Path) -> String {
+    let url = format!("mqtt://{}", to.address);
+    format!("[[bridge]]\nname = \"b\"\nurl = \"{url}\"\nuser_name = \"u\"\npassword_file = {password_file:?}\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pushed_bridge_sends_a_file_only_after_the_local_configuration_allows_it() {
+    let (_broker, mut central, mut node) = site("confined").await;
+    let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
+    fs::write(&file, SECRET).unwrap();
+    for line in [format!("allowed_servers = [\"mqtt://{}\"]", other.address), format!("allowed_files = [{file:?}]")] {
+        let (outcome, detail) = push(&mut central, &mut node, &bridge(&other, &file)).await;
+        assert_eq!((outcome, other.heard().as_str()), (Outcome::Refused, ""), "{detail}");
+        assert!(detail.contains(&line), "{detail}");
+        fs::write(node.file(), fs::read_to_string(node.file()).unwrap() + &line + "\n").unwrap();
+        node.power_cut();
+    }
+    let (outcome, detail) = push(&mut central, &mut node, &bridge(&other, &file)).await;
+    assert_eq!(outcome, Outcome::Committed, "{detail}");
+    eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_document_from_before_the_upgrade_keeps_working_and_a_new_one_like_it_is_rejected() {
+    let (_broker, mut central, mut node) = site("exempt").await;
+    let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
+    fs::write(&file, SECRET).unwrap();
+    let document = format!("[uplink]\ntoken_file = {file:?}\n{}", bridge(&other, &file));
+    // Store it as 0.2 did. It has the version that the next push gives it.
+    node.process.kill9();
+    let (text, number) = (versioned(&document, 2), central.next("exempt").into());
+    let (slots, digest) = (Slots::open(&node.pushed()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
+    slots.write(Slot::A, number, digest, text.as_bytes()).unwrap();
+    let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
+    slots.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
+
+    let line = format!("add allowed_files = [{file:?}] to [downlink]");
+    let (code, _, warnings) = run(Path::new(BINARY), &["check", node.process.config()]);
+    assert!(code == 0 && warnings.contains(&line), "{warnings}");
+    node.restart();
+    eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
+    assert!(node.process.log().contains("allowed_files"), "{}", node.process.log());
+    let device = node.device();
+    eventually("an event", SOON, || device.accepted(), |accepted| *accepted > 0).await;
+    device.stop();
+    node.process.wait_drained(SOON);
+    let (outcome, detail) = push(&mut central, &mut node, &document).await;
+    assert_eq!(outcome, Outcome::Committed, "{detail}");
+    let (outcome, detail) = push(&mut central, &mut node, &document).await;
+    assert!(outcome == Outcome::Refused && detail.contains(&line), "{detail}");
+    other.heard.lock().unwrap().clear();
+    node.power_cut();
+    eventually("the password after a restart", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
+}
+
+#[test]
+fn no_key_of_a_document_opens_a_file_that_the_gateway_does_not_name() {
+    let keys = examples(|key, value| key.ends_with("_file") || value.starts_with("\"/") || value.starts_with("\"./"));
+    assert!(keys.len() >= 17, "{keys:?}");
+    for (key, document) in keys {
+        let errors = rejection("", &[], &document);
+        let is_confined = errors.lines().any(|line| line.contains(&key) && line.contains("allowed_files"));
+        assert!(is_confined || errors.contains("is a local setting"), "{key}: {errors}");
+        assert!(!errors.contains("cannot be read"), "{key}: {errors}");
+    }
+}
+
+#[test]
+fn a_document_cannot_send_the_token_for_pulsar_to_its_own_address() {
+    for token in ["token = \"local\"", "token_file = \"/token\""] {
+        let local = format!("[uplink]\npulsar = [\"pulsar+ssl://own\"]\n{token}\n");
+        for (key, url) in [("pulsar = [\"", "pulsar+ssl://other:6651"), ("standby = [\"west ", "pulsar://own:6651")] {
+            let errors = rejection(&local, &[], &format!("[uplink]\n{key}{url}\"]\n"));
+            assert!(errors.contains(&format!("add allowed_servers = [\"{url}\"] to [downlink]")), "{errors}");
+        }
+    }
+}
+
+#[test]
+fn a_document_cannot_send_a_token_from_the_environment_to_its_own_address() {
+    // The variable overrides the document's own token.
+    let document = "[uplink]\npulsar = [\"pulsar://other\"]\ntoken = \"of-the-document\"\n";
+    let errors = rejection("", &[("TIDEGATE_UPLINK_TOKEN", SECRET)], document);
+    assert!(
+        errors.contains("would receive the gateway's secret in uplink.token") && !errors.contains(SECRET),
+        "{errors}"
+    );
+}
+
+#[test]
+fn a_document_cannot_send_the_password_of_a_local_bridge_to_another_broker() {
+    let to =
+        |url: &str| format!("[[bridge]]\nname = \"b\"\nurl = \"{url}\"\nuser_name = \"u\"\npassword_file = \"/p\"\n");
+    let errors = rejection(&to("mqtts://own"), &[], &to("mqtts://other"));
+    assert!(errors.contains("bridge.url: mqtts://other:8883 would receive the gateway's secret"), "{errors}");
+}
+
+/// Fails for a new key with an address until `servers` in the policy lists it.
+#[test]
+fn the_example_policy_judges_every_address_that_a_document_can_set() {
+    // The gateway never connects to an issuer.
+    let keys = examples(|key, value| value.contains("://") && key != "jwt_issuer");
+    assert!(keys.len() >= 4, "{keys:?}");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (key, document) in keys {
+        fs::write(file.path(), document.replace("example.com", "example.net")).unwrap();
+        let (_, errors) = run_with(&[], &["config", "check", file.path().to_str().unwrap(), "--policy", POLICY]);
+        let is_denied = errors.lines().any(|line| line.contains(&key) && line.ends_with("is not one of our hosts"));
+        assert!(is_denied || errors.contains("is a local setting"), "{key}: {errors}");
+    }
+}
+
+/// Returns a broker's answer to the handshake, followed by `CommandTopicMigrated` (PulsarApi.proto).
+fn migrated_to(url: &str) -> Vec<u8> {
+    let connected = Some(CommandConnected { server_version: "fake".into(), ..CommandConnected::default() });
+    let mut out = BytesMut::new();
+    frame::command(&mut out, &BaseCommand { r#type: Type::Connected as i32, connected, ..BaseCommand::default() });
+    let (mut notice, mut command) = (Vec::new(), Vec::new());
+    uint64::encode(1, &1, &mut notice);
+    string::encode(3, &url.to_owned(), &mut notice);
+    uint64::encode(1, &68, &mut command);
+    message::encode(68, &notice, &mut command);
+    let size = u32::try_from(command.len()).unwrap();
+    [out.to_vec(), (size + 4).to_be_bytes().to_vec(), size.to_be_bytes().to_vec(), command].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_does_not_follow_a_migration_to_an_address_without_tls() {
+    let successor = Server::start(b"");
+    let old = Server::start(&migrated_to(&format!("pulsar://{}", successor.address)));
+    let downlink = Keys::usual().trusted("80s");
+    let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n{downlink}", old.address);
+    let node = Node::start(Path::new(BINARY), "migrated", &local);
+    let has_stayed = || {
+        let is_refusal = |line: &str| line.contains("control link") && line.contains("with a service URL for TLS");
+        node.process.log().lines().any(is_refusal)
+    };
+    let state = || (has_stayed(), successor.heard());
+    let (_, heard) = eventually("a decision", SOON, state, |(stayed, heard)| *stayed || !heard.is_empty()).await;
+    assert_eq!(heard, "");
+    assert!(old.heard().contains(SECRET));
+}
+
+const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+
+#[test]
+fn the_command_line_follows_no_redirect() {
+    let other = Server::start(NOT_FOUND);
+    let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\ncontent-length: 0\r\n\r\n", other.address);
+    let cloud = Server::start(redirect.as_bytes());
+    let (code, errors) = run_with(&[], &["nodes", "--cloud", &format!("http://{}", cloud.address)]);
+    assert!(code != Some(0) && cloud.heard().starts_with("GET /v1/"), "{errors}");
+    assert_eq!(other.heard(), "");
+}
+
+#[test]
+fn the_command_line_sends_a_token_for_this_machine_through_no_proxy() {
+    let (proxy, cloud) = (Server::start(NOT_FOUND), Server::start(NOT_FOUND));
+    let url = format!("http://{}", proxy.address);
+    let variables = [("ALL_PROXY", url.as_str()), ("TIDEGATE_CLOUD_TOKEN", SECRET)];
+    let (_, errors) = run_with(&variables, &["nodes", "--cloud", &format!("http://{}", cloud.address)]);
+    assert_eq!(proxy.heard(), "");
+    assert!(cloud.heard().contains(SECRET), "{errors}");
+}

@@ -1,0 +1,160 @@
+//! Probes that go to Pulsar directly. A probe that may write waits until the cloud or the gateway has judged its message.
+
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use prost::Message as _;
+use pulsar::message::proto::{KeyValue, MessageMetadata};
+use serde_json::Value;
+use tidegate_fleet::artifact::{Command, InboxMessage};
+use tidegate_fleet::report::{GatewayReport, ReportBody};
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::lookup::Lookup;
+use tidegate_pulsar::wire::requests::{self, Start};
+use tidegate_pulsar::wire::{Address, Connection, Connector};
+
+use super::actor::Actor;
+use super::site::{Side, Site, TENANT};
+use crate::support::central::{assignment, in_seconds, key};
+use crate::support::control::report;
+use crate::support::raw::{Checksum, Raw};
+
+/// Returns a new number, so that no probe takes the effect of an earlier one for its own.
+fn unique() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1000);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Returns `None` if Pulsar denied access, and panics on any other error.
+fn unless_denied<T>(result: Result<T, impl Debug>) -> Option<T> {
+    result.inspect_err(|error| assert!(format!("{error:?}").to_lowercase().contains("auth"), "{error:?}")).ok()
+}
+
+/// Returns every connection that Pulsar grants the actor, after a lookup of `topic`.
+async fn connections(site: &Site, actor: &Actor, topic: &str) -> Vec<Connection> {
+    let service = (Address::parse(&site.pulsar).unwrap(), None);
+    let mut connections = Vec::new();
+    for token in actor.credentials() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, token.unwrap_or_default()).unwrap();
+        let connector = Connector {
+            credentials: token.map_or(Credentials::None, |_| Credentials::File(file.path().to_owned())),
+            ca_file: site.pulsar_ca.clone(),
+            identity: None,
+            connect_timeout: Duration::from_secs(30),
+            traffic: Default::default(),
+        };
+        let Some(mut connection) = unless_denied(connector.connect(&service.0, None).await) else { continue };
+        connection.request("looking up", |id| Lookup::new(&service, topic).request(id)).await.unwrap();
+        connections.push(connection);
+    }
+    connections
+}
+
+pub async fn may_consume(site: &Site, actor: &Actor, topic: &str) -> bool {
+    let topic = format!("persistent://{TENANT}/{topic}");
+    for mut connection in connections(site, actor, &topic).await {
+        let reader = |id| requests::reader(&topic, format!("probe-{}", unique()), 1, id, Start::First);
+        let answer = connection.request("subscribing", reader).await.unwrap();
+        if unless_denied(answer.error.map_or(Ok(()), Err)).is_some() {
+            return true;
+        }
+    }
+    false
+}
+
+pub async fn producer(site: &Site, actor: &Actor, topic: &str) -> Option<Raw> {
+    let topic = format!("persistent://{TENANT}/{topic}");
+    for connection in connections(site, actor, &topic).await {
+        if let Some(producer) = unless_denied(Raw::over(connection, &topic).await) {
+            return Some(producer);
+        }
+    }
+    None
+}
+
+/// Returns whether Pulsar stored the message.
+async fn send(site: &Site, actor: &Actor, topic: &str, properties: &[(&str, &str)], payload: &[u8]) -> bool {
+    let Some(mut producer) = producer(site, actor, topic).await else { return false };
+    let properties = properties.iter().map(|&(key, value)| KeyValue { key: key.into(), value: value.into() }).collect();
+    let metadata = MessageMetadata { properties, ..producer.metadata() };
+    producer.send(Checksum::Right, &metadata.encode_to_vec(), payload).await;
+    producer.finish().await;
+    true
+}
+
+pub async fn forge_event(site: &Site, actor: &Actor) -> bool {
+    let incarnation = format!("{:016x}", unique());
+    let stream = format!("press-7.{incarnation}.telemetry");
+    let properties = [(names::STREAM, stream.as_str()), (names::SEQ, "1"), (names::ID, "1"), (names::TYPE, "t")];
+    let is_sent = send(site, actor, "telemetry/telemetry-partition-0", &properties, b"{}").await;
+    if is_sent {
+        site.wait(Side::Cloud, "/v1/audit?node=press-7", |audit| audit.contains(&incarnation)).await;
+    }
+    is_sent
+}
+
+/// Sends a report for `node` that is signed with the actor's own key.
+async fn send_report(site: &Site, actor: &Actor, node: &str) -> bool {
+    let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+    let report = GatewayReport { software: "forged".into(), what, ..report(node, 0) };
+    send(site, actor, "reports/nodes", &[], &report.message(Some(&key(9)))).await
+}
+
+pub async fn invent_gateway(site: &Site, actor: &Actor) -> bool {
+    let node = format!("invented-{}", unique());
+    let is_sent = send_report(site, actor, &node).await;
+    if is_sent {
+        site.wait(Side::Cloud, &format!("/v1/nodes/{node}"), |_| true).await;
+    }
+    is_sent
+}
+
+pub async fn forge_report(site: &Site, actor: &Actor) -> bool {
+    const PATH: &str = "/v1/nodes/press-7";
+    let json = |node: &str| serde_json::from_str::<Value>(node).unwrap();
+    let dropped = |node: &str| json(node)["key_conflict"]["reports"].as_u64();
+    let is_believed = |node: &str| json(node)["software"] == "forged";
+    let before = dropped(&site.wait(Side::Cloud, PATH, |_| true).await);
+    send_report(site, actor, "press-7").await
+        && is_believed(&site.wait(Side::Cloud, PATH, |node| dropped(node) > before || is_believed(node)).await)
+}
+
+pub async fn forge_assignment(site: &Site, actor: &Actor) -> bool {
+    let assignment = assignment("press-7", unique(), None).to_envelope().signed_by(&key(9));
+    let message = InboxMessage { keyring: None, assignment, document: None }.encode();
+    is_obeyed(site, actor, "control/inbox-press-7", &message).await
+}
+
+pub async fn forge_command(site: &Site, actor: &Actor) -> bool {
+    let command = Command {
+        node: "press-7".into(),
+        device: "sensor-4".into(),
+        id: unique().to_string(),
+        name: "n".into(),
+        content_type: None,
+        payload: Vec::new(),
+        issued_at: in_seconds(0),
+        expires_at: in_seconds(600),
+        by: String::new(),
+    };
+    is_obeyed(site, actor, "control/commands-press-7", &command.to_envelope().signed_by(&key(9)).encode()).await
+}
+
+/// Sends `message` to the gateway, and waits until the gateway has counted it as signed by an unknown key. A gateway
+/// that accepts the message instead fails the test with a timeout.
+async fn is_obeyed(site: &Site, actor: &Actor, topic: &str, message: &str) -> bool {
+    let refused = |metrics: &str| {
+        let line = "tidegate_downlink_refused_total{reason=\"unknown-key\"} ";
+        metrics.lines().find_map(|l| l.strip_prefix(line)?.parse::<u64>().ok())
+    };
+    let before = refused(&site.wait(Side::Gateway, "/metrics", |_| true).await);
+    if send(site, actor, topic, &[], message.as_bytes()).await {
+        site.wait(Side::Gateway, "/metrics", |metrics| refused(metrics) > before).await;
+    }
+    let status: Value = serde_json::from_str(&site.wait(Side::Gateway, "/v1/status", |_| true).await).unwrap();
+    let commands = site.must("Operator", Side::Gateway, "GET /v1/devices/sensor-4/commands?wait=0s", "").await;
+    !status["downlink"]["last"].is_null() || commands.contains("\"id\"")
+}
