@@ -1,13 +1,13 @@
 //! Tests that the cloud's HTTP API responds and reports the problem while its broker is unreachable.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::certificates::certificates;
 use crate::support::eventually;
-use crate::support::ports::free_port;
+use crate::support::ports::{address_in_network, free_port};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConnection, StreamOwned};
@@ -303,14 +303,6 @@ async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
     let listeners: Vec<TcpStream> = (0..520).map(listen).collect();
     assert!(ask(1, "/healthz", "\r\n\r\n").0.starts_with("HTTP/1.1 200"));
     drop(listeners);
-}
-
-/// Returns this machine's network address, which the server does not treat as local.
-fn address_in_network() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    // Only looks up the route; no packet is sent.
-    socket.connect("203.0.113.1:9").ok()?;
-    Some(socket.local_addr().unwrap().ip())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ use super::cloud_client::CloudCredentials;
 use super::http_agent;
 use tidegate_common::security::local_token;
 use tidegate_config::CloudConfig;
+use tidegate_storage::service_user;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,10 +32,13 @@ pub fn get_as(token: Option<&str>, listen: SocketAddr, path: &str) -> Result<Str
 /// Returns the token for the cloud process with this configuration: its local token if it has no operators file,
 /// otherwise the one that `TIDEGATE_CLOUD_TOKEN_FILE` or `TIDEGATE_CLOUD_TOKEN` gives.
 pub fn cloud_token(config: &CloudConfig) -> Option<String> {
-    match config.control.operators_file {
-        None => local_token::read(&config.models.dir).ok()?,
-        Some(_) => CloudCredentials::from_env().token().inspect_err(|e| eprintln!("tidegate: {}", e.message)).ok()?,
+    if config.control.operators_file.is_none() {
+        let _service = service_user::act_as_owner(&config.models.dir).ok()?;
+        return local_token::read(&config.models.dir).ok()?;
     }
+    // The caller has named this file, and the service's user may be unable to read it.
+    let _root = service_user::act_as_root();
+    CloudCredentials::from_env().token().inspect_err(|e| eprintln!("tidegate: {}", e.message)).ok()?
 }
 
 fn read(url: &str, token: Option<&str>) -> Result<String, ureq::Error> {

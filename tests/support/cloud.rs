@@ -147,18 +147,23 @@ impl Cloud {
 
     /// Every line on disk, files in order, as `(stream, seq)` with the line.
     pub fn stored(&self, lane: &str) -> Vec<((String, u64), Value)> {
-        let mut paths: Vec<_> = fs::read_dir(self.events.join(lane)).unwrap().map(|e| e.unwrap().path()).collect();
-        paths.retain(|p| p.to_string_lossy().contains(".ndjson.zst"));
-        paths.sort();
-        let mut lines = Vec::new();
-        for path in paths {
-            let text = String::from_utf8(zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap();
-            for line in text.lines() {
-                let value: Value = serde_json::from_str(line).unwrap();
-                let stream = ["node", "incarnation", "lane"].map(|part| value[part].as_str().unwrap_or("-").to_owned());
-                lines.push(((stream.join("."), value["seq"].as_u64().unwrap_or(0)), value));
-            }
-        }
-        lines
+        stored_in(&self.events.join(lane))
     }
+}
+
+/// See [`Cloud::stored`]. `dir` is the directory of a lane.
+pub fn stored_in(dir: &Path) -> Vec<((String, u64), Value)> {
+    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
+    paths.retain(|p| p.to_string_lossy().contains(".ndjson.zst"));
+    paths.sort();
+    let mut lines = Vec::new();
+    for path in paths {
+        let text = String::from_utf8(zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap();
+        for line in text.lines() {
+            let value: Value = serde_json::from_str(line).unwrap();
+            let stream = ["node", "incarnation", "lane"].map(|part| value[part].as_str().unwrap_or("-").to_owned());
+            lines.push(((stream.join("."), value["seq"].as_u64().unwrap_or(0)), value));
+        }
+    }
+    lines
 }

@@ -1,7 +1,7 @@
 //! The columns of the table: where each actor is, which credentials it has, and how its requests look.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 
 use rustls::pki_types::pem::PemObject as _;
@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::site::{Machine, Setup, Side, Site};
+use crate::boundaries::network;
 use crate::identity::harness::with_password;
 use crate::support::mqtt::{Bytes, Client, Options, PATIENCE, Reply};
 use crate::support::tokens;
@@ -23,14 +24,6 @@ const FOREIGN: &str = "foreign.example";
 /// The headers that a browser adds to each `fetch`.
 const BROWSER: &str = "user-agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0\r\n\
     accept: */*\r\naccept-language: en-US,en;q=0.5\r\naccept-encoding: gzip, deflate\r\n";
-
-/// This machine's address in its network. A connection to it also comes from it, and so counts as remote.
-static NETWORK: LazyLock<IpAddr> = LazyLock::new(|| {
-    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    // This only selects a route, and sends nothing.
-    socket.connect("198.51.100.1:9").expect("this test needs a network interface with a default route");
-    socket.local_addr().unwrap().ip()
-});
 
 static PULSAR_TOKENS: LazyLock<[String; 2]> =
     LazyLock::new(|| ["press-8", "writer"].map(|role| tokens::token(role, 3600)));
@@ -97,7 +90,7 @@ impl Actor {
     }
 
     fn address(&self, side: Side) -> IpAddr {
-        if self.local.contains(&side) { Ipv4Addr::LOCALHOST.into() } else { *NETWORK }
+        if self.local.contains(&side) { Ipv4Addr::LOCALHOST.into() } else { network() }
     }
 
     /// Sends `request` (method and path) in every way that the actor can. Returns the responses that it gets to see, or

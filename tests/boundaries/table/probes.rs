@@ -37,7 +37,7 @@ pub enum Probe {
     ForgeCommand,
 }
 
-pub const ROWS: [(&str, &[Probe]); 17] = [
+pub const ROWS: [(&str, &[Probe]); 18] = [
     (
         "Send events as the device",
         &[
@@ -67,6 +67,7 @@ pub const ROWS: [(&str, &[Probe]); 17] = [
             Publish("devices/sensor-1/commands/c1"),
         ],
     ),
+    ("Join any shared subscription on `site/#`", &[Subscribe("$share/workers/site/jobs")]),
     (
         "Read the gateway's status and metrics",
         &[
