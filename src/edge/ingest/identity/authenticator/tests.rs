@@ -1,5 +1,7 @@
 //! Tests configuration changes during authentication, and the rights that a signed token grants.
 
+use std::sync::atomic::Ordering;
+
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
