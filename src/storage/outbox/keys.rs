@@ -4,8 +4,8 @@
 //! added at the top. An old one can be removed once no data uses it.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use base64::Engine as _;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::OpenError;
+use crate::service_user;
 use tidegate_common::sys::{files, random};
 
 const KEY_BYTES: usize = 32;
@@ -66,7 +67,7 @@ pub struct Keys(Vec<Key>);
 
 impl Keys {
     pub fn read(path: &Path) -> Result<Self, OpenError> {
-        let text = read(path).map_err(|e| {
+        let text = File::open(path).and_then(read).map_err(|e| {
             OpenError(format!(
                 "outbox.key_file: {} cannot be read: {e}; restore the file, which is needed to decrypt existing \
                  events, or create a first key with: tidegate keys outbox {0}",
@@ -114,7 +115,9 @@ impl Keys {
 /// Generates a key and adds it at the top of the file at `path`, creating the file if needed. Returns all keys in the
 /// file.
 pub fn add_key(path: &Path) -> Result<Keys, OpenError> {
-    let known = match read(path) {
+    let _link_owner =
+        service_user::act_as_link_owner(path).map_err(|e| OpenError(format!("{}: {e}", path.display())))?;
+    let known = match service_user::open(path).and_then(read) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Zeroizing::new(String::new()),
         known => known.map_err(|e| OpenError(format!("cannot read the key file {}: {e}", path.display())))?,
     };
@@ -133,15 +136,19 @@ pub fn add_key(path: &Path) -> Result<Keys, OpenError> {
     Keys::read(path)
 }
 
-fn read(path: &Path) -> io::Result<Zeroizing<String>> {
-    if fs::metadata(path)?.len() > FILE_BYTES_MAX {
+fn read(mut file: File) -> io::Result<Zeroizing<String>> {
+    if file.metadata()?.len() > FILE_BYTES_MAX {
         return Err(io::Error::other("the file is too large to be a key file"));
     }
-    fs::read_to_string(path).map(Zeroizing::new)
+    let mut text = Zeroizing::new(String::new());
+    file.read_to_string(&mut text)?;
+    Ok(text)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
