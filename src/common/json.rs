@@ -22,7 +22,7 @@ pub fn from_str<'de, T: Deserialize<'de>>(text: &'de str) -> serde_json::Result<
 /// A deserializer, or one of its helpers, that denies arrays for structs in all that it reads.
 pub struct Strict<T>(pub T);
 
-/// The visitor of a struct. It has no `visit_seq`.
+/// The visitor of a struct.
 struct ObjectOnly<V>(V);
 
 impl<'de, V: Visitor<'de>> Visitor<'de> for ObjectOnly<V> {
@@ -30,6 +30,12 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for ObjectOnly<V> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON object")
+    }
+
+    /// Skips the array before it fails, so that broken JSON is reported as such.
+    fn visit_seq<A: de::SeqAccess<'de>>(self, seq: A) -> Result<V::Value, A::Error> {
+        de::IgnoredAny.visit_seq(seq)?;
+        Err(de::Error::invalid_type(de::Unexpected::Seq, &self))
     }
 
     fn visit_map<A: de::MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
@@ -214,9 +220,14 @@ mod tests {
 
     #[test]
     fn an_array_is_no_struct_at_any_depth() {
-        for text in
-            ["[]", r#"["a"]"#, r#"{"inner":[]}"#, r#"{"list":[[]]}"#, r#"{"map":{"7":[]}}"#, r#"{"steps":[{"Wait":[3]}]}"#]
-        {
+        for text in [
+            "[]",
+            r#"["a"]"#,
+            r#"{"inner":[]}"#,
+            r#"{"list":[[]]}"#,
+            r#"{"map":{"7":[]}}"#,
+            r#"{"steps":[{"Wait":[3]}]}"#,
+        ] {
             assert!(serde_json::from_str::<Order<'_>>(text).is_ok(), "{text}");
             let error = from_str::<Order<'_>>(text).unwrap_err().to_string();
             assert!(error.contains("expected a JSON object"), "{text}: {error}");

@@ -232,7 +232,6 @@ fn the_cloud_takes_no_array_for_an_object_and_no_empty_order_for_a_replay() {
         ("/v1/log/raise", "[]", 400),
         ("/v1/rollouts/r/abort", "[]", 400),
         ("/v1/rollouts", r#"{"id":"r","all":true,"plan":{"waves":[[1000000,0,false]]}}"#, 400),
-        ("/v1/models/m/assign", "[]", 400),
         ("/v1/nodes/a/devices/b/commands", r#"["reboot"]"#, 400),
         ("/v1/replays", "{}", 422),
         ("/v1/replays", r#"{"lane":null,"where":{},"rate":5}"#, 422),

@@ -10,6 +10,7 @@ edge:
   enabled: true
   # The edge.toml of all gateways; see config/edge.toml for every key. Each gateway is named after its node. The ports for devices
   # require TLS and authentication. Port 8800 has no host port and serves only probes and metrics.
+  # The gateway warns that this port has no TLS. Let no device use it.
   config: |
     [node]
     data_dir = "/var/lib/tidegate"
