@@ -230,6 +230,8 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
         let answer = ask(shown, path, "", "\r\n\r\n");
         assert_eq!(answer.split(' ').nth(1), Some(status), "{path}: {answer}");
     }
+    let for_page = ask(of_carl, "/v1/status", "origin: https://other.example\r\n", "\r\n\r\n");
+    assert!(for_page.starts_with("HTTP/1.1 403"), "a browser shows its certificate for any page: {for_page}");
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
                    sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     let heard = ask(of_carl, "/v1/stream", upgrade, "listening");

@@ -471,7 +471,11 @@ impl<'d> TableReader<'_, 'd> {
 /// quoted.
 pub(super) fn bare(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    if name.len() <= 40 && !name.is_empty() && name.chars().all(plain) { name.to_owned() } else { echo(name) }
+    let start = tidegate_common::sys::text::truncate(name, 40);
+    if start.len() < name.len() {
+        return echo(&format!("{start}…"));
+    }
+    if !name.is_empty() && name.chars().all(plain) { name.to_owned() } else { echo(name) }
 }
 
 fn find<'d>(table: &'d DeTable<'d>, name: &str) -> Option<&'d Spanned<DeValue<'d>>> {

@@ -26,7 +26,7 @@ const OTHER_SITE: &str = "host: localhost\r\norigin: http://other.example\r\n";
 
 const EDGE_READS: [&str; 11] = [
     "/v1/devices/press/config",
-    "/v1/devices/press/commands",
+    "/v1/devices/press/commands?wait=0s",
     "/v1/devices/press/commands/a",
     "/v1.0/state/statestore/key",
     "/v1.0/metadata",
@@ -64,12 +64,12 @@ impl Server {
         Self { process, dir }
     }
 
-    /// Starts a cloud process without a broker. `http` has keys of `[http]`.
+    /// Starts a cloud process without a broker, which anyone may read. `http` has keys of `[http]`.
     fn cloud(http: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (port, files) = (free_port(), dir.path().join("files"));
         let config = format!(
-            "{http}\n[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {files:?}\n"
+            "anonymous_view = true\n{http}\n[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {files:?}\n"
         );
         let mut process = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &config);
         process.wait_for("to answer", SOON, |process| process.get("/healthz").is_some());
@@ -180,10 +180,13 @@ fn devices_and_prometheus_go_on_using_a_dns_name() {
     assert_eq!(edge.ask("POST /v1.0/publish/pubsub/t", named).0, 204);
     assert_eq!(edge.ask("GET /metrics", named).0, 200);
     assert_eq!(edge.ask("GET /readyz", named).0, 200);
-    let polled = edge.ask("GET /v1/devices/press/commands", "host: localhost\r\n").0;
+    let polled = edge.ask("GET /v1/devices/press/commands?wait=0s", "host: localhost\r\n").0;
     assert!(polled < 300);
-    assert_eq!(edge.ask_from_afar("GET /v1/devices/press/commands", named), polled);
-    assert_eq!(edge.ask("GET /v1/devices/press/commands", &format!("{named}x-forwarded-for: 10.0.0.9\r\n")).0, polled);
+    assert_eq!(edge.ask_from_afar("GET /v1/devices/press/commands?wait=0s", named), polled);
+    assert_eq!(
+        edge.ask("GET /v1/devices/press/commands?wait=0s", &format!("{named}x-forwarded-for: 10.0.0.9\r\n")).0,
+        polled
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

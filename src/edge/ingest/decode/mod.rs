@@ -83,6 +83,8 @@ struct PartialEvent {
     datacontenttype: Option<String>,
     dataschema: Option<String>,
     extensions: Vec<(String, String)>,
+    /// Whether the sender named the extensions. Otherwise a decoder has added them.
+    has_sent_extensions: bool,
     data: Bytes,
 }
 
@@ -114,6 +116,7 @@ impl PartialEvent {
             // `Event::check` validates the name and detects duplicates.
             _ => {
                 self.extensions.push((name.to_owned(), value));
+                self.has_sent_extensions = true;
                 false
             }
         };
@@ -128,7 +131,7 @@ impl Context {
         if self.input == Input::Mqtt {
             draft.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
         }
-        if self.input != Input::Export {
+        if draft.has_sent_extensions && self.input != Input::Export {
             rename_gateway_attributes(&mut draft.extensions);
         }
         if let Some(time) = draft.unusable_time.filter(|_| draft.extensions.len() < EXTENSIONS_MAX) {
