@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -149,8 +147,8 @@ impl BoundListener {
 /// Completes when a connection is in the kernel's backlog, without accepting it.
 async fn client_waits(socket: &TcpListener) -> io::Result<()> {
     tokio::time::sleep(FULL_FOR).await;
-    let copy = AsyncFd::with_interest(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
-    copy.readable().await.map(drop)
+    // Tokio's listener cannot wait without accepting, so a copy of its descriptor is watched as a stream.
+    TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?.readable().await
 }
 
 /// Sets the socket options of an accepted connection. Errors are ignored because the options only affect timing.

@@ -11,7 +11,18 @@ mod subjects;
 pub mod table;
 mod upgrade;
 
+use crate::support::ports::address_in_network;
+
+/// Returns whether a test can play another machine. That needs a network interface with a default route.
+fn has_network() -> bool {
+    let found = address_in_network().is_some();
+    if !found {
+        println!("this machine is in no network: not tried");
+    }
+    found
+}
+
 /// Returns the address at which a test plays another machine.
 fn network() -> std::net::IpAddr {
-    crate::support::ports::address_in_network().expect("a network interface with a default route")
+    address_in_network().expect("the test has checked has_network")
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
-use crate::support::ports::free_port;
+use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -80,11 +80,9 @@ impl Server {
 
     /// Sends a GET from this machine's network address. A machine without one plays a proxy instead.
     fn remote(&self, path: &str, headers: &str) -> (u16, String) {
-        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        // Only looks up the route; no packet is sent.
-        match socket.connect("203.0.113.1:9") {
-            Ok(()) => self.ask(socket.local_addr().unwrap().ip(), &format!("GET {path}"), headers, ""),
-            Err(_) => self.local(&format!("GET {path}"), &format!("{PROXIED}{headers}"), ""),
+        match address_in_network() {
+            Some(ip) => self.ask(ip, &format!("GET {path}"), headers, ""),
+            None => self.local(&format!("GET {path}"), &format!("{PROXIED}{headers}"), ""),
         }
     }
 

@@ -8,6 +8,7 @@ use super::finding::Finding;
 use crate::text::pluralize;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::sys::files;
+use tidegate_common::sys::text::escape;
 
 const NAME: &str = "limits";
 
@@ -48,12 +49,8 @@ fn warning(summary: &RefusalSummary) -> Finding {
     let (times, minutes) = (pluralize(usize::try_from(*count).unwrap_or(usize::MAX), "time"), last_seconds_ago / 60);
     let what = format!("the limit on {what} ({limit}) was reached {times}, last {minutes} min ago");
     let why = format!("these clients were refused, slowed down or lost messages: {}", clients.join(", "));
-    Finding::warning(NAME, printable(&what), &printable(&why), printable(remedy))
-}
-
-/// Escapes line breaks and terminal codes, which a client can put into its MQTT client ID.
-fn printable(text: &str) -> String {
-    text.escape_debug().to_string().replace("\\'", "'")
+    // A client can put line breaks into its MQTT client ID.
+    Finding::warning(NAME, escape(&what), &escape(&why), escape(remedy))
 }
 
 #[cfg(test)]
@@ -74,7 +71,7 @@ mod tests {
         let found = findings(&[refused(120), refused(RECENT_S)]);
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].what, "the limit on MQTT sessions (mqtt.max_sessions) was reached 3 times, last 2 min ago");
-        assert!(found[0].why.ends_with(r"a\nb\u{1b}[2J"), "{found:?}");
+        assert!(found[0].why.ends_with(r"a\nb\u001b[2J"), "{found:?}");
         assert_eq!(findings(&[refused(RECENT_S)])[0].level, Level::Ok);
     }
 }

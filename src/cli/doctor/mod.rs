@@ -186,7 +186,7 @@ fn run_checks(target: &Target) -> Report {
             return Report { heading: name, findings };
         }
         Ok((loaded, warnings)) => {
-            let why = "the setting does not have the intended effect";
+            let why = "the setting may be unsafe, or may not have the intended effect";
             findings
                 .extend(warnings.iter().map(|warning| Finding::warning("configuration", warning.to_string(), why, "")));
             let service = match act_as_service_of(&loaded) {

@@ -211,7 +211,9 @@ impl AccessControl {
         slot.store(hash | u64::from(is_valid), Ordering::Relaxed);
     }
 
-    /// Returns whether the request's credential was valid when it was last checked, if that is known. It admits nobody.
+    /// Returns whether the request's credential was valid when it was last checked, if that is known.
+    ///
+    /// This only selects a rate limit. The credential is checked again in any case.
     fn was_valid(&self, request: &Request) -> Option<bool> {
         let (slot, hash) = self.verdict_slot(request);
         let verdict = slot.load(Ordering::Relaxed);

@@ -11,6 +11,7 @@ use std::path::Path;
 use actor::Actor;
 use site::{Setup, Site};
 
+use super::has_network;
 use crate::support::broker::Broker;
 
 /// Returns the text below a second-level heading of the security reference.
@@ -81,11 +82,17 @@ async fn check(site: &Site) {
 
 /// Checks the second answer of each cell. `tests/access.rs` calls this, because it has a broker with authorization.
 pub async fn check_production(broker: &Broker, ca: &Path) {
+    if !has_network() {
+        return;
+    }
     check(&Site::production(broker, ca).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_cell_of_the_security_table_holds_by_default() {
+    if !has_network() {
+        return;
+    }
     let broker = Broker::shared();
     check(&Site::by_default(&broker).await).await;
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tidegate_fleet::artifact::Sha256Digest;
 
-use super::network;
+use super::{has_network, network};
 use crate::identity::harness::{BINARY, SOON, bearer, text, tidegate, with_token};
 use crate::support::broker::Broker;
 use crate::support::cloud::stored_in;
@@ -169,6 +169,9 @@ fn commit_document(dir: &Path, document: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_with_the_files_of_version_0_1_keeps_delivering() {
+    if !has_network() {
+        return;
+    }
     let mut fleet = Fleet::start("upgrade-unchanged");
     let Fleet { gateway, open, .. } = &fleet;
 
@@ -202,6 +205,9 @@ async fn a_fleet_with_the_files_of_version_0_1_keeps_delivering() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lines_in_the_changelog_restore_what_the_upgrade_takes_away() {
+    if !has_network() {
+        return;
+    }
     let mut fleet = Fleet::start("upgrade-restored");
 
     let reads =
