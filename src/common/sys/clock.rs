@@ -40,8 +40,9 @@ pub struct Clock(Source, Arc<PastTimes>);
 /// Times that are known to have passed, in Unix milliseconds. They decide about expiry when the wall clock goes back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownTime {
-    /// The last plausible or signed time, plus the running time since. Used only while the clock is not set, so that a
-    /// clock that was ahead by mistake can be corrected.
+    /// The last plausible time of this machine's clock, plus the running time since.
+    pub own_ms: i64,
+    /// Like `own_ms`, but a signed time also advances it until the clock is set.
     pub estimate_ms: i64,
     /// The latest time that both a signature and the clock have confirmed.
     pub confirmed_ms: i64,
@@ -51,14 +52,17 @@ pub struct KnownTime {
 #[derive(Debug)]
 struct PastTimes {
     started: Instant,
-    /// The estimated Unix time at `started`, in milliseconds.
-    started_ms: AtomicI64,
+    /// The value of [`KnownTime::own_ms`] at `started`.
+    own_start_ms: AtomicI64,
+    /// The value of [`KnownTime::estimate_ms`] at `started`.
+    estimate_start_ms: AtomicI64,
     confirmed_ms: AtomicI64,
 }
 
 impl PastTimes {
     fn new() -> Arc<Self> {
-        Arc::new(Self { started: Instant::now(), started_ms: AtomicI64::new(0), confirmed_ms: AtomicI64::new(0) })
+        let [own_start_ms, estimate_start_ms, confirmed_ms] = [0; 3].map(AtomicI64::new);
+        Arc::new(Self { started: Instant::now(), own_start_ms, estimate_start_ms, confirmed_ms })
     }
 
     fn running_ms(&self) -> i64 {
@@ -95,35 +99,47 @@ impl Clock {
         }
     }
 
-    /// Returns the Unix time in milliseconds against which credentials and signed messages expire.
+    /// Returns the Unix time in milliseconds against which the credentials of devices expire.
+    ///
+    /// It does not fall back to 1970. It ignores signed times, so that a signer whose clock is ahead cannot lock out
+    /// the devices.
+    pub fn credential_ms(&self) -> i64 {
+        self.known_time().own_ms
+    }
+
+    /// Returns the Unix time in milliseconds against which signed messages expire.
     ///
     /// Unlike [`Clock::unix_ms`], it does not fall back to 1970, which would make everything valid again.
     pub fn expiry_ms(&self) -> i64 {
-        let KnownTime { estimate_ms, confirmed_ms } = self.known_time();
+        let KnownTime { estimate_ms, confirmed_ms, .. } = self.known_time();
         estimate_ms.max(confirmed_ms)
     }
 
-    /// Returns the times to save for the next start. A plausible wall clock replaces the estimate.
+    /// Returns the times to save for the next start. A plausible wall clock replaces all but the confirmed time.
     pub fn known_time(&self) -> KnownTime {
         let (wall_ms, past) = (self.unix_ms(), &self.1);
-        let estimate_ms = if wall_ms >= EARLIEST_MS {
-            past.started_ms.store(wall_ms - past.running_ms(), Ordering::Relaxed);
-            wall_ms
-        } else {
-            past.started_ms.load(Ordering::Relaxed).saturating_add(past.running_ms()).max(wall_ms)
-        };
-        KnownTime { estimate_ms, confirmed_ms: past.confirmed_ms.load(Ordering::Relaxed) }
+        let [own_ms, estimate_ms] = [&past.own_start_ms, &past.estimate_start_ms].map(|start_ms| {
+            if wall_ms >= EARLIEST_MS {
+                start_ms.store(wall_ms - past.running_ms(), Ordering::Relaxed);
+                wall_ms
+            } else {
+                start_ms.load(Ordering::Relaxed).saturating_add(past.running_ms()).max(wall_ms)
+            }
+        });
+        KnownTime { own_ms, estimate_ms, confirmed_ms: past.confirmed_ms.load(Ordering::Relaxed) }
     }
 
     /// Raises the known times to at least `known`.
     pub fn raise_to(&self, known: KnownTime) {
-        self.1.started_ms.fetch_max(known.estimate_ms.saturating_sub(self.1.running_ms()), Ordering::Relaxed);
+        let running_ms = self.1.running_ms();
+        self.1.own_start_ms.fetch_max(known.own_ms.saturating_sub(running_ms), Ordering::Relaxed);
+        self.1.estimate_start_ms.fetch_max(known.estimate_ms.saturating_sub(running_ms), Ordering::Relaxed);
         self.1.confirmed_ms.fetch_max(known.confirmed_ms, Ordering::Relaxed);
     }
 
     /// Records that a trusted key signed something at `signed_ms`, which shows that this time has passed.
     pub fn observe_signed(&self, signed_ms: i64) {
-        self.raise_to(KnownTime { estimate_ms: signed_ms, confirmed_ms: signed_ms.min(self.unix_ms()) });
+        self.raise_to(KnownTime { own_ms: 0, estimate_ms: signed_ms, confirmed_ms: signed_ms.min(self.unix_ms()) });
     }
 
     /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
@@ -184,5 +200,18 @@ mod tests {
         // A signer whose clock is ahead cannot move a clock that is set.
         clock.observe_signed(noon(900));
         assert_eq!(day_at(noon(31)), 31);
+    }
+
+    #[test]
+    fn a_signed_time_in_the_future_does_not_expire_credentials() {
+        let (right_ms, wrong_ms) = (EARLIEST_MS + 1000, 2 * EARLIEST_MS);
+        let (clock, hand) = Clock::set_to(0);
+        clock.observe_signed(wrong_ms);
+        assert!(clock.credential_ms() < EARLIEST_MS, "while the clock is not set");
+        // The gateway and the signer share a wrong time server, which is then corrected.
+        hand.store(wrong_ms, Ordering::Relaxed);
+        clock.observe_signed(wrong_ms);
+        hand.store(right_ms, Ordering::Relaxed);
+        assert_eq!(clock.credential_ms(), right_ms);
     }
 }

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
 use tidegate_common::sys::files;
 
-/// Name of the file in the data directory. It holds the two numbers of a [`KnownTime`] as text.
+/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`] as text.
 const FILE: &str = "known-time";
 
 const FILE_BYTES_MAX: u64 = 64;
@@ -23,17 +23,18 @@ const SAVE_AFTER_MS: u64 = 600_000;
 pub(super) fn restore(data_dir: &Path, clock: &Clock) {
     let text = files::read_text_prefix(&data_dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
     let mut numbers = text.split_whitespace().map(|number| number.parse::<i64>().unwrap_or(0));
-    let estimate_ms = numbers.next().unwrap_or(0).max(EARLIEST_MS);
-    clock.raise_to(KnownTime { estimate_ms, confirmed_ms: numbers.next().unwrap_or(0) });
+    let [own_ms, estimate_ms, confirmed_ms] =
+        [EARLIEST_MS, EARLIEST_MS, 0].map(|min| numbers.next().unwrap_or(0).max(min));
+    clock.raise_to(KnownTime { own_ms, estimate_ms, confirmed_ms });
 }
 
 /// Saves the known time now, whenever it has moved by [`SAVE_AFTER_MS`], and once more when `stopping` is canceled.
 pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: CancellationToken) {
     let mut saved_ms = 0;
     loop {
-        let (is_last, KnownTime { estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
+        let (is_last, KnownTime { own_ms, estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
         if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
-            let (path, text) = (data_dir.join(FILE), format!("{estimate_ms} {confirmed_ms}\n"));
+            let (path, text) = (data_dir.join(FILE), format!("{own_ms} {estimate_ms} {confirmed_ms}\n"));
             if let Err(reason) = super::run_blocking(move || files::replace(&path, text.as_bytes())).await {
                 tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
             }
@@ -57,7 +58,7 @@ mod tests {
         let start_in_1970 = || {
             let (clock, _) = Clock::set_to(0);
             restore(dir.path(), &clock);
-            clock.expiry_ms()
+            clock.expiry_ms().min(clock.credential_ms())
         };
         assert!((EARLIEST_MS..NOW_MS).contains(&start_in_1970()));
         stopped.cancel();

@@ -6,8 +6,8 @@ use super::Broker;
 use super::session::Slot;
 use tidegate_common::observe::limit::Limit;
 
-/// Number of entries from which further clients are counted under the name of another. One message can overflow the
-/// queues of thousands of subscribers.
+/// Number of clients that get their own entry. Further clients are added to the first entry for the same limit, because
+/// one message can overflow the queues of thousands of subscribers.
 const NAMED_MAX: usize = 8;
 
 /// Requests or messages of one client that were rejected or dropped for one limit.

@@ -3,6 +3,7 @@
 //! The timeline advances with the monotonic clock. After a restart it resumes at the last recorded point. It adds the
 //! downtime according to the wall clock, if that clock was plausible both then and now. A wrong clock that is corrected
 //! later therefore never expires anything early. Without a working clock, downtime does not count.
+//! The exception is [`Timeline::with_all_downtime`], which follows the wall clock, even a wrong one.
 //!
 //! If the wall clock has been correct since the first start, the timeline equals Unix time.
 

@@ -425,7 +425,7 @@ impl Authenticator {
             return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());
         }
         if let (Some(keys), Some(token)) = (&state.keys, text) {
-            return match keys.verify(token, self.0.clock.expiry_ms()) {
+            return match keys.verify(token, self.0.clock.credential_ms()) {
                 Ok(claims) => Ok(jwt_principal(state, claims)),
                 Err(rejected @ jwt::JwtError::Signature) => Err(deny(Denied::Rejected(rejected.to_string()))),
                 // The signature is valid, so this is not a guess and does not count toward the lockout.
@@ -462,7 +462,7 @@ impl Authenticator {
     }
 
     fn check_certificate(&self, state: &AuthSnapshot, der: &[u8]) -> Result<Principal, LoginDenied> {
-        let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.expiry_ms())
+        let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.credential_ms())
             .map_err(|nameless| Denied::Rejected(nameless.to_string()))?;
         let (credential, expires_ms) = ("certificate", None);
         if let Some(listed) = state.directory.with_certificate(&name) {
@@ -562,7 +562,7 @@ impl AuthenticatorInner {
     /// If `files_changed` is set, also revokes clients that have been added to the devices file since they logged in.
     /// If `keys_changed` is set, revokes all JWT logins.
     pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
-        let now_ms = self.clock.expiry_ms();
+        let now_ms = self.clock.credential_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
         tracked.all.retain(|entry| {
