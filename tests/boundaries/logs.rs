@@ -140,6 +140,16 @@ async fn an_event_cannot_control_the_terminal_of_who_inspects_the_outbox() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_in_a_denied_topic_reaches_no_log() {
+    let (mut site, key) = site();
+    let signed = jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600);
+    let mut client = site.client(with_password(Options::new("c"), "press-9", &signed)).await;
+    assert_eq!(publish(&mut client, &format!("other/{signed}"), "{}").await, 0x87);
+    site.was_refused("publish", "press-9", "other/[token]");
+    assert!(!site.process.log().contains("eyJ"), "{}", site.process.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_credential_in_a_client_id_reaches_no_log_event_or_session() {
     let (mut site, key) = site();
     let (signed, token) = (jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600), token("press-7"));

@@ -58,7 +58,8 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
         (Err(e), _) => {
             let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
             let why = "cannot determine whether the gateway is running";
-            vec![Finding::warning(NAME, what, why, "run this command with sudo")]
+            let remedy = "run this command with sudo; if you did, look for links and foreign files there with ls -l";
+            vec![Finding::warning(NAME, what, why, remedy)]
         }
     };
     findings.extend(limits);

@@ -89,6 +89,17 @@ impl ReplayRequest {
     /// Validates the request against the configured `lanes`. The error is a message for the client.
     pub fn plan(&self, tenant: &str, lanes: &[&str]) -> Result<ReplayPlan, String> {
         let topic = self.source(tenant, lanes)?;
+        // An unset variable in a script must not start a replay of the whole topic.
+        let fields = [
+            ("from", &self.from),
+            ("to", &self.to),
+            ("node", &self.node),
+            ("device", &self.device),
+            ("type", &self.ty),
+        ];
+        if let Some((name, _)) = fields.iter().find(|(_, value)| value.as_deref() == Some("")) {
+            return Err(format!("`{name}` is empty; give a value, or omit it"));
+        }
         let own = |text: &Option<String>| text.as_deref().map(Into::into);
         let mut filter =
             Filter { node: own(&self.node), device: own(&self.device), ty: own(&self.ty), ..Filter::default() };
@@ -138,10 +149,6 @@ impl ReplayRequest {
 
 fn parse_bound(text: Option<&str>) -> Result<RangeBound, String> {
     let Some(text) = text else { return Ok(RangeBound::Open) };
-    // An unset variable in a script must not select the whole topic.
-    if text.is_empty() {
-        return Err("`from` or `to` is empty; give a time, or omit it for an open range".to_owned());
-    }
     let place = || {
         let (ledger, entry) = text.split_once(':')?;
         Some(EntryId { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
@@ -221,6 +228,8 @@ mod tests {
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
             (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
             (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
+            (r#"{"lane":"alarms","from":""}"#, "`from` is empty"),
+            (r#"{"lane":"alarms","device":""}"#, "`device` is empty"),
             (r#"{"line":"alarms"}"#, "unknown field"),
         ] {
             let error = plan(json).unwrap_err();

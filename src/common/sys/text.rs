@@ -1,7 +1,13 @@
-//! Shortens text, and escapes it for logs and terminals. [pure]
+//! Shortens text, and escapes and masks it for logs and terminals. [pure]
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
+
+/// Prefix of every device token, so that people and secret scanners can recognize one.
+pub const TOKEN_PREFIX: &str = "tgd_";
+
+/// Length of the shortest token or JWT that is recognized by its form alone.
+const TOKEN_BYTES_MIN: usize = 47;
 
 /// Truncates `text` without splitting a UTF-8 character, so the result may be shorter than `bytes_max`.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
@@ -48,9 +54,39 @@ fn escape_except(text: &str, replacement: impl Fn(char) -> Option<char>) -> Cow<
     Cow::Owned(out)
 }
 
+/// Replaces each device token and JWT in `text` with `[token]`. Returns borrowed text if there is none.
+pub fn mask_tokens(text: &str) -> Cow<'_, str> {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
+    let token_start = |word: &str| {
+        // Every JWT starts with `{"` in Base64, and has three parts (RFC 7515 §7.1).
+        let jwt = word.find("eyJ").filter(|at| word[*at..].matches('.').count() >= 2);
+        word.find(TOKEN_PREFIX).into_iter().chain(jwt).min().filter(|at| word.len() - at >= TOKEN_BYTES_MIN)
+    };
+    if text.split(is_separator).all(|word| token_start(word).is_none()) {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len());
+    for piece in text.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        match token_start(word) {
+            Some(at) => out.extend([&word[..at], "[token]", &piece[word.len()..]]),
+            None => out.push_str(piece),
+        }
+    }
+    Cow::Owned(out)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokens_and_jwts_are_masked_and_similar_words_are_not() {
+        let rest = "a".repeat(43);
+        assert_eq!(mask_tokens(&format!("ä/tgd_{rest}/x app-eyJ{rest}.b.c")), "ä/[token]/x app-[token]");
+        let harmless = format!("tgd_short eyJ{rest}{rest} eye.plant.example");
+        assert!(matches!(mask_tokens(&harmless), Cow::Borrowed(_)));
+    }
 
     #[test]
     fn controls_separators_and_changes_of_direction_are_escaped() {

@@ -138,7 +138,7 @@ impl RejectionKind {
             Self::InvalidEvent => (400, "invalid-event", "An event is not valid", None),
             Self::Unauthorized => (401, "unauthorized", "Valid credentials are required", None),
             Self::Forbidden => (403, "forbidden", "Permission denied", None),
-            Self::LockedOut => (429, "locked-out", "Too many failed logins from this address", Some(1)),
+            Self::LockedOut => (429, "locked-out", "Too many failed logins", Some(1)),
             Self::QuotaExceeded => (429, "quota-exceeded", "The quota is exceeded", Some(1)),
             // The device's idle connections are closed after 1.25 times `http.header_timeout`.
             Self::TooManyConnections => (429, "too-many-connections", "The device has too many connections", Some(13)),

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::sys::text::{escape, is_unprintable};
+use crate::sys::text::{escape, is_unprintable, mask_tokens};
 
 /// Maximum size of the message and of each value, after escaping. Docker splits lines at 16 KiB, and the second part
 /// would look like a line of its own.
@@ -90,8 +90,10 @@ fn quote(text: &str) -> String {
     escape(&Value::from(text).to_string()).into_owned()
 }
 
-/// Returns as much of `text` as fits into [`VALUE_BYTES_MAX`] after escaping. An ellipsis marks a cut.
+/// Returns as much of `text` as fits into [`VALUE_BYTES_MAX`] after escaping, without tokens. An ellipsis
+/// marks a cut.
 pub fn cut(text: &str) -> String {
+    let text = &*mask_tokens(text);
     let mut bytes = 0;
     let end = text.char_indices().find(|(_, c)| {
         bytes += if is_unprintable(*c) { ESCAPE_BYTES } else { c.len_utf8() + usize::from(matches!(c, '"' | '\\')) };

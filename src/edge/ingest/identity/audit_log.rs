@@ -134,7 +134,8 @@ impl AuditLog {
 
     fn send(&self, lines: &mpsc::Sender<Vec<u8>>, entry: &Entry<'_>, left_out: Option<u64>) {
         let unknown = entry.unknown.map(abbreviate);
-        let (device, what) = (entry.device.map(truncate), entry.what.map(truncate));
+        let what = entry.what.map(text::mask_tokens);
+        let (device, what) = (entry.device.map(truncate), what.as_deref().map(truncate));
         let entry = Entry { device, unknown: unknown.as_deref(), what, ..*entry };
         let time = Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string();
         let Ok(json) = serde_json::to_string(&AuditLine { time, entry, left_out }) else { return };

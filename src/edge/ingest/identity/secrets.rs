@@ -13,9 +13,7 @@ use subtle::ConstantTimeEq as _;
 
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::parse_hex;
-
-/// Prefix of every device token, so that people and secret scanners can recognize one.
-pub const TOKEN_PREFIX: &str = "tgd_";
+use tidegate_common::sys::text::TOKEN_PREFIX;
 
 /// Maximum length of a secret in bytes. A JWT with many claims has a few KiB.
 pub const SECRET_BYTES_MAX: usize = 16 << 10;

@@ -3,12 +3,10 @@
 use super::authenticator::{AuthSnapshot, Authenticator};
 use super::{PresentedCredentials, jwt, secrets};
 use tidegate_common::sys::hex::to_hex;
+use tidegate_common::sys::text::{TOKEN_PREFIX, mask_tokens};
 
 /// Minimum length at which a secret is recognized as a part of a client ID. A shorter one may be there by chance.
 const EMBEDDED_BYTES_MIN: usize = 16;
-
-/// Length of the shortest token or JWT that is recognized by its form alone.
-const TOKEN_BYTES_MIN: usize = 47;
 
 impl Authenticator {
     /// Returns the name of the device in the devices file that has `token`.
@@ -33,7 +31,7 @@ impl Authenticator {
             .filter(|secret| client_id == *secret || secret.len() >= EMBEDDED_BYTES_MIN && client_id.contains(*secret));
         if client_id == device {
             None
-        } else if is_token(client_id) || contains_token(client_id) || secret.is_some_and(is_token) {
+        } else if is_token(client_id) || mask_tokens(client_id) != client_id || secret.is_some_and(is_token) {
             Some(format!("token-{}", to_hex(&secrets::token_hash(client_id.as_bytes())[..8])))
         } else {
             // A hash would let its readers guess the password.
@@ -76,15 +74,7 @@ impl<'a> PresentedCredentials<'a> {
     }
 }
 
-fn contains_token(text: &str) -> bool {
-    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.'));
-    words.any(|word| {
-        let mut starts = [secrets::TOKEN_PREFIX, "eyJ"].into_iter().filter_map(|start| word.find(start));
-        starts.any(|at| word.len() - at >= TOKEN_BYTES_MIN && looks_like_token(&word[at..]))
-    })
-}
-
 fn looks_like_token(text: &str) -> bool {
     // Every JWT header starts with `{"`, which tells it from a host name such as eye.plant.example.
-    text.starts_with(secrets::TOKEN_PREFIX) || text.starts_with("eyJ") && jwt::looks_like_jwt(text)
+    text.starts_with(TOKEN_PREFIX) || text.starts_with("eyJ") && jwt::looks_like_jwt(text)
 }
