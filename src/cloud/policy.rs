@@ -148,7 +148,10 @@ mod tests {
             ("[uplink]\npulsar = [\"pulsar+ssl://evil.example\"]", "evil.example is not one of our hosts"),
             // A name that only looks like ours.
             ("[uplink]\npulsar = [\"pulsar+ssl://evilexample.com\"]", "evilexample.com is not one of our hosts"),
-            ("[uplink]\nstandby = [\"w pulsar://w.example.com\"]", "uplink.standby: pulsar://w.example.com:6650 has no TLS"),
+            (
+                "[uplink]\nstandby = [\"w pulsar://w.example.com\"]",
+                "uplink.standby: pulsar://w.example.com:6650 has no TLS",
+            ),
             ("[[bridge]]\nname = \"b\"\nurl = \"mqtt://b.example.com\"", "has no TLS; write mqtts://"),
             ("[trace]\notlp = \"http://example.com\"", "has no TLS; write https://"),
             ("[outbox]\nmax_bytes = 104857599", "outbox.max_bytes is less than 100 MiB"),

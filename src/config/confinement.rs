@@ -120,7 +120,8 @@ mod tests {
             "[log]\nlevel = \"warn\"",
             "[uplink]\npulsar = [\"pulsar+ssl://OWN:6651\"]\ntoken_file = \"/token\"",
             "[uplink]\npulsar = [\"pulsar://new\"]\ntoken = \"of-the-document\"",
-            &(bridge("new", "mqtt://new", "password = \"x\"") + &bridge("renamed", "mqtts://a", "password_file = \"/a\"")),
+            &(bridge("new", "mqtt://new", "password = \"x\"")
+                + &bridge("renamed", "mqtts://a", "password_file = \"/a\"")),
         ] {
             assert_eq!(rejected("", text), [""; 0], "{text}");
         }
@@ -187,7 +188,9 @@ mod tests {
             let mut reader = ConfigReader::new(&document, &root, &env);
             EdgeConfig::read_keys(&mut reader);
             let is_file = key.ends_with("file") || key.ends_with("dir") || value.starts_with("\"/");
-            let is_secret = ["token", "password", "secret", "secret_key"].iter().any(|word| key.trim_end_matches("_file").ends_with(word));
+            let is_secret = ["token", "password", "secret", "secret_key"]
+                .iter()
+                .any(|word| key.trim_end_matches("_file").ends_with(word));
             let looks = match reader.references().first().map(|reference| &reference.resource) {
                 Some(Resource::File(_)) => (true, false, false),
                 Some(Resource::SecretFile(_)) => (true, true, false),

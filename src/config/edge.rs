@@ -430,7 +430,11 @@ impl EdgeConfig {
     }
 
     /// Completes the result of [`Self::read_keys`], and checks the files and the rules that involve several keys.
-    pub(super) fn validate(self, mut reader: ConfigReader<'_>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+    pub(super) fn validate(
+        self,
+        mut reader: ConfigReader<'_>,
+        env: &Env,
+    ) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let config = Self::apply_rules(self, &mut reader, env);
         let other =
             OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: super::cloud::variables() };

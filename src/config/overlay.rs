@@ -31,7 +31,8 @@ pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
-const ONLY_EXEMPT: &str = "stays in effect because an earlier version accepted it, but a new document would be rejected";
+const ONLY_EXEMPT: &str =
+    "stays in effect because an earlier version accepted it, but a new document would be rejected";
 
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.

@@ -66,7 +66,8 @@ pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
                 Ok(LockHolder::Process(pid)) => pid,
                 _ => None,
             });
-            let page = |path| local_process::get_as(known.token.as_deref(), known.listen, path).unwrap_or_else(|e| e + "\n");
+            let page =
+                |path| local_process::get_as(known.token.as_deref(), known.listen, path).unwrap_or_else(|e| e + "\n");
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
             parts.push(part("status.json", "status of the running process", page("/v1/status")));
             parts.push(part("metrics.txt", "metrics of the running process", page("/metrics")));

@@ -125,7 +125,8 @@ impl ControlState {
         let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
         let claim = UnverifiedReport::parse(payload);
         let report = claim.as_ref().map_or(payload, |claim| claim.report);
-        let mut report: GatewayReport = tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
+        let mut report: GatewayReport =
+            tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
         if !is_node(&report.node) || key.is_some_and(|key| key != report.node) {
             return Err(ReportRejection::Unreadable);
         }

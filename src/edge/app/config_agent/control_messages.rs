@@ -165,7 +165,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
         // between.
         self.assign_models(number, assignment.models).await?;
-        self.write_to_store("the assignment", move |store| store.save_exempt().and_then(|()| store.save_accepted(&accepted))).await?;
+        self.write_to_store("the assignment", move |store| {
+            store.save_exempt().and_then(|()| store.save_accepted(&accepted))
+        })
+        .await?;
         self.inbox.set_accepted(accepted);
         let digest = document.as_ref().map(|document| document.sha256.bytes());
         tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
@@ -204,7 +207,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
 /// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
 /// refer only to files that exist and that the local configuration allows.
-fn validate_document<G: Reconfigurable>(local: &LocalConfig, store: &ConfigStore, text: &[u8], now: &Uplink) -> Result<(), String> {
+fn validate_document<G: Reconfigurable>(
+    local: &LocalConfig,
+    store: &ConfigStore,
+    text: &[u8],
+    now: &Uplink,
+) -> Result<(), String> {
     let overlaid = store::overlay(local, store.slots(), text)?;
     let changes = Changes::between(local.config(), &overlaid.config);
     if !changes.needs_restart.is_empty() {

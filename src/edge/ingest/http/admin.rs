@@ -306,7 +306,9 @@ fn status(shared: &ServerState) -> FullResponse {
             identity: gateway.authenticator.status(),
             tls: gateway.tls.as_ref().map(ServerTls::status),
             downlink: gateway.downlink.snapshot(),
-            warnings: failing_journals(shared).map(|(what, why)| format!("the journal of {what} is failing: {why}")).collect(),
+            warnings: failing_journals(shared)
+                .map(|(what, why)| format!("the journal of {what} is failing: {why}"))
+                .collect(),
             refused: refusals::summaries(),
             limits: Limits {
                 connections_max: http.max_connections,

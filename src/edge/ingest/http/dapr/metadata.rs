@@ -22,8 +22,13 @@ pub fn health(shared: &ServerState) -> Result<FullResponse, DaprError> {
 
 /// Handles `GET /v1.0/healthz/outbound`, which succeeds while both pub/sub and the state store work.
 pub fn outbound(shared: &ServerState) -> Result<FullResponse, DaprError> {
-    let journal =
-        || shared.gateway.state.failure().map(|_| "the journal of the state store is failing; see /v1/status for the reason".to_owned());
+    let journal = || {
+        shared
+            .gateway
+            .state
+            .failure()
+            .map(|_| "the journal of the state store is failing; see /v1/status for the reason".to_owned())
+    };
     match admin::not_ready(shared).or_else(journal) {
         None => Ok(no_content()),
         Some(reason) => {
