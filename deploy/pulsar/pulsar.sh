@@ -561,11 +561,10 @@ launch() {
   fi
   # Detach from the session, terminal and locks, so that Pulsar outlives this script and the calling shell or CI step.
   setsid nohup "$java" "${args[@]}" >"$dir/logs/console.log" 2>&1 </dev/null 8>&- 9>&- &
-  local started=$! end=$((SECONDS + wait_seconds))
+  started=$!
   printf '%s\n' "$started" >"$dir/pid"
-  # Until it execs Java, the process has this script's arguments and is not recognized. This can take a while on a busy machine.
-  while ! running_pid >/dev/null && alive "$started" && ((SECONDS < end)); do sleep 0.02; done
 }
+started=''
 
 port_taken() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
@@ -633,7 +632,8 @@ fail_start() { # reason
 
 wait_ready() {
   local end=$((SECONDS + wait_seconds)) reason='no answer yet'
-  while running_pid >/dev/null; do
+  # running_pid recognizes a process by its arguments. A new process has the script's at first, and none during each exec.
+  while running_pid >/dev/null || { [[ -n $started ]] && alive "$started"; }; do
     reason=$(not_ready_because)
     [[ -n $reason ]] || return 0
     ((SECONDS < end)) || fail_start "not ready after $wait_seconds s: $reason"
