@@ -44,6 +44,7 @@ start() {
     while IFS= read -r line; do export "${line//\"/}"; done <"$ROOT$(setting EnvironmentFile | sed s/^-//)"
     cd "$ROOT$(setting WorkingDirectory)" || exit
     while :; do
+      touch "$m/$name.log" && wc -l <"$m/$name.log" >"$m/$name.lines"
       "${command[@]}" >>"$m/$name.log" 2>&1 &
       echo $! >"$m/$name.child"
       wait $!; code=$?
@@ -61,6 +62,8 @@ stop() {
   rm -f "$m/$name.loop" "$m/$name.child"
 }
 active() { [ -e "$m/$name.loop" ] && kill -0 "$(cat "$m/$name.loop")" 2>/dev/null; }
+# With Type=notify, a process that exits before it is ready is never active. The program logs "started" when it is ready.
+ready() { [ -e "$m/$name.child" ] && tail -n "+$(($(cat "$m/$name.lines") + 1))" "$m/$name.log" | grep -Eq '(edge|cloud) started'; }
 case $order in
   daemon-reload) rm -f "$m"/*.service; cp "$units"/*.service "$m/" 2>/dev/null; : ;;
   enable) touch "$m/$name.enabled" ;;
@@ -72,7 +75,7 @@ case $order in
   is-active)
     if [ ! -e "$m/$name.loop" ]; then echo inactive; exit 3
     elif ! active; then echo failed; exit 3
-    elif [ -e "$m/$name.child" ]; then echo active
+    elif ready; then echo active
     else echo activating; exit 3
     fi ;;
   show) name=$4; cat "$m/$name.child" 2>/dev/null || echo 0 ;;
