@@ -1,6 +1,6 @@
 //! The `tidegate` command line, with one module per command.
 
-/// Replaces the standard macro in this crate, so that no message can control the terminal.
+/// Shadows the standard macro in this crate and escapes control characters in every message.
 macro_rules! eprintln {
     ($($argument:tt)+) => { $crate::terminal::print_error(&(format!($($argument)+) + "\n")) };
 }
@@ -294,7 +294,7 @@ fn service_env(config: Option<&Path>) -> Env {
     env
 }
 
-/// Gives up root's rights to files until the guard is dropped, if another user owns `data_dir`.
+/// When run as root, accesses files as the owner of `data_dir` until the guard is dropped.
 fn act_as_service(data_dir: &Path) -> Result<UserGuard, CliError> {
     let dir = data_dir.display();
     let guard = service_user::act_as_owner(data_dir).map_err(|e| CliError::usage(format!("{dir}: {e}")))?;

@@ -1,4 +1,4 @@
-//! Output that may reach a terminal. Devices and gateways choose much of it, so it must not control that terminal.
+//! Escapes control characters in output, because much of it comes from devices and gateways.
 
 use std::io::{self, IsTerminal as _, Write};
 

@@ -40,7 +40,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
 
 /// Warns if other machines can reach the API, and the configuration does not say who may read or has no certificate.
 ///
-/// These are no errors, because a cloud that does not start after an upgrade stores no events.
+/// These are only warnings, because a cloud that refused to start after an upgrade would store no events.
 fn exposure(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     let (address, listen) = (config.http.listen, KeyPath::of::<Http>("listen"));
     if address.ip().to_canonical().is_loopback() {

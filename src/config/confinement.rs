@@ -1,8 +1,8 @@
 //! Confines a pushed document to the files that the local configuration names, and keeps the gateway's secrets from
 //! servers that the document chooses. [pure]
 //!
-//! The rules name no key. A key's value type says what its value refers to (`ValueType::resources`), so they also cover
-//! every key that is added later.
+//! The rules depend on value types (`ValueType::resources`), not on key names, so they also cover keys that are added
+//! later.
 
 use std::path::PathBuf;
 
@@ -14,11 +14,11 @@ use super::value_types::quoted;
 /// Something outside the configuration that a value refers to, or a secret within it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Resource {
-    /// A file or directory whose content is not secret, or never leaves the gateway.
+    /// A file or directory whose content is not sent to any server as a credential.
     File(PathBuf),
-    /// A file whose content is sent to the servers of the same table.
+    /// A file with a credential for the servers that the same TOML table names.
     SecretFile(PathBuf),
-    /// A token or password that is sent to the servers of the same table.
+    /// An inline token or password for the servers that the same TOML table names.
     Secret,
     /// A server that the gateway connects to, as `scheme://host:port`.
     Server(String),

@@ -38,7 +38,8 @@ impl Drop for UserGuard {
     }
 }
 
-/// Uses files as the owner of `path`, or of its nearest parent that exists. Has no effect unless root runs the process.
+/// Accesses files as the owner of `path`, or of its nearest existing parent. Has no effect unless the process runs as
+/// root.
 ///
 /// If another user's link is on the way, that user counts as the owner. Fails if the process may not change its user.
 pub fn act_as_owner(path: &Path) -> io::Result<UserGuard> {
@@ -55,7 +56,7 @@ pub fn has_foreign_link(path: &Path) -> bool {
     foreign_link(path).is_some()
 }
 
-/// Takes root's rights back, for code that follows no link to a file's content.
+/// Temporarily restores file access as root. Use it only in code that does not read or write through links.
 pub fn act_as_root() -> UserGuard {
     UserGuard { earlier: is_root().then(|| native::set_file_user(0, 0)), _not_send: PhantomData }
 }
@@ -109,7 +110,7 @@ fn act_as(entry: &Metadata) -> io::Result<UserGuard> {
     }
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     let listed = groups_of(uid, &read("/etc/passwd"), &read("/etc/group"));
-    // A container's user is not listed. Root's group would give it more than it has.
+    // A container's user may be missing from /etc/passwd. Never fall back to group 0, which would grant extra access.
     let groups = listed.unwrap_or_else(|| vec![if entry.gid() == 0 { uid } else { entry.gid() }]);
     let denied = || {
         let text = format!("root may not act as the owner, user {uid}; run this command with sudo -u '#{uid}'");

@@ -122,7 +122,8 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     })
 }
 
-/// Checks the directories of the file sinks, or else that of the models, and the files that the configuration names.
+/// Checks the directories of the file sinks and the files that the configuration names. Without a file sink, checks the
+/// models directory instead.
 fn file_permissions(config: &CloudConfig) -> Check {
     let sink_dir = |sink: &Sink| if let Sink::Files(files) = sink { Some(files.dir.clone()) } else { None };
     let mut dirs: Vec<_> = config.sinks.iter().filter_map(sink_dir).collect();

@@ -12,7 +12,7 @@ use tidegate_common::sys::text::escape;
 
 const NAME: &str = "limits";
 
-/// Age in seconds from which a refusal no longer causes a warning. A day covers loads that recur every night.
+/// Refusals older than this many seconds cause no warning. A day covers loads that recur every night.
 const RECENT_S: u64 = 24 * 3600;
 
 /// Maximum size of the file with the refusals, which is about 1 KiB per limit.

@@ -157,7 +157,7 @@ pub fn examine(target: &Target) -> Report {
     }
 }
 
-/// Gives up root's rights to files, if another user owns one of the directories that the service writes to.
+/// Switches file access from root to the service user, if that user owns a directory that the service writes to.
 fn act_as_service_of(loaded: &LoadedConfig) -> Result<UserGuard, CliError> {
     let config = match loaded {
         LoadedConfig::Edge(local) => return act_as_service(&local.config().node.data_dir),

@@ -146,7 +146,7 @@ fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
     if let Some(component) = stopped {
         let who = name(user.uid);
         let what = format!("{key} {path}: the service's user {who} cannot read {}", component.display());
-        // The service may have made the link in order to get this advice.
+        // A compromised service could have planted the link to trick root into changing its target.
         let remedy = match service_user::has_foreign_link(&file.path) {
             true => format!("check who made the link in {path}, and replace it with the file"),
             false => format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display()),

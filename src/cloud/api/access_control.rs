@@ -48,7 +48,8 @@ struct Inner {
     is_encrypted: bool,
     guesses: Mutex<LoginThrottle>,
     requests: Mutex<Box<[TokenBucket]>>,
-    /// The hashes of recent credentials, each in the slot that it selects. The lowest bit is set for a valid one.
+    /// A hash table of recently checked credentials. Each entry is a hash whose lowest bit is 1 if the credential was
+    /// valid.
     verdicts: Box<[AtomicU64]>,
     hashes: RandomState,
     file_log: LogThrottle,
@@ -200,7 +201,7 @@ impl AccessControl {
         }
     }
 
-    /// Returns the slot in `verdicts` for the request's credential, and the credential's hash without the lowest bit.
+    /// Returns the entry in `verdicts` for the request's credential, and its hash with the validity bit cleared.
     fn verdict_slot(&self, request: &Request) -> (&AtomicU64, u64) {
         let hash = self.0.hashes.hash_one((request.headers.get(header::AUTHORIZATION), request.peer.certificate));
         (&self.0.verdicts[(hash % BUCKETS) as usize], hash & !1)

@@ -31,10 +31,10 @@ const CLIENTS_MAX: usize = 8;
 /// Maximum length of a client's description, in bytes. Clients choose their own MQTT client IDs.
 const CLIENT_BYTES_MAX: usize = 128;
 
-/// Interval at which a limit that is new in the summaries reaches the file.
+/// Maximum delay before the first refusal for a limit is written to the file.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Interval at which new counts reach the file. It is long, so that a lasting flood does not wear out a flash disk.
+/// Interval for writing updated counts. It is long, so that a sustained flood does not wear out flash storage.
 const REWRITE_EVERY: Duration = Duration::from_secs(60);
 
 /// One tally per limit, in the order of [`Limit::ALL`].
@@ -120,7 +120,7 @@ pub fn start(tasks: &Tasks, side: Side, dir: &Path, metrics: &Metrics) {
 }
 
 async fn maintain_file(path: PathBuf) {
-    // The file of an earlier process describes limits that may have changed. If it stays, it ages out.
+    // Delete the file of the previous run, whose limits may have changed. If that fails, `doctor` ignores old entries.
     let _ = files::remove_if_exists(&path);
     let (mut written, mut written_at) = ((0, 0), Instant::now());
     loop {

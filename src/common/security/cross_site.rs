@@ -40,10 +40,10 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".local", ".home.arpa", ".inte
 /// Content types that a page may post to another site without a CORS preflight (Fetch Standard §2.2.2).
 const FORM_TYPES: [&str; 4] = ["", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data"];
 
-/// Maximum length of a DNS name in bytes. Errors quote no more of a header.
+/// Maximum length of a DNS name in bytes. Error messages truncate a host name to this length.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The reason why a request is taken for that of another site's page.
+/// The reason why a request is rejected as cross-site.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CrossSiteError {
     #[error(
@@ -124,8 +124,8 @@ impl RequestSource<'_> {
 
     /// Returns whether the request comes from this machine and shows no sign of a proxy.
     ///
-    /// A proxy need not add a header. It may still forward its public name, without a port because it listens on the
-    /// default one. The addresses in a proxy's headers are never believed.
+    /// A proxy that adds no header can still be recognized by `Host`: a public DNS name without a port. The client
+    /// addresses in proxy headers are never trusted.
     pub fn is_local(&self) -> bool {
         self.peer.to_canonical().is_loopback()
             && !self.has_proxy_header()
@@ -144,11 +144,11 @@ impl RequestSource<'_> {
     fn is_from_other_site(&self) -> bool {
         let site = self.text(&FETCH_SITE);
         if site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
-            // The page with a link cannot read what the link opens.
+            // Following a link is safe, because the linking page cannot read the response.
             let is_link = self.text(&FETCH_MODE) == Some("navigate") && self.text(&FETCH_DEST) == Some("document");
             return !(is_link && self.is_read());
         }
-        // A proxy that ends TLS may rewrite `Host`, so the browser's own verdict comes first.
+        // A proxy that terminates TLS may rewrite `Host`, so `Sec-Fetch-Site` takes precedence.
         let is_confirmed = site.is_some() && self.has_https_origin();
         !is_confirmed && self.page_host().is_some_and(|page| !page.eq_ignore_ascii_case(self.host()))
     }
@@ -156,7 +156,8 @@ impl RequestSource<'_> {
     /// Returns whether a GET without `Origin` must use a known host name.
     fn is_suspect_read(&self, audience: Audience, allowed_hosts: &[String]) -> bool {
         if self.headers.contains_key(&FETCH_SITE) {
-            // Browsers send this header only over HTTPS and to localhost. Without a port, a proxy has ended the TLS.
+            // Browsers send this header only over HTTPS and to localhost. A `Host` without a port means that a proxy
+            // terminated TLS.
             return self.has_port();
         }
         if self.has_browser_headers() {
@@ -223,7 +224,7 @@ impl RequestSource<'_> {
         self.host().rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'))
     }
 
-    /// Returns the value of a header. A value that is not ASCII becomes a name that nothing trusts.
+    /// Returns the value of a header. A non-ASCII value is replaced by an invalid host name, so that checks fail.
     fn text(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap_or("not-ascii.invalid"))
     }

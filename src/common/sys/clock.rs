@@ -37,14 +37,14 @@ pub struct LocalTime {
 #[derive(Clone, Debug)]
 pub struct Clock(Source, Arc<PastTimes>);
 
-/// Times that are known to have passed, in Unix milliseconds. They decide about expiry when the wall clock goes back.
+/// Lower bounds for the current time, in Unix milliseconds. Expiry checks use them when the wall clock jumps back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownTime {
     /// The last plausible time of this machine's clock, plus the running time since.
     pub own_ms: i64,
-    /// Like `own_ms`, but a signed time also advances it until the clock is set.
+    /// Like `own_ms`, but while the clock is not set, the timestamp of a signed command can also advance it.
     pub estimate_ms: i64,
-    /// The latest time that both a signature and the clock have confirmed.
+    /// The newest timestamp of a signed command, capped at the wall clock time when it arrived.
     pub confirmed_ms: i64,
 }
 

@@ -16,7 +16,7 @@ const FILE_BYTES_MAX: u64 = 64;
 /// Interval for checking whether the clock has been set or a signed time has arrived.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Distance from the saved time at which the file is written again. It is long in order to limit SD card wear.
+/// How far the time must move before it is saved again. The interval is long to limit SD card wear.
 const SAVE_AFTER_MS: u64 = 600_000;
 
 /// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible time.

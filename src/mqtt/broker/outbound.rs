@@ -43,8 +43,8 @@ impl Broker {
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.has_alias_capacity = has_alias_capacity;
             if std::mem::take(&mut connection.has_reassigned_qos_2) {
-                // A record makes these packets wait for the disk. Otherwise a power failure could restore the message
-                // in the former member's queue, and two members would get it [MQTT-4.8.2-5].
+                // Adding a record holds these packets back until the journal is synced. Otherwise a power failure could
+                // restore the message in the former member's queue, and two members would get it [MQTT-4.8.2-5].
                 effects.records.push(BrokerRecord::Time(now));
             }
         }

@@ -479,7 +479,7 @@ impl Connection {
         }
         match self.frames.next(&mut self.input) {
             Ok(Some(Frame::Migrated(notice))) => {
-                // The token is the first thing that the successor gets, so only its certificate can vouch for it.
+                // The client sends its token as soon as it connects, so the new cluster must first be verified by TLS.
                 let needs_tls = self.is_tls || self.credentials != Credentials::None;
                 return Poll::Ready(Event::Lost(notice.into_error(&self.broker, needs_tls)));
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::line::Line;
 use crate::sys::token_bucket::TokenBucket;
 
-/// Refill rate of the buckets, whose tokens are milliseconds.
+/// Refill rate of the token buckets. One token stands for one millisecond.
 const MS_PER_SECOND: u64 = 1000;
 
 /// Returns how many lines a call site may write at once, and the milliseconds per line after that.
@@ -37,7 +37,7 @@ impl CallSite {
     }
 }
 
-/// The state of each call site that has logged. The program's code bounds their number.
+/// One rate limiter per log statement. The map is bounded by the number of log statements in the program.
 pub struct RateLimit<Id>(HashMap<Id, CallSite>);
 
 impl<Id: Hash + Eq> RateLimit<Id> {
@@ -45,7 +45,8 @@ impl<Id: Hash + Eq> RateLimit<Id> {
         Self(HashMap::new())
     }
 
-    /// Returns `line` if it may be written now. Otherwise it replaces the waiting line of its call site.
+    /// Returns `line` if its call site is within the rate limit. Otherwise holds it back, and drops the line held
+    /// before.
     pub fn admit(&mut self, id: Id, mut line: Line, now: Duration) -> Option<Line> {
         let site = self.0.entry(id).or_insert_with(|| {
             let (burst, line_ms) = limit(line.level);

@@ -178,8 +178,8 @@ impl ConfigStore {
         self.replace("accepted", &serde_json::to_vec(accepted)?)
     }
 
-    /// Fixes the list of documents that an earlier version accepted, unless that was done before. Call it before a new
-    /// document is stored, which would otherwise count as one of them.
+    /// Records, once, which documents an earlier version accepted. Call it before storing a new document, which would
+    /// otherwise be recorded too.
     pub fn save_exempt(&self) -> io::Result<()> {
         if saved_exempt(&self.slots).is_some() {
             return Ok(());

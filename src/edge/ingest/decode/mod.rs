@@ -58,7 +58,7 @@ pub struct Context {
     pub input: Input,
 }
 
-/// The way by which events arrive. It decides what happens to the attributes that only the gateway sets.
+/// Where events come from. This determines how a sender's use of the gateway's own attributes is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The attributes are renamed.

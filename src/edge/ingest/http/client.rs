@@ -164,7 +164,7 @@ fn warn_of_proxy() {
     });
 }
 
-/// Shows the client to the operator: its last identity, or else its address.
+/// Formats the client for logs: its last authenticated name, or else its address.
 impl std::fmt::Display for ClientAuth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &*self.cached.lock().unwrap_or_else(PoisonError::into_inner) {

@@ -202,8 +202,8 @@ async fn handle_request(
 /// Liveness, readiness and the static files of the status page are public.
 const OPERATOR_PATHS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
 
-/// Checks who may read an admin route. The status page and the API description are the same on every gateway, and a
-/// browser must load the page before its user can enter a token.
+/// Authorizes a request for an admin route. The status page and the API description are public: they hold no data, and
+/// users enter their token on that page.
 async fn authorize_admin(caller: &ClientAuth, request: &Request<Incoming>) -> Result<(), Rejection> {
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
     match operator_path(path) {

@@ -32,10 +32,10 @@ const ADDRESS_QUEUES: usize = 256;
 /// Retry delay for a login that found the hashing queue full.
 const BUSY_WAIT: Duration = Duration::from_secs(5);
 
-/// Number of measured hash durations that the checks of unknown names choose from.
+/// Number of recent hash durations to keep. A login with an unknown name sleeps for one of them.
 const SAMPLES: usize = 8;
 
-/// Age of the newest measurement at which an unknown name is hashed again, so that the durations follow the load.
+/// Maximum age of the newest duration. After that, an unknown name is really hashed, so that durations track the load.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]

@@ -218,7 +218,8 @@ impl Identity {
         &self.0.name
     }
 
-    /// Returns `true` if the client showed no valid credential. The local token has no name either, but is one.
+    /// Returns `true` if the client presented no valid credential. The local token counts as a credential, although it
+    /// has no name.
     pub fn is_anonymous(&self) -> bool {
         self.0.name.is_empty() && (!self.0.operator || self.0.policy.everyone_is_operator())
     }

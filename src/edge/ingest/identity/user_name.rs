@@ -34,7 +34,7 @@ impl Authenticator {
         } else if is_token(client_id) || mask_tokens(client_id) != client_id || secret.is_some_and(is_token) {
             Some(format!("token-{}", to_hex(&secrets::token_hash(client_id.as_bytes())[..8])))
         } else {
-            // A hash would let its readers guess the password.
+            // Do not use a hash here: anyone who reads the log could crack a weak password offline.
             secret.map(|password| client_id.replace(password, &format!("{device}-password")))
         }
     }

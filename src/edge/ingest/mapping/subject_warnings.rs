@@ -7,7 +7,7 @@ use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{IdentityMode, Mapping, UnmappedPolicy};
 use tidegate_config::filter::level_named;
 
-/// The topics that name their device without any mapping.
+/// The default topic layout, in which the `{device}` level is the subject without any `[[mapping]]`.
 const DEFAULT_TOPIC: &str = "devices/{device}/#";
 
 /// Maximum number of warnings. A devices file may repeat the same permissions thousands of times.

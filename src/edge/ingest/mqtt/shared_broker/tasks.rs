@@ -251,8 +251,8 @@ impl WillForwarder {
     }
 }
 
-/// Returns how many of the next wills fit [`DECODED_BYTES_MAX`] together, given the bytes by which each can grow. The
-/// queue's memory budget covers only their undecoded size.
+/// Returns how many wills can be decoded in one batch within [`DECODED_BYTES_MAX`], given the maximum growth of each.
+/// The queue's memory budget covers only their undecoded size.
 fn decodable_at_once(growths: impl Iterator<Item = usize>) -> usize {
     let mut total = 0;
     let fitting = growths.take_while(|bytes| {
