@@ -9,7 +9,7 @@ usage() {
 usage: deploy/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--with cross|packages|here] [--dir DIR]
 
 Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
-the right architecture, and prints its size.
+the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
 
   --edge         gateway only, without "tidegate cloud" (smaller)
   --inference    include event scoring with models (larger; see docs/inference.md)
@@ -45,6 +45,8 @@ case $target in
   aarch64) with=${with:-packages} machine=AArch64 triple=aarch64-unknown-linux-gnu ;;
   armv7) with=${with:-packages} machine=ARM triple=armv7-unknown-linux-gnueabihf ;;
 esac
+# Cargo would use RUSTFLAGS instead of the flags below, and the binary would not be static. A wrapper may belong to another Rust.
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
 # Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
 flags='-C target-feature=+crt-static -C relocation-model=static'
 # Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
@@ -54,6 +56,8 @@ small='-C llvm-args=-inlinehint-threshold=100'
 # Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
 export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
 build=(build --locked --release --bin tidegate "${features[@]}")
+linker=cc
+need python3=python3
 
 case $with in
   cross)
@@ -70,6 +74,7 @@ case $with in
     ;;
   packages)
     need protoc=protobuf-compiler cc=build-essential readelf=binutils
+    need_package ca-certificates # cargo needs them for downloads, but its package only recommends them
     [ -x /usr/bin/rustc ] && [ -x /usr/bin/cargo ] || need_package rustc-web cargo-web
     # Not installed automatically: this removes Debian's regular rustc and cargo, which may be in use.
     need_new_rust /usr/bin/cargo 'apt-get install rustc-web cargo-web (as root; it removes rustc and cargo)'
@@ -91,10 +96,11 @@ case $with in
         fi
         need_package libstd-rust-web-dev:$architecture
       fi
-      export "${variable}_LINKER=$compiler-gcc"
+      linker=$compiler-gcc
+      export "${variable}_LINKER=$linker"
     fi
     # Use absolute paths, because another Rust may be first in PATH. A different rustc version needs its own target directory.
-    export RUSTC=/usr/bin/rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/packages
+    export CARGO=/usr/bin/cargo RUSTC=/usr/bin/rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/packages
     env "${variable}_RUSTFLAGS=$flags $small" /usr/bin/cargo "${build[@]}" --target $triple
     ;;
   *) fail "--with must be cross, packages or here, not $with" 64 ;;
@@ -105,4 +111,5 @@ readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built was not built
 if readelf -d "$built" | grep -q NEEDED || readelf -l "$built" | grep -q INTERP; then fail "$built is not static"; fi
 mkdir -p "$dir"
 cp "$built" "$dir/tidegate-$target"
+deploy/sbom.py "$built" "$triple" "$linker" "${features[@]}" >"$dir/tidegate-$target.cdx.json"
 echo "$dir/tidegate-$target: $(stat -c %s "$dir/tidegate-$target") bytes, static"

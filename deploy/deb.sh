@@ -2,18 +2,20 @@
 # Builds the Debian package described by [package.metadata.deb] in Cargo.toml from a prebuilt binary. Uses dpkg-deb instead of
 # cargo-deb, and also works for other architectures.
 # usage: deploy/deb.sh --binary FILE [--arch amd64|arm64|armhf] [--version VERSION] [--out DIR]    (defaults: this machine, Cargo.toml, .)
+#        [--runner COMMAND]    (an emulator for the binary, such as qemu-aarch64-static)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
 need dpkg-deb=dpkg python3=python3 readelf=binutils
-binary='' arch=$(dpkg --print-architecture) version='' out=.
+binary='' arch=$(dpkg --print-architecture) version='' out=. runner=env
 while [ $# -gt 0 ]; do
-  [ $# -ge 2 ] || { sed -n 2,4p "$0" >&2; exit 64; }
+  [ $# -ge 2 ] || { sed -n 2,5p "$0" >&2; exit 64; }
   case $1 in
     --binary) binary=$2 ;;
     --arch) arch=$2 ;;
     --version) version=$2 ;;
     --out) out=$2 ;;
+    --runner) runner=$2 ;;
     *) echo "unknown option $1" >&2; exit 64 ;;
   esac
   shift 2
@@ -65,10 +67,10 @@ for script in glob.glob(deb["maintainer-scripts"] + "*"):
     shutil.copyfile(script, to)
     to.chmod(0o755)
 PYTHON
-# The binary generates its completions and man pages, which fails if it is for another architecture.
+# The binary generates its completions and man pages, which fails if it is for another architecture and has no runner.
 words=$work/usr/share/bash-completion/completions pages=$work/usr/share/man/man1
 mkdir -p "$words" "$pages"
-if "$binary" completions bash >"$words/tidegate" 2>/dev/null && "$binary" man "$pages" >/dev/null; then
+if "$runner" "$binary" completions bash >"$words/tidegate" 2>/dev/null && "$runner" "$binary" man "$pages" >/dev/null; then
   gzip -9n "$pages"/*.1
 else
   rm -rf "$work/usr/share/bash-completion" "$work/usr/share/man"

@@ -10,7 +10,8 @@ EXIT_BACK=75    # the new binary did not become ready; the previous one was rest
 
 usage() {
   cat <<'HELP'
-usage: install.sh --role edge|cloud --binary FILE [options]     install or upgrade
+usage: install.sh --role edge|cloud --binary FILE [options]     install or upgrade a binary that you built
+       install.sh --role edge|cloud --release FILE [options]    install or upgrade a downloaded release
        install.sh --role edge|cloud --rollback [options]        restore the previous binary
        install.sh --role edge|cloud --uninstall [--purge]       uninstall; keeps data and configuration unless --purge
 
@@ -19,6 +20,7 @@ Running it again changes only what differs. An existing configuration is never m
 
   --role edge|cloud   edge: a gateway between devices and Pulsar; cloud: the cloud side
   --binary FILE       the tidegate binary to install
+  --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; it must match the file SHA256SUMS in the same directory
   --root DIR          install under DIR, for packages and images; creates no user and starts nothing
   --prefix DIR        install the binary in DIR/bin (default: /usr/local)
   --service NAME      systemd, openrc or none (default: detected)
@@ -56,13 +58,14 @@ fail() { warn "$*"; exit $EXIT_FAILED; }
 
 # --- arguments
 
-role='' binary='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge=
+role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge=
 while [ $# -gt 0 ]; do
   case $1 in
-    --role | --binary | --root | --prefix | --service | --wait)
+    --role | --binary | --release | --root | --prefix | --service | --wait)
       [ $# -ge 2 ] || refuse "$1 needs a value; see install.sh --help"
       case $1 in
-        --role) role=$2 ;; --binary) binary=$2 ;; --root) root=${2%/} ;; --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;;
+        --role) role=$2 ;; --binary) binary=$2 ;; --release) release=$2 ;; --root) root=${2%/} ;;
+        --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;;
       esac
       shift ;;
     --start) start=1 ;;
@@ -80,6 +83,7 @@ case $service in '' | systemd | openrc | none) ;; *) refuse "--service must be s
 case $wait in '' | *[!0-9]*) refuse "--wait must be a number of seconds, not $wait" ;; esac
 case $prefix in /*) ;; *) refuse "--prefix must be an absolute path" ;; esac
 [ -z "$purge" ] || [ $action = uninstall ] || refuse "--purge requires --uninstall"
+[ -z "$binary" ] || [ -z "$release" ] || refuse "--binary and --release exclude each other; use one of them"
 if [ -n "$root" ]; then
   [ -d "$root" ] || refuse "--root $root: no such directory"
   root=$(cd "$root" && pwd)
@@ -300,6 +304,8 @@ make_help() {
 # Installs the service file. Returns 0 if it changed.
 make_unit() {
   [ -n "$unit" ] || return 1
+  # A rollback keeps the service file, so it needs no files beside this script.
+  [ $action != rollback ] || [ $fresh = 1 ] || return 1
   case $service in systemd) from=$here/systemd/$name.service mode=0644 ;; openrc) from=$here/openrc/$name mode=0755 ;; esac
   [ -r "$from" ] || fail "$from is missing; unpack the whole release"
   scratch=$(mktemp)
@@ -337,6 +343,24 @@ try_program() {
     2) refuse "$1 does not accept $config, nothing was changed:
 $why" ;;
   esac
+}
+
+# Verifies and unpacks the release. Its binary, service files and examples are then installed.
+unpack_release() {
+  sums=$(dirname "$release")/SHA256SUMS
+  for file in "$release" "$sums"; do
+    [ -f "$file" ] || refuse "$file: no such file; download the archive and SHA256SUMS into one directory"
+  done
+  sum=$(sha256sum <"$release") || refuse "cannot compute the checksum of $release; check that it is readable and sha256sum is installed"
+  grep -Fqx "${sum%% *}  ${release##*/}" "$sums" ||
+    refuse "$release does not match $sums, nothing was changed; download both from the same release again, and keep their names"
+  # Not /tmp, which may use memory that a small gateway cannot spare.
+  unpacked=$(mktemp -d "${TMPDIR:-/var/tmp}/tidegate.XXXXXX") || refuse "cannot create a temporary directory; set TMPDIR"
+  trap 'rm -rf "$unpacked"' EXIT
+  tar -xzf - -C "$unpacked" <"$release" || refuse "cannot unpack $release into $unpacked; use a .tar.gz file, and check the free space"
+  top=$unpacked/$(basename "$release" .tar.gz)
+  binary=$top/tidegate here=$top/deploy
+  [ -f "$binary" ] || refuse "$release is not the archive of a release; use tidegate-VERSION-TARGET.tar.gz"
 }
 
 # --- install, upgrade, rollback
@@ -484,7 +508,9 @@ uninstall() {
 
 case $action in
   install)
-    [ -n "$binary" ] || refuse "missing --binary FILE; specify the binary to install"
+    [ -z "$release" ] || unpack_release
+    [ -n "$binary" ] || refuse "missing --binary FILE or --release FILE; specify what to install"
+    [ -z "$unit" ] || [ -d "$here/$service" ] || refuse "$here/$service is missing; use --release FILE, or the install.sh in the repository"
     install ;;
   rollback) rollback ;;
   uninstall) uninstall ;;

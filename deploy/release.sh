@@ -1,0 +1,117 @@
+#!/usr/bin/env bash
+# Makes all files of a release in one run. See `deploy/release.sh --help`.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. deploy/need.sh
+
+usage() {
+  cat <<'HELP'
+usage: deploy/release.sh [aarch64] [armv7] [x86_64] [--out DIR] [--programs DIR] [--with HOW] [--tag TAG]
+
+Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
+
+  tidegate-VERSION-TARGET.tar.gz          the static program, service files, example configuration and guides
+  tidegate_VERSION-1_ARCHITECTURE.deb     the Debian package
+  tidegate-VERSION-TARGET-rootfs.tar.gz   the root file system of the container image, for "docker import"
+  tidegate-VERSION-TARGET.cdx.json        the bill of materials, in CycloneDX format
+  install.sh, SHA256SUMS                  the installer, and the checksums of all other files
+
+  --out DIR        where to write them; must be new or empty (default: dist/release)
+  --programs DIR   do not build; package the programs that deploy/build.sh wrote to DIR
+  --with HOW       passed to deploy/build.sh (default: packages, which needs Debian 12 on x86-64)
+  --tag TAG        stop unless TAG is "v" and the version in Cargo.toml
+
+Each program is started once, under qemu if it is for another architecture. The same programs, source and tools give the same
+files, byte for byte. Their timestamps are SOURCE_DATE_EPOCH (default: the time of the last commit).
+HELP
+}
+
+fail() { echo "release.sh: $1" >&2; exit "${2:-1}"; }
+
+targets=() out=dist/release programs='' with=packages tag=''
+while [ $# -gt 0 ]; do
+  case $1 in
+    -h|--help) usage; exit 0 ;;
+    aarch64|armv7|x86_64) targets+=("$1") ;;
+    --out|--programs|--with|--tag)
+      [ -n "${2:-}" ] || fail "$1 needs a value; see deploy/release.sh --help" 64
+      printf -v "${1#--}" %s "$2"
+      shift ;;
+    *) usage >&2; exit 64 ;;
+  esac
+  shift
+done
+[ ${#targets[@]} -gt 0 ] || targets=(aarch64 armv7 x86_64)
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
+[ -z "$tag" ] || [ "$tag" = "v$version" ] || fail "the tag is $tag, but Cargo.toml has version $version; change one of them" 64
+[ -z "$(ls -A "$out" 2>/dev/null)" ] || fail "$out is not empty; delete it or choose another --out" 64
+[ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) ||
+  fail 'the time of the last commit is unknown; set SOURCE_DATE_EPOCH' 64
+# Ubuntu's dpkg-deb would use zstd, which Debian 11 cannot unpack.
+export SOURCE_DATE_EPOCH LC_ALL=C DPKG_DEB_COMPRESSOR_TYPE=${DPKG_DEB_COMPRESSOR_TYPE:-xz}
+umask 022
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir "$work/out"
+
+# TARGET: prints the command that runs the target's programs on this machine.
+runner() { if [ "$1" = "$(uname -m)" ]; then echo env; else echo "qemu-${1/armv7/arm}-static"; fi; }
+
+# OWNER TAR-ARGUMENT…: runs tar so that the archive does not depend on the user, the clock or the order of files on disk.
+pack() {
+  tar --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --mode=u=rwX,go=rX,a-s --numeric-owner --owner="$1" --group="$1" "${@:2}"
+}
+
+check_program() { # TARGET PROGRAM
+  local file printed
+  for file in "$2" "$2.cdx.json"; do
+    [ -f "$file" ] || fail "$file is missing; run deploy/build.sh $1 --dir $programs"
+  done
+  # build.sh writes the bill of materials only for a static program of the right architecture.
+  grep -q "\"$(sha256sum <"$2" | cut -d ' ' -f 1)\"" "$2.cdx.json" ||
+    fail "$2.cdx.json describes another program; run deploy/build.sh $1 --dir $programs"
+  printed=$("$(runner "$1")" "$2" --version) || fail "$2 does not start; build it again"
+  [ "$printed" = "tidegate $version" ] || fail "$2 is \"$printed\", but Cargo.toml has version $version; build it again"
+}
+
+# NAME PROGRAM: keeps the repository's layout, in which install.sh finds its files.
+make_archive() {
+  install -D "$2" "$work/$1/tidegate"
+  cp -r --parents deploy/install.sh deploy/systemd deploy/openrc config docs README.md CHANGELOG.md LICENSE "$work/$1"
+  pack 0 -c -C "$work" "$1" | gzip -9n >"$work/out/$1.tar.gz"
+}
+
+# NAME PROGRAM: has the files and owners of deploy/docker/Dockerfile; deploy/check-release.sh compares them.
+make_rootfs() {
+  local root=$work/$1-rootfs
+  install -D "$2" "$root/usr/bin/tidegate"
+  mkdir -p "$root/var/lib"
+  pack 0 -cf "$root.tar" -C "$root" usr var
+  cp -r deploy/docker/state "$root/var/lib/tidegate"
+  cp -r deploy/docker/state "$root/var/lib/tidegate-cloud"
+  pack 10001 -rf "$root.tar" -C "$root" var/lib/tidegate var/lib/tidegate-cloud
+  gzip -9n <"$root.tar" >"$work/out/$1-rootfs.tar.gz"
+}
+
+# Find missing tools before the builds, which take minutes.
+need dpkg-deb=dpkg python3=python3 readelf=binutils
+for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; done
+if [ -z "$programs" ]; then
+  programs=dist
+  for target in "${targets[@]}"; do deploy/build.sh "$target" --with "$with" --dir "$programs"; done
+fi
+
+for target in "${targets[@]}"; do
+  program=$programs/tidegate-$target name=tidegate-$version-$target
+  case $target in aarch64) architecture=arm64 ;; armv7) architecture=armhf ;; x86_64) architecture=amd64 ;; esac
+  check_program "$target" "$program"
+  make_archive "$name" "$program"
+  make_rootfs "$name" "$program"
+  deploy/deb.sh --binary "$program" --arch "$architecture" --runner "$(runner "$target")" --out "$work/out" >/dev/null
+  cp "$program.cdx.json" "$work/out/$name.cdx.json"
+done
+cp deploy/install.sh "$work/out"
+(cd "$work/out" && sha256sum -- *) >"$work/SHA256SUMS"
+mkdir -p "$out"
+mv "$work"/out/* "$work/SHA256SUMS" "$out"
+stat -c '%n: %s bytes' "$out"/*
