@@ -37,6 +37,7 @@ use super::control::Control;
 use super::control::views::StatusView;
 use super::lane_monitor::{LaneMonitor, LaneStatus};
 use super::models::Models;
+use super::readings::Readings;
 use super::replay::Replays;
 use super::stream::LiveStream;
 use tidegate_common::console::Page;
@@ -77,6 +78,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 pub(super) struct ApiContext {
     pub monitors: Arc<[LaneMonitor]>,
     pub live: LiveStream,
+    pub readings: Readings,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
@@ -299,6 +301,7 @@ fn get(
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ["stream"] => stream::subscribe(shared, request, authorized),
+        ["readings"] => shared.readings.handle(authorized.query),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         [name @ ("operator-log" | "orders")] => {

@@ -16,6 +16,7 @@ use super::control::wire::{Cluster, TopicError};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{LaneWriter, MessageChunk, Position};
 use super::partition_consumer;
+use super::readings::Readings;
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
 use super::stream::LiveStream;
 use tidegate_common::sys::backoff::Backoff;
@@ -53,6 +54,7 @@ pub struct LaneSetup {
     /// Source of the timestamps in file names.
     pub clock: Clock,
     pub live: LiveStream,
+    pub readings: Option<Readings>,
 }
 
 /// An error that stops the lane's writer and Pulsar consumers until they are restarted.
@@ -184,14 +186,15 @@ fn open_writer(
     let (sink, claim, subscription) =
         (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
     let (clock, live, runtime) = (setup.clock.clone(), setup.live.clone(), runtime.clone());
-    let stopping = setup.consume.stopping.clone();
+    let (stopping, readings) = (setup.consume.stopping.clone(), setup.readings.clone());
     let (monitor, metrics) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
     move || {
         let opened = sinks::open((&sink, &claim), &subscription, monitor.lane(), &clock, &runtime, &stopping)?;
         monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
         match opened {
             OpenOutcome::Owned(lane, account) => {
-                Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(&sink), monitor, metrics, live)))
+                let writer = LaneWriter::new((lane, account), sinks::commit_after(&sink), monitor, metrics, live);
+                Ok(Some(writer.with_readings(readings)))
             }
             OpenOutcome::OwnedByOther(account) => {
                 let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);

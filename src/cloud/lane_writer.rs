@@ -20,6 +20,7 @@ use super::control::documents::EntryId;
 use super::lane_monitor::LaneMonitor;
 use super::metrics::LaneMetrics;
 use super::ndjson::{self, Attributes, EventOrigin};
+use super::readings::Readings;
 use super::sinks::{CommitStats, Event, LaneSink, SinkError};
 use super::stream::{LINE_BYTES_MAX, LiveEvent, LiveStream};
 use tidegate_common::event::Timestamp;
@@ -87,6 +88,7 @@ pub struct LaneWriter {
     monitor: LaneMonitor,
     metrics: LaneMetrics,
     live: LiveStream,
+    readings: Option<Readings>,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +137,12 @@ impl LaneWriter {
             monitor,
             metrics,
             live,
+            readings: None,
         }
+    }
+
+    pub fn with_readings(self, readings: Option<Readings>) -> Self {
+        Self { readings, ..self }
     }
 
     /// Returns the last stored position of each partition.
@@ -316,6 +323,9 @@ impl LaneWriter {
             if wanted {
                 self.live.send(live_event(self.monitor.lane(), (&self.line, data_at), stream, attributes, payload));
             }
+        }
+        if let Some(readings) = &self.readings {
+            readings.record(stream, attributes, payload);
         }
         self.raw_bytes += self.sink.add(&Event { at, place, attributes, payload, line: &self.line })?;
         self.spans.extend(start_span(attributes).map(|span| (seq, span)));

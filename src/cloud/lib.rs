@@ -34,6 +34,7 @@ pub mod models;
 mod ndjson;
 mod partition_consumer;
 pub mod policy;
+mod readings;
 mod replay;
 pub mod rollout;
 pub mod run;
@@ -52,6 +53,7 @@ use self::lane_monitor::LaneMonitor;
 use self::metrics::{CloudMetrics, StoringCollector};
 use self::models::Models;
 use self::partition_consumer::Purpose;
+use self::readings::Readings;
 use self::replay::Replays;
 use self::sinks::LaneLock;
 use self::sinks::bucket::Uploader;
@@ -103,6 +105,7 @@ pub fn start(
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
     let (cloud_metrics, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
+    let readings = Readings::new(clock.clone());
     let mut free = monitors.iter().cloned();
     for (at, sink) in config.sinks.iter().enumerate() {
         // Only the first sink feeds the live stream, so that subscribers get each event once.
@@ -121,10 +124,12 @@ pub fn start(
                 writer_failed: CancellationToken::new(),
             };
             if at == 0 {
-                tasks.spawn_contained("standby live stream", standby_stream::run(consume.clone(), live.clone()));
+                let standby = standby_stream::run(consume.clone(), live.clone(), readings.clone());
+                tasks.spawn_contained("standby live stream", standby);
             }
-            let (clock, live) = (clock.clone(), live.clone());
-            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink: sink.clone(), claim, clock, live }));
+            let (sink, clock, live) = (sink.clone(), clock.clone(), live.clone());
+            let readings = (at == 0).then(|| readings.clone());
+            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, claim, clock, live, readings }));
         }
         if let Sink::Files(config) = sink {
             let uploads = Uploader { config: config.clone(), lanes: uploads };
@@ -136,6 +141,7 @@ pub fn start(
         api::ApiContext {
             monitors: monitors.clone(),
             live,
+            readings,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             control,

@@ -33,16 +33,16 @@ pub struct Attributes<'a> {
     pub stream: Option<&'a str>,
     /// Sequence number from the `tg_seq` property, not yet parsed.
     pub seq: Option<&'a str>,
-    late: bool,
+    pub late: bool,
     pub id: Option<&'a str>,
     pub source: Option<&'a str>,
     pub ty: Option<&'a str>,
     /// The CloudEvents subject, which names the device.
     pub subject: Option<&'a str>,
-    time: Option<&'a str>,
+    pub time: Option<&'a str>,
     /// The `ce_time` property if it is invalid or out of range. `time` is then `None`.
     unusable_time: Option<&'a str>,
-    content_type: Option<&'a str>,
+    pub content_type: Option<&'a str>,
     dataschema: Option<&'a str>,
     /// W3C trace context, as set by the message's producer.
     pub traceparent: Option<&'a str>,

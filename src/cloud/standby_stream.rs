@@ -1,5 +1,5 @@
-//! Feeds the live stream while another process stores the lane, for as long as this process has subscribers. Duplicates
-//! are not removed, because only the lane writer can detect them.
+//! Feeds the live stream and the readings while another process stores the lane, for as long as somebody watches them
+//! here. Duplicates are not removed, because only the lane writer can detect them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use super::lane::{CHUNKS, run_consumers};
 use super::lane_writer::{MessageChunk, live_event};
 use super::ndjson::{self, Attributes, EventOrigin};
 use super::partition_consumer::{LaneContext, Purpose};
+use super::readings::Readings;
 use super::stream::LiveStream;
 
 /// Interval at which a standby process checks for live stream clients. It consumes from Pulsar only while there are
@@ -17,8 +18,8 @@ use super::stream::LiveStream;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Feeds the live stream directly from Pulsar whenever this process is on standby for `lane`. Runs until shutdown.
-pub async fn run(lane: LaneContext, live: LiveStream) {
-    let is_due = || lane.monitor.is_standby() && live.is_active();
+pub async fn run(lane: LaneContext, live: LiveStream, readings: Readings) {
+    let is_due = || lane.monitor.is_standby() && (live.is_active() || readings.is_watched());
     while !lane.stopping.is_cancelled() {
         if is_due() {
             let finished = lane.stopping.child_token();
@@ -36,18 +37,28 @@ pub async fn run(lane: LaneContext, live: LiveStream) {
                 }
                 finished.cancel();
             };
-            tokio::join!(run_consumers(reads, BTreeMap::new(), chunks), forward(&lane, &live, received), watch);
+            let forwarded = forward(&lane, &live, &readings, received);
+            tokio::join!(run_consumers(reads, BTreeMap::new(), chunks), forwarded, watch);
         }
         let _ = tokio::time::timeout(CHECK_INTERVAL, lane.stopping.cancelled()).await;
     }
 }
 
-async fn forward(lane: &LaneContext, live: &LiveStream, mut received: mpsc::Receiver<MessageChunk>) {
+async fn forward(
+    lane: &LaneContext,
+    live: &LiveStream,
+    readings: &Readings,
+    mut received: mpsc::Receiver<MessageChunk>,
+) {
     let mut text = Vec::new();
     while let Some(chunk) = received.recv().await {
         for message in chunk.messages {
             let attributes = Attributes::of(&message.payload);
             let (stream, seq) = attributes.position().unzip();
+            readings.record(stream, &attributes, &message.payload);
+            if !live.is_active() {
+                continue;
+            }
             let origin = EventOrigin { lane: lane.monitor.lane(), stream, seq: seq.unwrap_or(0) };
             text.clear();
             let data_at = ndjson::write(&mut text, origin, &attributes, &message.payload);

@@ -62,3 +62,21 @@ async fn with_directories_of_their_own_one_process_has_the_whole_lane() {
     let both = [&cloud, &other].map(delivered);
     assert!(both == [2 * 499, 0] || both == [0, 2 * 499], "{both:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_on_standby_shows_the_values_of_devices_once_it_is_asked() {
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (cloud, mut gateway) = site(&broker, "standby-values", &dir.path().join("first"), "").await;
+    let (service, second) = (format!("service = \"{}\"", broker.service_url()), dir.path().join("second"));
+    let mut other = Cloud::start_at(&service, "standby-values", &["telemetry"], &second, &files_in(&cloud.events));
+    other.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == true);
+    // The standby skips the events that arrive before it has started reading.
+    for seq in 1.. {
+        if other.get("/v1/readings").unwrap()["items"][0]["node"] == "oven" {
+            break;
+        }
+        assert!(seq < 600, "the standby shows no device");
+        send(&mut gateway, seq..seq + 1).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}

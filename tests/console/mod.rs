@@ -23,8 +23,11 @@ const REBOUND: &str = "evil.example";
 fn the_pages_show_what_is_so_and_obey_nobody_elses() {
     let site = Site::start();
     let browser = Browser::start(REBOUND);
+    browser.open(&format!("{}/#/devices", site.cloud.url()));
+    browser.wait("#notes", |text| text.contains("curl") && text.contains(r#"{"temperature":21.5}"#));
     the_gateway_is_shown(&site, &browser);
     the_fleet_is_shown(&site, &browser);
+    the_values_of_devices_are_shown(&site, &browser);
     a_rollout_obeys_its_buttons(&site, &browser);
     no_other_page_gives_orders(&site, &browser);
     what_is_gone_is_told(site, &browser);
@@ -77,6 +80,28 @@ fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     let log = browser.wait("#log", |text| text.contains(EVIL));
     assert!(!log.contains("press-1"), "the filter counts: {log}");
     stays_text(browser);
+}
+
+fn the_values_of_devices_are_shown(site: &Site, browser: &Browser) {
+    browser.open(&format!("{}/#/devices", site.cloud.url()));
+    browser.wait("#devices", |text| text.contains("press-1") && text.contains(EVIL));
+    site.post_data("sensor-1", &json!({ "temperature": 21.5 }));
+    browser.wait("#devices", |text| text.contains("temperature\t21.5"));
+    site.post_data("sensor-1", &json!({ "temperature": 23, "motor": { EVIL: 1e308 } }));
+    browser.wait("#devices", |text| text.contains("temperature\t23") && text.contains(&format!("motor.{EVIL}")));
+    stays_text(browser);
+
+    // Another URL loads the page anew, so the history must come from the cloud.
+    browser.open(&format!("{}/?again#/devices?name=sensor", site.cloud.url()));
+    let shown = browser.wait("#devices", |text| text.contains("temperature\t23"));
+    assert!(!shown.contains("press-1"), "the filter counts: {shown}");
+    let heights = browser.run(
+        "return document.querySelector('[aria-label^=temperature] .edge').getAttribute('d').split('L')\
+         .map((point) => Number(point.split(',')[1]))",
+    );
+    let heights: Vec<f64> = serde_json::from_value(heights).unwrap();
+    assert!(matches!(heights[..], [first, second] if second < first), "the line rises: {heights:?}");
+    browser.picture("console-devices");
 }
 
 fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {

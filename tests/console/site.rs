@@ -55,16 +55,20 @@ impl Site {
 
     /// Posts `n` events for `device` and returns once they are on disk.
     pub fn post(&self, device: &str, n: usize) {
-        for i in 0..n {
-            let event = json!({
-                "specversion": "1.0", "id": format!("{i}"), "source": format!("/test/{:?}", std::time::Instant::now()),
-                "type": "reading", "subject": device, "data": { "name": device },
-            });
-            let answer = ureq::post(format!("{}/v1/events", self.edge.url()))
-                .header("content-type", "application/cloudevents+json")
-                .send(event.to_string());
-            assert_eq!(answer.unwrap().status(), 202);
+        for _ in 0..n {
+            self.post_data(device, &json!({ "name": device }));
         }
+    }
+
+    pub fn post_data(&self, device: &str, data: &Value) {
+        let event = json!({
+            "specversion": "1.0", "id": "1", "source": format!("/test/{:?}", std::time::Instant::now()),
+            "type": "reading", "subject": device, "data": data,
+        });
+        let answer = ureq::post(format!("{}/v1/events", self.edge.url()))
+            .header("content-type", "application/cloudevents+json")
+            .send(event.to_string());
+        assert_eq!(answer.unwrap().status(), 202);
     }
 
     /// Creates a rollout to the gateway without starting it.

@@ -34,6 +34,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "",
         "200 text/event-stream, 101, 404",
     ),
+    ("GET /v1/readings", "Lists the devices with their last values and the last hour, by name", "", "200 Readings"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/orders", "Deprecated alias of /v1/operator-log", "", "200 Orders"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 Orders"),
@@ -135,6 +136,14 @@ const SCHEMAS: &Schemas = &[
         "node, incarnation, lane: string, first, last, acknowledged, delivered, reported_lost: integer, lost: {integer}, \
          missing: integer, missing_ranges: [[integer]], duplicates_removed, order_violations, unchecked: integer, first_at, last_at: time",
     ),
+    ("Readings", "now_ms, total: integer, devices_left_out: boolean, limits: ReadingsLimits, items: [DeviceReadings]"),
+    ("ReadingsLimits", "page, devices, fields, name_bytes, data_bytes: integer"),
+    (
+        "DeviceReadings",
+        "device: string, node: string?, seen_ms: integer, clock_offset_ms: integer?, \
+         fields_left_out, events_too_large, sampled: boolean, fields: [FieldReadings]",
+    ),
+    ("FieldReadings", "name, text: string, number: number?, at_ms: integer, points*: [[number]]"),
     ("Operator", "name: string, role: viewer|operator|admin"),
     ("Orders", "items: [OrderLine], truncated, ~cut: boolean"),
     ("OrderLine", "at: time, by, from, order: string, status: integer, what: string"),
@@ -283,7 +292,8 @@ fn parameters(route: &Route) -> Vec<Value> {
             "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
-        "partition" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } }),
+        "points" => json!({ "name": name, "in": "query", "schema": { "type": "boolean" } }),
+        "partition" | "offset" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } }),
         name => json!({ "name": name, "in": "query", "schema": { "type": "string" } }),
     });
     in_path.chain(in_query).collect()

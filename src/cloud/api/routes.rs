@@ -72,6 +72,7 @@ pub static ROUTES: &[Route] = &[
     view("/v1/status", &[]),
     view("/v1/audit", &["node", "lane", "sink", "limit"]),
     view(STREAM, &["node", "device", "type", "lane", "after", PATHS]),
+    view("/v1/readings", &["name", "offset", "points"]),
     open(OPERATOR),
     view("/v1/operator-log", &["limit"]),
     view("/v1/orders", &["limit"]), // deprecated name of the route above, until version 0.3

@@ -1,7 +1,7 @@
 //! Serves the gateway's status page and the cloud's web console from files embedded in the binary. [pure]
 //!
 //! ```text
-//! common.js  style.css      both
+//! common.js  chart.js  style.css       both
 //! edge/      index.html  edge.js       GET / on a gateway
 //! cloud/     index.html  cloud.js  …   GET / on a cloud process
 //! ```
@@ -33,22 +33,21 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-const COMMON: [File; 3] = [
+const COMMON: [File; 4] = [
     ("style.css", STYLE, include_bytes!("style.css")),
     ("common.js", SCRIPT, include_bytes!("common.js")),
+    ("chart.js", SCRIPT, include_bytes!("chart.js")),
     ("icon.svg", IMAGE, include_bytes!("icon.svg")),
 ];
 
-const EDGE: [File; 3] = [
-    ("", HTML, include_bytes!("edge/index.html")),
-    ("edge.js", SCRIPT, include_bytes!("edge/edge.js")),
-    ("chart.js", SCRIPT, include_bytes!("edge/chart.js")),
-];
+const EDGE: [File; 2] =
+    [("", HTML, include_bytes!("edge/index.html")), ("edge.js", SCRIPT, include_bytes!("edge/edge.js"))];
 
-const CLOUD: [File; 6] = [
+const CLOUD: [File; 7] = [
     ("", HTML, include_bytes!("cloud/index.html")),
     ("cloud.js", SCRIPT, include_bytes!("cloud/cloud.js")),
     ("fleet.js", SCRIPT, include_bytes!("cloud/fleet.js")),
+    ("devices.js", SCRIPT, include_bytes!("cloud/devices.js")),
     ("rollouts.js", SCRIPT, include_bytes!("cloud/rollouts.js")),
     ("events.js", SCRIPT, include_bytes!("cloud/events.js")),
     ("records.js", SCRIPT, include_bytes!("cloud/records.js")),

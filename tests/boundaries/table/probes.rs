@@ -77,7 +77,7 @@ pub const ROWS: [(&str, &[Probe]); 18] = [
             Http(Gateway, "GET /metrics", ""),
         ],
     ),
-    ("Watch all events", &[Http(Cloud, "GET /v1/stream", "")]),
+    ("Watch all events", &[Http(Cloud, "GET /v1/stream", ""), Http(Cloud, "GET /v1/readings", "")]),
     (
         "Read the fleet's state and metrics",
         &[

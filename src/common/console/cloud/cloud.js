@@ -4,6 +4,7 @@
 // periodically to fetch and render data; `stop` is called when the user leaves the page.
 
 import { $, Freshness, ask, groups, h, moment, repeat, serverNow, show, state, tokens } from "./common.js";
+import { devices } from "./devices.js";
 import { fleet, node } from "./fleet.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { events } from "./events.js";
@@ -15,7 +16,7 @@ const fresh = new Freshness();
 let page = null;
 let where = null;
 
-const PAGES = { fleet, nodes: node, rollouts: (view, parts, query) => (parts.length ? rollout : rollouts)(view, parts, query), events, audit, history };
+const PAGES = { fleet, devices, nodes: node, rollouts: (view, parts, query) => (parts.length ? rollout : rollouts)(view, parts, query), events, audit, history };
 
 /** Shows the problems of this process and its Pulsar connection on every page, grouped by cause. */
 function troubles(s) {

@@ -2,13 +2,17 @@
 
 import { duration, h, number, show, svg } from "./common.js";
 
-const HEIGHT = 190;
 const [LEFT, RIGHT, TOP, BOTTOM] = [58, 6, 8, 22];
 
 /** Rounds up to 1, 2, 5, 10, 20 and so on. */
 function ceiling(n) {
   const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)));
   return [1, 2, 5, 10].map((m) => m * power).find((m) => m >= n);
+}
+
+function countAxis(rows) {
+  const max = ceiling(Math.max(1, ...rows.flatMap((row) => row.slice(1))));
+  return [0, max / 2, max].map((value) => [value, value === 0.5 ? "" : number(value)]);
 }
 
 /** The state of each chart, keyed by its container element. */
@@ -18,27 +22,29 @@ const shown = new WeakMap();
  * Draws `rows` ([seconds ago, value, value …], oldest first) of the last `span` seconds into `target`.
  * `isYoung`: the gateway started within the span. `series`: the style of each value (area, edge, out).
  * `down`: the intervals without a link. `words`: formats a row as text.
+ * `axis`: three [value, label] pairs from bottom to top; the default suits counts. `dot`: marks the newest value.
  */
-export function chart(target, { label, span, isYoung, rows, series, down, legend, words, none }) {
+export function chart(target, { label, span, isYoung, rows, series, down = [], legend, words, none, axis = countAxis(rows), height = 190, dot }) {
   if (!shown.has(target)) listen(target);
   const width = Math.max(280, target.clientWidth);
   const x = (ago) => LEFT + (1 - ago / span) * (width - LEFT - RIGHT);
-  const max = ceiling(Math.max(1, ...rows.flatMap((row) => row.slice(1))));
-  const y = (value) => TOP + (1 - value / max) * (HEIGHT - TOP - BOTTOM);
+  const [[min], , [max]] = axis;
+  // Halving keeps the difference of two huge values finite.
+  const y = (value) => TOP + ((max / 2 - value / 2) / (max / 2 - min / 2)) * (height - TOP - BOTTOM);
   const before = shown.get(target) ?? {};
   shown.set(target, { ...before, x, rows, words, rest: legend });
 
-  const grid = [0, max / 2, max].map((value) => [
+  const grid = axis.map(([value, text]) => [
     svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
-    svg("text", { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, max === 1 && value === 0.5 ? "" : number(value)),
+    svg("text", { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, text),
   ]);
-  const times = (width < 480 ? [1, 1 / 3, 0] : [1, 2 / 3, 1 / 3, 0]).map((part) => {
+  const times = (dot ? [1, 0] : width < 480 ? [1, 1 / 3, 0] : [1, 2 / 3, 1 / 3, 0]).map((part) => {
     const anchor = part === 1 ? "start" : part ? "middle" : "end";
     const text = part ? `${part === 1 && isYoung ? "start, " : ""}${duration(part * span)} ago` : "now";
-    return svg("text", { x: x(part * span), y: HEIGHT - 4, "text-anchor": anchor }, text);
+    return svg("text", { x: x(part * span), y: height - 4, "text-anchor": anchor }, text);
   });
   const bands = down.map(([from, to]) =>
-    svg("rect", { class: "down", x: x(from), width: Math.max(1, x(to) - x(from)), y: TOP, height: HEIGHT - TOP - BOTTOM }),
+    svg("rect", { class: "down", x: x(from), width: Math.max(1, x(to) - x(from)), y: TOP, height: height - TOP - BOTTOM }),
   );
   const lines = series.map((kind, at) => {
     const points = rows.map((row) => `${x(row[0]).toFixed(1)},${y(row[at + 1]).toFixed(1)}`);
@@ -46,8 +52,9 @@ export function chart(target, { label, span, isYoung, rows, series, down, legend
     const area = `M${x(rows[0][0])},${y(0)}L${points.join("L")}L${x(rows.at(-1)[0])},${y(0)}Z`;
     return [kind === "area" && svg("path", { class: "area", d: area }), svg("path", { class: kind === "area" ? "edge" : kind, d: `M${points.join("L")}` })];
   });
-  const empty = rows.length < 2 && svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, none);
-  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" }, bands, grid, times, lines, empty, svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM, visibility: "hidden" }));
+  const newest = dot && rows.length > 0 && svg("circle", { cx: x(rows.at(-1)[0]), cy: y(rows.at(-1)[1]), r: 3.5 });
+  const empty = rows.length < 2 && !newest && svg("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, none);
+  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" }, bands, grid, times, lines, newest, empty, svg("line", { class: "at", y1: TOP, y2: height - BOTTOM, visibility: "hidden" }));
   const last = rows.length ? words(rows.at(-1)) : none;
   show(target, h("figure", { tabindex: "0", role: "img", "aria-label": `${label}. Now: ${last}. Use the left and right arrow keys to move through time.` }, drawing, h("figcaption", { "aria-live": "polite" }, legend())));
   point(target);

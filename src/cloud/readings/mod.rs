@@ -1,0 +1,82 @@
+//! Keeps the last hour of each device's values in memory, for `/v1/readings` and the console's page Devices.
+//!
+//! ```text
+//! lane writer ─► store: which events to parse ─► fields: values and their history ─► api ─► console
+//! ```
+//! docs/console.md describes the behavior and the limits.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use self::store::{Sample, Selection, Store};
+use crate::api::response::{Problem, Query, json};
+use crate::ndjson::Attributes;
+use tidegate_common::sys::clock::Clock;
+use tidegate_pulsar::wire::Payload;
+
+mod fields;
+mod store;
+#[cfg(test)]
+mod tests;
+
+/// Time after a request during which a process on standby keeps collecting values.
+const WATCHED_MS: u64 = 60_000;
+
+/// The recent values of all devices. Cheap to clone.
+#[derive(Clone)]
+pub struct Readings(Arc<Inner>);
+
+struct Inner {
+    store: Mutex<Store>,
+    requested_ms: AtomicI64,
+    clock: Clock,
+}
+
+impl Readings {
+    pub fn new(clock: Clock) -> Self {
+        Self(Arc::new(Inner { store: Mutex::default(), requested_ms: AtomicI64::new(i64::MIN), clock }))
+    }
+
+    pub fn record(&self, stream: Option<&str>, attributes: &Attributes<'_>, payload: &Payload) {
+        let device = attributes.device(payload);
+        let sample = Sample {
+            device: device.as_deref().or(attributes.source).unwrap_or_default(),
+            node: stream.and_then(|stream| stream.split('.').next()).unwrap_or_default(),
+            ty: attributes.ty.unwrap_or("value"),
+            time: attributes.time.unwrap_or_default(),
+            is_late: attributes.late,
+            content_type: attributes.content_type.unwrap_or_default(),
+            data: if payload.is_opaque() { &[] } else { &payload.data },
+        };
+        let now_ms = self.0.clock.unix_ms();
+        self.store().record(&sample, now_ms);
+    }
+
+    /// Returns whether a client has requested the values recently.
+    pub fn is_watched(&self) -> bool {
+        self.0.clock.unix_ms().abs_diff(self.0.requested_ms.load(Ordering::Relaxed)) < WATCHED_MS
+    }
+
+    /// Serves `/v1/readings`.
+    pub fn handle(&self, query: &Query) -> Result<Response, Problem> {
+        let (offset, points) = (query.get("offset").unwrap_or("0"), query.get("points").unwrap_or("false"));
+        let invalid = |name, text, valid| Problem::bad_request(format!("invalid {name} {text:?}; use {valid}"));
+        let selection = Selection {
+            name: query.get("name").unwrap_or_default(),
+            offset: offset.parse().map_err(|_| invalid("offset", offset, "a number from 0"))?,
+            with_points: points.parse().map_err(|_| invalid("points", points, "true or false"))?,
+        };
+        let now_ms = self.0.clock.unix_ms();
+        self.0.requested_ms.store(now_ms, Ordering::Relaxed);
+        // The view is a copy, so that the lane writers do not wait while it is serialized.
+        let view = self.store().view(&selection, now_ms);
+        Ok(json(StatusCode::OK, &view))
+    }
+
+    fn store(&self) -> MutexGuard<'_, Store> {
+        self.0.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
