@@ -405,8 +405,8 @@ keep_classes() {
     "$here/pulsar.sh" stop --dir "$work/pulsar" >>"$work/log" 2>&1 && [[ -s $work/classes ]]; then
     mv -f "$work/classes" "$archive"
   else
-    "$here/pulsar.sh" kill --dir "$work/pulsar" >>"$work/log" 2>&1 || true
-    say "cannot create the class archive, so starts will be slower: $(tail -n 1 "$work/log")"
+    "$here/pulsar.sh" kill --dir "$work/pulsar" >/dev/null 2>&1 || true
+    say "cannot create the class archive, so starts will be slower: $(tail -n 3 "$work/log")"
   fi
   rm -rf "$work"
 }
