@@ -14,7 +14,7 @@ const COLUMNS_MAX: usize = 100;
 
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Run", &["edge", "cloud"]),
+    ("Run", &["edge", "cloud", "broker"]),
     ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log", "support-bundle"]),
     ("Change", &["config", "model", "rollout", "command", "devices"]),
     ("Set up", &["provision", "access", "keys", "completions", "man"]),

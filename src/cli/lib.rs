@@ -83,6 +83,10 @@ enum Command {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = run::AFTER_CLOUD)]
     Cloud(ConfigArgs),
+    /// Run only the embedded Pulsar-compatible broker
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = run::AFTER_BROKER)]
+    Broker(ConfigArgs),
     /// Validate a configuration file and list all errors
     Check(CheckArgs),
     /// Diagnose this gateway or cloud, and suggest fixes
@@ -243,6 +247,8 @@ pub fn main() -> ExitCode {
         Command::Edge(args) => run::edge(&args),
         #[cfg(feature = "cloud")]
         Command::Cloud(args) => run::cloud(&args),
+        #[cfg(feature = "cloud")]
+        Command::Broker(args) => run::broker(&args),
         Command::Check(args) => return check::run(args.file.as_deref(), args.mode.given()),
         Command::Doctor(args) => return doctor::run(&args),
         Command::SupportBundle(args) => support::run(&args),

@@ -1,4 +1,4 @@
-//! Entry points of `edge`, `cloud` and `provision`: load the configuration, run, and map errors to exit codes.
+//! Entry points of `edge`, `cloud`, `broker` and `provision`: load the configuration, run, and map errors to exit codes.
 
 use super::provision::{self, ProvisionArgs};
 use super::{CliError, print_warnings, service_env};
@@ -39,6 +39,15 @@ Every key of a [section] can also be set as an environment variable, such as TID
 
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
+#[cfg(feature = "cloud")]
+pub const AFTER_BROKER: &str = "\
+The section [broker] of cloud.toml configures it (see docs/broker.md):
+  tidegate broker        listens on 127.0.0.1:6650, stores in ./tidegate-broker
+
+Its service URL is pulsar://127.0.0.1:6650, its admin URL http://127.0.0.1:6650.
+Every key can also be set as an environment variable, such as TIDEGATE_BROKER_DIR.
+Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
+
 #[cfg(feature = "edge")]
 pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
     use tidegate_config::LocalConfig;
@@ -66,6 +75,14 @@ pub fn cloud(args: &super::ConfigArgs) -> Result<(), CliError> {
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
     tidegate_cloud::run::run(config).map_err(CliError::from)
+}
+
+#[cfg(feature = "cloud")]
+pub fn broker(args: &super::ConfigArgs) -> Result<(), CliError> {
+    let (config, warnings) = CloudConfig::load(args.config.as_deref(), &Env::of_process()).map_err(config_error)?;
+    print_warnings(&warnings);
+    Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
+    tidegate_broker::run(&config).map_err(CliError::from)
 }
 
 pub fn provision(args: &ProvisionArgs) -> Result<(), CliError> {

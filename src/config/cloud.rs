@@ -17,18 +17,21 @@ use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
 use super::units::{GIB, MIB, TIB};
 use super::urls::{ADMIN_URL, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, SERVICE_URL, SourceUrl};
-use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, SecretText, Size, Time, TokenFile};
+use super::value_types::{
+    Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) const SECTIONS: [&str; 10] =
-    ["pulsar", "cluster", "http", "tls", "lane", "sink", "control", "models", "trace", "log"];
+pub(super) const SECTIONS: [&str; 11] =
+    ["pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "control", "models", "trace", "log"];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
     pub pulsar: Pulsar,
+    pub broker: Broker,
     /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
     pub clusters: Vec<Cluster>,
     pub http: Http,
@@ -70,6 +73,46 @@ section! {
         retention: Duration = 7 * DAY, key(Time(Duration::from_secs(60), 3650 * DAY));
         /// Maximum size of the consumed events that Pulsar retains per topic.
         retention_bytes: u64 = 10 * GIB, key(Size(MIB, 1024 * TIB));
+    }
+}
+
+section! {
+    /// `[broker]`: the embedded broker, which replaces a Pulsar cluster on a single server. See docs/broker.md.
+    "broker" => Broker {
+        /// Address and port for Pulsar clients and the admin API, without TLS. An address that other machines can
+        /// reach requires `secret_file`.
+        listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 6650)), key(Address);
+        /// Address and port for the same with TLS. Requires `cert_file` and `key_file`.
+        tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:6651\"");
+        /// PEM file with the broker's certificate, followed by any intermediate certificates. `tidegate keys server`
+        /// can create one.
+        cert_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.pem\"");
+        /// PEM file with the unencrypted private key for `cert_file`.
+        key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.key\"");
+        /// PEM file with the CA certificates used to verify client certificates. A client with such a certificate
+        /// needs no token, and the certificate's common name is its role.
+        client_ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/clients-ca.pem\"");
+        /// Directory for the messages, topics and subscriptions.
+        dir: PathBuf = "./tidegate-broker".into(), key(FilePath);
+        /// File with the key that signs tokens (HS256), at least 32 random bytes. If set, every client needs a token
+        /// and permissions for its role. If not set, any program on this machine may do everything.
+        secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/broker.secret\"");
+        /// Roles that may use every topic and the admin API.
+        superusers: Vec<String> = vec!["admin".into()], key(List(Text(256), 64));
+        /// Role of clients without a token, if `secret_file` is set. If not set, such clients are refused.
+        anonymous_role: Option<String> = None, key(Optional(Text(256))).example("\"anonymous\"");
+        /// Service URL to which lookups send the clients that use its scheme. If not set, clients keep using the
+        /// address that they connected to, which also works behind a proxy or NAT.
+        advertise: Option<String> = None, key(Optional(SERVICE_URL)).example("\"pulsar+ssl://server.plant.example:6651\"");
+        /// Whether the first producer or consumer creates a missing topic. A namespace's own policy takes precedence.
+        auto_topics: bool = true, key(Flag);
+        /// Maximum size of all messages on disk. Near this limit, the oldest acknowledged messages are deleted before
+        /// their retention time ends. At the limit, producers are refused until consumers catch up.
+        disk_max: u64 = 50 * GIB, key(Size(MIB, 1024 * TIB));
+        /// Maximum size of a message or batch.
+        message_max: u64 = 5 * MIB, key(Size(1 << 10, 64 * MIB));
+        /// Idle time after which the broker pings a client. It closes the connection after twice this time.
+        keep_alive: Duration = 30 * SECOND, key(Time(SECOND, 3600 * SECOND));
     }
 }
 
@@ -314,6 +357,7 @@ impl Default for CloudConfig {
     fn default() -> Self {
         Self {
             pulsar: Pulsar::default(),
+            broker: Broker::default(),
             clusters: Vec::new(),
             http: Http::default(),
             tls: Tls::default(),
@@ -339,6 +383,7 @@ impl CloudConfig {
         let default = Self::default();
         let config = Self {
             pulsar: reader.section(),
+            broker: reader.section(),
             clusters: reader.tables(Cluster::NAME, |fields| Some(Cluster::read(fields))).unwrap_or_default(),
             http: reader.section(),
             tls: reader.section(),
@@ -368,6 +413,7 @@ impl CloudConfig {
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
         let mut lines = changes(&self.pulsar, &default.pulsar);
+        lines.extend(changes(&self.broker, &default.broker));
         lines.extend(self.clusters.iter().map(|c| format!("cluster {}: {}, {}", c.name, c.service, c.admin)));
         lines.extend(changes(&self.http, &default.http));
         lines.extend(changes(&self.tls, &default.tls));
@@ -448,6 +494,7 @@ pub(super) fn variables() -> Vec<String> {
     use super::table::variables_of;
     [
         variables_of::<Pulsar>(),
+        variables_of::<Broker>(),
         variables_of::<Http>(),
         variables_of::<Tls>(),
         variables_of::<Control>(),

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::cloud::{
-    ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Http, Lane, Models, PostgresSink, Pulsar, Sink, Trace,
+    Broker, ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Http, Lane, Models, PostgresSink, Pulsar, Sink,
+    Trace,
 };
 use super::edge::ClientCertificates;
 use super::reader::{ConfigReader, KeyPath};
@@ -17,6 +18,7 @@ const OBJECT_BYTES_MAX: u64 = 5 << 30;
 pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     check_unique_names::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
     check_unique_names::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
+    broker(&config.broker, reader);
     clusters(config, reader);
     sinks(&config.sinks, reader);
     control(&config.control, reader);
@@ -70,6 +72,31 @@ fn exposure(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
              tls.key_file, which \"tidegate keys server\" creates"
         );
         reader.warn(listen, text);
+    }
+}
+
+/// Checks that the embedded broker has a certificate for TLS, and is not open to other machines.
+fn broker(broker: &Broker, reader: &mut ConfigReader<'_>) {
+    if broker.tls_listen.is_some() && (broker.cert_file.is_none() || broker.key_file.is_none()) {
+        let text =
+            "needs a certificate; set broker.cert_file and broker.key_file, which \"tidegate keys server\" creates";
+        reader.error(KeyPath::of::<Broker>("tls_listen"), text);
+    }
+    for (key, address) in [("listen", Some(broker.listen)), ("tls_listen", broker.tls_listen)] {
+        let Some(address) = address.filter(|address| !address.ip().to_canonical().is_loopback()) else { continue };
+        if broker.secret_file.is_none() {
+            let text = format!(
+                "{address} can be reached by other machines, which could read and delete all messages; set \
+                 broker.secret_file to require tokens, or listen on 127.0.0.1"
+            );
+            reader.error(KeyPath::of::<Broker>(key), text);
+        } else if key == "listen" {
+            let text = format!(
+                "{address} has no TLS, so tokens and events cross the network unencrypted; use broker.tls_listen for \
+                 other machines"
+            );
+            reader.warn(KeyPath::of::<Broker>(key), text);
+        }
     }
 }
 

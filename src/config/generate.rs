@@ -50,6 +50,7 @@ pub fn edge() -> String {
 pub fn cloud() -> String {
     let mut out = head("the cloud side", "cloud");
     section::<cloud::Pulsar>(&mut out, Header::Table);
+    section::<cloud::Broker>(&mut out, Header::Table);
     section::<cloud::Cluster>(&mut out, Header::ArrayInComment);
     section::<cloud::Http>(&mut out, Header::Table);
     section::<edge::Tls>(&mut out, Header::Table);

@@ -149,6 +149,12 @@ limits! {
         "make the model smaller, or raise models.max_bytes";
     Models, Cloud, "model-catalog", "models in the catalog",
         "publish the file as a version of an existing model";
+    BrokerConnections, Cloud, "broker-connections", "connections to the embedded broker, in total or from one address",
+        "close idle connections, or move to a Pulsar cluster";
+    BrokerDisk, Cloud, "broker.disk_max", "disk space for the embedded broker's messages",
+        "let consumers catch up, free up disk space, or raise broker.disk_max";
+    BrokerMessage, Cloud, "broker.message_max", "the size of a message to the embedded broker",
+        "send smaller messages, or raise broker.message_max";
 }
 
 #[cfg(test)]

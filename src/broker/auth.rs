@@ -1,0 +1,130 @@
+//! Creates and verifies tokens (JWT with HS256, as in Pulsar's token authentication), and finds a client's role.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use pulsar::message::proto::ServerError;
+use serde::{Deserialize, Serialize};
+
+use crate::refusal::Refusal;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
+use tidegate_config::cloud;
+
+/// HS256 needs a key of at least the hash's size (RFC 7518 §3.2).
+const SECRET_BYTES_MIN: usize = 32;
+const SECRET_BYTES_MAX: u64 = 8 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    #[error("broker.secret_file is not set, so the broker uses no tokens; set it to a file with 32 random bytes")]
+    NoSecret,
+    #[error(
+        "cannot use broker.secret_file {}: {reason}; name a readable file with at least 32 random bytes, such as \
+         the output of `head -c 32 /dev/urandom`",
+        path.display()
+    )]
+    Secret { path: PathBuf, reason: String },
+    #[error("cannot sign the token: {0}")]
+    Signing(String),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Claims {
+    sub: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exp: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nbf: Option<u64>,
+}
+
+/// Creates a token for `role`, signed with `broker.secret_file`. Without a `lifetime` it never expires.
+pub fn token(
+    settings: &cloud::Broker,
+    role: &str,
+    lifetime: Option<Duration>,
+    clock: &Clock,
+) -> Result<String, TokenError> {
+    let secret = read_secret(settings.secret_file.as_deref().ok_or(TokenError::NoSecret)?)?;
+    let exp = lifetime.map(|lifetime| (clock.unix_ms_or_zero() / 1000).saturating_add(lifetime.as_secs()));
+    let claims = Claims { sub: role.to_owned(), exp, nbf: None };
+    jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(&secret))
+        .map_err(|e| TokenError::Signing(e.to_string()))
+}
+
+/// Reads the key. All bytes of the file count, as with Pulsar's `tokenSecretKey=file://…`.
+fn read_secret(path: &Path) -> Result<Vec<u8>, TokenError> {
+    let failed = |reason: String| TokenError::Secret { path: path.to_owned(), reason };
+    match files::read_at_most(path, SECRET_BYTES_MAX).map_err(|e| failed(e.to_string()))? {
+        Some(secret) if secret.len() >= SECRET_BYTES_MIN => Ok(secret),
+        Some(secret) => Err(failed(format!("it has only {} bytes", secret.len()))),
+        None => Err(failed("it has more than 8 KiB".to_owned())),
+    }
+}
+
+/// An authenticated client.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    pub role: String,
+    /// Time for which the client's token stays valid.
+    pub valid_for: Option<Duration>,
+}
+
+pub struct Authenticator {
+    /// `None` if the broker uses no tokens.
+    key: Option<DecodingKey>,
+    anonymous_role: Option<String>,
+    clock: Clock,
+}
+
+impl Authenticator {
+    pub fn new(settings: &cloud::Broker, clock: &Clock) -> Result<Self, TokenError> {
+        let secret = settings.secret_file.as_deref().map(read_secret).transpose()?;
+        let key = secret.map(|secret| DecodingKey::from_secret(&secret));
+        Ok(Self { key, anonymous_role: settings.anonymous_role.clone(), clock: clock.clone() })
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Identifies a client by its token, or else by its verified certificate (DER).
+    pub fn authenticate(&self, token: Option<&[u8]>, certificate: Option<&[u8]>) -> Result<Identity, Refusal> {
+        let Some(key) = &self.key else { return Ok(Identity { role: String::new(), valid_for: None }) };
+        let identity = match token {
+            Some(token) => self.verify(key, token),
+            None => {
+                let role = certificate.and_then(common_name).or_else(|| self.anonymous_role.clone());
+                role.map(|role| Identity { role, valid_for: None }).ok_or("the broker requires a token")
+            }
+        };
+        identity.map_err(|reason| {
+            Refusal::new(ServerError::AuthenticationError, format!("Failed to authenticate: {reason}"))
+        })
+    }
+
+    fn verify(&self, key: &DecodingKey, token: &[u8]) -> Result<Identity, &'static str> {
+        const INVALID: &str = "the token is malformed or signed with another key";
+        let mut validation = Validation::new(Algorithm::HS256);
+        validation.required_spec_claims.clear();
+        // The library would read the system clock.
+        (validation.validate_exp, validation.validate_aud) = (false, false);
+        let token = std::str::from_utf8(token).map_err(|_| INVALID)?;
+        let claims = jsonwebtoken::decode::<Claims>(token, key, &validation).map_err(|_| INVALID)?.claims;
+        let now = Duration::from_millis(u64::try_from(self.clock.credential_ms()).unwrap_or(0));
+        if claims.nbf.is_some_and(|nbf| now.as_secs() < nbf) {
+            return Err("the token is not valid yet");
+        }
+        match claims.exp.map(|exp| Duration::from_secs(exp).saturating_sub(now)) {
+            Some(Duration::ZERO) => Err("the token has expired"),
+            valid_for => Ok(Identity { role: claims.sub, valid_for }),
+        }
+    }
+}
+
+fn common_name(certificate: &[u8]) -> Option<String> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+    Some(name.to_owned())
+}

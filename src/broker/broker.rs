@@ -1,0 +1,338 @@
+//! The broker's state: its topics, and the rules for creating, deleting and using them.
+//!
+//! Locks are taken in this order: the list of topics, a topic, the catalog, a connection's output.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use pulsar::message::proto::ServerError;
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use crate::auth::Authenticator;
+use crate::catalog::{Catalog, Change, Kind};
+use crate::log::Segment;
+use crate::name::TopicName;
+use crate::refusal::Refusal;
+use crate::store::{Pool, Space, Store, lock};
+use crate::topic::{Action, Policies, Topic, TopicRow};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::run::{AppError, setup, unavailable};
+use tidegate_common::sys::{files, random};
+use tidegate_config::cloud;
+use tidegate_pulsar::provision::desired::Retention;
+use tidegate_pulsar::provision::observe::{Policies as NamespacePolicies, Tenant};
+
+const WRITER_THREADS: usize = 8;
+const READER_THREADS: usize = 2;
+
+/// Room for an entry's metadata beyond `broker.message_max`, in bytes, as in Pulsar.
+pub const PADDING_BYTES: usize = 10 << 10;
+
+/// Memory for entries that wait for the disk, in bytes. Connections are not read while it is used up.
+const PUBLISH_BYTES: usize = 16 << 20;
+
+/// Memory for large frames that have arrived in part, in bytes. It is separate, so that slow links delay no commit.
+const RECEIVE_BYTES: usize = 128 << 20;
+
+const PARTITIONS_MAX: u32 = 1024;
+
+type Topics = BTreeMap<String, Arc<Topic>>;
+
+pub struct Broker {
+    pub settings: cloud::Broker,
+    pub cluster: String,
+    pub authenticator: Authenticator,
+    pub store: Arc<Store>,
+    /// One permit per byte.
+    pub publish_memory: Arc<Semaphore>,
+    pub receive_memory: Semaphore,
+    /// Deleted topics whose files still exist.
+    pub trash: Mutex<Vec<Arc<Topic>>>,
+    /// All topics and partitions, by path.
+    topics: Mutex<Topics>,
+    next_key: AtomicU64,
+}
+
+impl Broker {
+    /// Reads the catalog and lists the segment files. Blocks.
+    pub fn open(settings: cloud::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
+        let authenticator = Authenticator::new(&settings, &clock).map_err(setup)?;
+        let failed = |e: std::io::Error| {
+            unavailable(format!("cannot use broker.dir {}: {e}; check that it is writable", settings.dir.display()))
+        };
+        let dir: Arc<Path> = settings.dir.join("segments").into();
+        files::create_data_dir(&settings.dir).and_then(|()| files::create_dir_durable(&dir)).map_err(failed)?;
+        let catalog = Catalog::open(&settings.dir.join("catalog"), &clock).map_err(unavailable)?;
+        let segments = Segment::list(&dir).map_err(failed)?;
+        if !segments.is_empty() {
+            // A killed process may have created a file without syncing its name.
+            files::sync_dir(&dir).map_err(failed)?;
+        }
+        let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
+        let next_ledger = segments.values().flatten().map(|s| s.ledger + 1).fold(saved_ledger.unwrap_or(1), u64::max);
+        let used = segments.values().flatten().map(|segment| segment.bytes).sum();
+        let store = Store {
+            catalog,
+            next_ledger: AtomicU64::new(next_ledger),
+            space: Space::new(settings.disk_max, used, files::free_bytes(&dir).map_err(failed)?),
+            writers: Pool::new("broker write", WRITER_THREADS).map_err(unavailable)?,
+            readers: Pool::new("broker read", READER_THREADS).map_err(unavailable)?,
+            dir,
+            clock,
+            disk_errors: Default::default(),
+        };
+        let broker = Self {
+            publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * settings.message_max as usize))),
+            receive_memory: Semaphore::new(RECEIVE_BYTES),
+            settings,
+            cluster,
+            authenticator,
+            store: Arc::new(store),
+            trash: Mutex::default(),
+            topics: Mutex::default(),
+            next_key: AtomicU64::new(1),
+        };
+        // This write also makes the journal sync the records that a killed process left behind.
+        let mut changes = vec![Kind::NextLedger.of("").set(&next_ledger)];
+        if saved_ledger.is_none() {
+            let clusters = [&broker.cluster];
+            changes.push(Kind::Tenant.of("public").set(&json!({ "adminRoles": [], "allowedClusters": clusters })));
+            changes.push(Kind::Namespace.of("public/default").set(&json!({ "replication_clusters": clusters })));
+        }
+        broker.store.catalog.change(changes);
+        broker.restore(segments);
+        Ok(broker)
+    }
+
+    fn restore(&self, mut segments: HashMap<u64, Vec<Segment>>) {
+        let catalog = &self.store.catalog;
+        for path in catalog.owners(Kind::Topic, "") {
+            let row = catalog.get::<TopicRow>(&Kind::Topic.of(&path));
+            let (Ok(name), Some(row)) = (TopicName::parse(&path), row) else { continue };
+            let topic = self.build(name, row, segments.remove(&row.id).unwrap_or_default());
+            lock(&self.topics).insert(path, topic);
+        }
+        for id in catalog.owners(Kind::Trash, "") {
+            let (Ok(name), Ok(id)) = (TopicName::parse(&id), id.parse()) else { continue };
+            let row = TopicRow { id, epoch: None, is_terminated: true };
+            lock(&self.trash).push(self.build(name, row, segments.remove(&id).unwrap_or_default()));
+        }
+        for orphan in segments.values().flatten() {
+            let path = orphan.path();
+            tracing::warn!(path = %path.display(), "the catalog has lost the topic of a segment; keeping the file");
+        }
+    }
+
+    fn build(&self, name: TopicName, row: TopicRow, segments: Vec<Segment>) -> Arc<Topic> {
+        let policies = self.policies(&name);
+        Arc::new(Topic::new(name, row, policies, segments, self.store.clone()))
+    }
+
+    /// Saves all cursors and closes the catalog.
+    pub async fn close(&self) {
+        for topic in self.topics("") {
+            topic.tick();
+            topic.finish_commits().await;
+        }
+        self.store.catalog.close().await;
+    }
+
+    /// Returns a number for a new producer or consumer.
+    pub fn next_key(&self) -> u64 {
+        self.next_key.fetch_add(1, SeqCst)
+    }
+
+    /// Returns the topics and partitions whose paths start with `prefix`.
+    pub fn topics(&self, prefix: &str) -> Vec<Arc<Topic>> {
+        let topics = lock(&self.topics);
+        let matching = topics.range(prefix.to_owned()..).take_while(|(path, _)| path.starts_with(prefix));
+        matching.map(|(_, topic)| topic.clone()).collect()
+    }
+
+    /// Returns the number of partitions, or `None` if `name` is not a partitioned topic.
+    pub fn partitions(&self, name: &TopicName) -> Option<u32> {
+        self.store.catalog.get(&Kind::Partitions.of(name.path()))
+    }
+
+    /// Returns the topic `name`, or all its partitions. They may not be loaded.
+    pub fn find(&self, name: &TopicName) -> Result<Vec<Arc<Topic>>, Refusal> {
+        self.find_in(&lock(&self.topics), name)
+    }
+
+    fn find_in(&self, topics: &Topics, name: &TopicName) -> Result<Vec<Arc<Topic>>, Refusal> {
+        let get = |name: &TopicName| topics.get(name.path()).cloned();
+        match self.partitions(name) {
+            Some(count) => Ok((0..count).filter_map(|index| get(&name.partition(index))).collect()),
+            None => Ok(vec![get(name).ok_or_else(|| Refusal::not_found(format!("Topic {name} does not exist")))?]),
+        }
+    }
+
+    /// Fails unless a client may create the missing topic `name` by using it.
+    pub fn check_auto_creation(&self, name: &TopicName) -> Result<(), Refusal> {
+        let allowed = self.namespace(name)?.auto_topics.map_or(self.settings.auto_topics, |policy| policy.allowed);
+        if allowed && name.index() < 0 {
+            Ok(())
+        } else {
+            Err(Refusal::not_found(format!("Topic {name} does not exist")))
+        }
+    }
+
+    /// Returns the loaded topic for a producer or consumer, and creates it if `may_create` and the policies allow it.
+    pub async fn open_topic(&self, name: &TopicName, may_create: bool) -> Result<Arc<Topic>, Refusal> {
+        if self.partitions(name).is_some() {
+            return Err(Refusal::not_allowed(format!("{name} is partitioned; use its partitions")));
+        }
+        if may_create && self.find(name).is_err() {
+            self.check_auto_creation(name)?;
+            self.create(name, None)?;
+        }
+        let topic = self.find(name)?.pop().filter(|topic| topic.name == *name);
+        let topic = topic.ok_or_else(|| Refusal::not_found(format!("Topic {name} does not exist")))?;
+        topic.load().await?;
+        Ok(topic)
+    }
+
+    /// Creates a topic, with or without partitions. Returns `false` if the name is taken.
+    pub fn create(&self, name: &TopicName, partitions: Option<u32>) -> Result<bool, Refusal> {
+        let topics = &mut *lock(&self.topics);
+        self.namespace(name)?;
+        if self.find_in(topics, name).is_ok() {
+            return Ok(false);
+        }
+        if name.index() >= 0 {
+            return Err(Refusal::not_allowed("only partitions may have a name that ends in -partition-N"));
+        }
+        match partitions {
+            Some(count) => self.add_partitions(topics, name, count)?,
+            None => self.add(topics, vec![name.clone()], Vec::new())?,
+        }
+        Ok(true)
+    }
+
+    /// Creates the missing partitions up to `count`. They get the subscriptions of the others.
+    pub fn grow(&self, name: &TopicName, count: u32) -> Result<(), Refusal> {
+        let topics = &mut *lock(&self.topics);
+        match self.partitions(name) {
+            Some(current) if current <= count => self.add_partitions(topics, name, count),
+            Some(current) => Err(Refusal::not_allowed(format!("{name} has {current} partitions, and cannot lose any"))),
+            None => Err(Refusal::not_found(format!("Partitioned topic {name} does not exist"))),
+        }
+    }
+
+    fn add_partitions(&self, topics: &mut Topics, name: &TopicName, count: u32) -> Result<(), Refusal> {
+        if !(1..=PARTITIONS_MAX).contains(&count) {
+            return Err(Refusal::not_allowed(format!("{count} partitions are not in the range 1 to {PARTITIONS_MAX}")));
+        }
+        let mut subscriptions = Vec::new();
+        for partition in self.find_in(topics, name).unwrap_or_default() {
+            let state = partition.lock();
+            subscriptions
+                .extend(state.subscriptions.iter().filter(|(_, s)| s.is_durable).map(|(name, _)| name.clone()));
+        }
+        let missing: Vec<_> =
+            (0..count).map(|i| name.partition(i)).filter(|p| !topics.contains_key(p.path())).collect();
+        missing.iter().try_for_each(|partition| TopicName::parse(partition.path()).map(drop))?;
+        self.add(topics, missing.clone(), vec![Kind::Partitions.of(name.path()).set(&count)])?;
+        for partition in missing.iter().filter_map(|partition| topics.get(partition.path())) {
+            subscriptions.iter().try_for_each(|name| partition.create_subscription(name, 0).map(drop))?;
+        }
+        Ok(())
+    }
+
+    fn add(&self, topics: &mut Topics, names: Vec<TopicName>, mut changes: Vec<Change>) -> Result<(), Refusal> {
+        let row = |name| (name, TopicRow { id: random::bits(), epoch: None, is_terminated: false });
+        let rows: Vec<(TopicName, TopicRow)> = names.into_iter().map(row).collect();
+        changes.extend(rows.iter().map(|(name, row)| Kind::Topic.of(name.path()).set(row)));
+        self.store.catalog.create(changes)?;
+        topics.extend(rows.into_iter().map(|(name, row)| (name.path().to_owned(), self.build(name, row, Vec::new()))));
+        Ok(())
+    }
+
+    /// Deletes a topic with its partitions, subscriptions, permissions and schemas.
+    pub fn delete(&self, name: &TopicName, force: bool) -> Result<(), Refusal> {
+        let topics = &mut *lock(&self.topics);
+        let doomed = self.find_in(topics, name)?;
+        if !force && doomed.iter().any(|topic| topic.has_clients()) {
+            return Err(Refusal::not_allowed("Topic has active producers or consumers; add ?force=true"));
+        }
+        let kinds = [Kind::Partitions, Kind::MessageMax, Kind::Grant, Kind::Schema];
+        let mut changes = self.store.catalog.removals(&kinds, name.path());
+        for topic in &doomed {
+            changes.extend(topic.delete());
+            topics.remove(topic.name.path());
+        }
+        // Without the files, only the catalog knows which ledger IDs were used.
+        changes.push(Kind::NextLedger.of("").set(&self.store.next_ledger.load(SeqCst)));
+        self.store.catalog.change(changes);
+        lock(&self.trash).extend(doomed);
+        Ok(())
+    }
+
+    fn namespace(&self, name: &TopicName) -> Result<NamespacePolicies, Refusal> {
+        let policies = self.store.catalog.get(&Kind::Namespace.of(name.namespace()));
+        policies.ok_or_else(|| Refusal::not_found(format!("Namespace {} does not exist", name.namespace())))
+    }
+
+    fn policies(&self, name: &TopicName) -> Policies {
+        // If damage has cost the namespace's row, the safe choice is to keep everything.
+        let (deduplicates, retention) = self.namespace(name).map_or((true, Some(limits(-1))), |namespace| {
+            (namespace.deduplication == Some(true), namespace.retention_policies)
+        });
+        let own_max = self.store.catalog.get::<usize>(&Kind::MessageMax.of(name.base())).filter(|max| *max > 0);
+        let message_max = own_max.unwrap_or(usize::MAX).min(self.settings.message_max as usize + PADDING_BYTES);
+        Policies { deduplicates, retention: retention.unwrap_or(limits(0)), message_max }
+    }
+
+    /// Applies changed policies to the topics whose paths start with `prefix`.
+    pub fn apply_policies(&self, prefix: &str) {
+        self.topics(prefix).iter().for_each(|topic| topic.set_policies(self.policies(&topic.name)));
+    }
+
+    /// Closes the producers and consumers that have lost their permission on topics whose paths start with `prefix`.
+    pub fn apply_permissions(&self, prefix: &str) {
+        for topic in self.topics(prefix) {
+            topic.disconnect(|peer, action| self.authorize(&peer.role, &topic.name, &[action]).is_err());
+        }
+    }
+
+    pub fn is_superuser(&self, role: &str) -> bool {
+        !self.authenticator.is_enabled() || self.settings.superusers.iter().any(|superuser| superuser == role)
+    }
+
+    /// Returns whether `role` may administer the tenant at the start of `path`.
+    pub fn is_admin(&self, role: &str, path: &str) -> bool {
+        let tenant = || self.store.catalog.get::<Tenant>(&Kind::Tenant.of(path.split('/').next()?));
+        self.is_superuser(role) || tenant().is_some_and(|tenant| tenant.admin_roles.iter().any(|admin| admin == role))
+    }
+
+    /// Returns whether `role` has one of `actions` on the namespace or topic `path` itself.
+    pub fn is_granted(&self, role: &str, path: &str, actions: &[Action]) -> bool {
+        let granted = self.store.catalog.get::<Vec<Action>>(&Kind::Grant.item(path, role));
+        granted.is_some_and(|granted| granted.iter().any(|action| actions.contains(action)))
+    }
+
+    /// Fails unless `role` has one of `actions` on the topic.
+    pub fn authorize(&self, role: &str, name: &TopicName, actions: &[Action]) -> Result<(), Refusal> {
+        let paths = [name.namespace(), name.base(), name.path()];
+        if self.is_admin(role, name.path()) || paths.iter().any(|path| self.is_granted(role, path, actions)) {
+            return Ok(());
+        }
+        let action = match actions {
+            [Action::Produce] => "produce to",
+            [Action::Consume] => "consume from",
+            _ => "use",
+        };
+        Err(Refusal::new(
+            ServerError::AuthorizationError,
+            format!("the role {role} is not authorized to {action} {name}"),
+        ))
+    }
+}
+
+/// Returns a retention policy with the same value for time and size: 0 keeps nothing, and -1 everything.
+fn limits(value: i64) -> Retention {
+    Retention { minutes: value, megabytes: value }
+}

@@ -1,0 +1,216 @@
+//! Keeps everything but the messages: a table of JSON values in memory, with every change in one journal.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::refusal::Refusal;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
+use tidegate_storage::journal::running_timeline::RunningTimeline;
+use tidegate_storage::journal::timeline::{TimeSample, TimelineState};
+use tidegate_storage::journal::{Journal, JournalMetricsFamily, OpenError};
+use tidegate_storage::persisted::{self, JournaledState, PersistentState};
+
+/// Size in bytes at which nothing new may be created. It is enough for about 100,000 topics with a subscription each.
+const BYTES_MAX: u64 = 32 << 20;
+
+/// Estimated size of a row in the journal, without its names and value.
+const ROW_BYTES: usize = 40;
+
+/// The kinds of rows, with the owner and item of their [`Key`]. The names are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Kind {
+    /// No owner: a ledger ID above those of all deleted topics.
+    NextLedger,
+    /// Tenant: its settings, as in the admin API.
+    Tenant,
+    /// Namespace: its policies, as in the admin API.
+    Namespace,
+    /// Partitioned topic: its number of partitions.
+    Partitions,
+    /// Topic or partition: a `TopicRow`.
+    Topic,
+    /// Topic: its own size limit for messages.
+    MessageMax,
+    /// Namespace or topic, and role: the permitted actions.
+    Grant,
+    /// Topic ID and subscription: a `Cursor`.
+    Cursor,
+    /// Topic and version: the schema in protobuf and Base64.
+    Schema,
+    /// Topic ID: the topic is deleted, but its files may still exist.
+    Trash,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Key(Kind, String, String);
+
+impl Kind {
+    pub fn of(self, owner: &str) -> Key {
+        self.item(owner, "")
+    }
+
+    pub fn item(self, owner: &str, item: &str) -> Key {
+        Key(self, owner.to_owned(), item.to_owned())
+    }
+}
+
+/// A row's new value, or `None` to remove the row.
+pub type Change = (Key, Option<Box<RawValue>>);
+
+impl Key {
+    pub fn set(self, value: &impl Serialize) -> Change {
+        (self, serde_json::value::to_raw_value(value).ok())
+    }
+
+    pub fn remove(self) -> Change {
+        (self, None)
+    }
+
+    fn bytes(&self, value: &RawValue) -> u64 {
+        (ROW_BYTES + self.1.len() + self.2.len() + value.get().len()) as u64
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    rows: BTreeMap<Key, Box<RawValue>>,
+    bytes: u64,
+}
+
+impl Table {
+    fn apply(&mut self, changes: &[Change]) {
+        for (key, value) in changes {
+            self.bytes -= self.rows.remove(key).map_or(0, |old| key.bytes(&old));
+            if let Some(value) = value {
+                self.bytes += key.bytes(value);
+                self.rows.insert(key.clone(), value.clone());
+            }
+        }
+    }
+}
+
+impl JournaledState for Table {
+    type JournalRecord = Vec<Change>;
+    type Cursor = Key;
+
+    fn encode(record: &Vec<Change>) -> Vec<u8> {
+        serde_json::to_vec(record).unwrap_or_default()
+    }
+
+    /// Nothing in the catalog expires.
+    fn time_record(_: TimeSample) -> Vec<Change> {
+        Vec::new()
+    }
+
+    fn live_bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<Vec<Change>>, Option<Key>) {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for (key, value) in self.rows.range((from.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)) {
+            records.push(vec![(key.clone(), Some(value.clone()))]);
+            bytes += key.bytes(value);
+            if bytes >= bytes_max as u64 {
+                return (records, Some(key.clone()));
+            }
+        }
+        (records, None)
+    }
+}
+
+pub struct Catalog(PersistentState<Table>);
+
+impl Catalog {
+    /// Reads the journal in `dir`, and locks it against other processes. Blocks.
+    pub fn open(dir: &Path, clock: &Clock) -> Result<Self, OpenError> {
+        let mut table = Table::default();
+        let metrics = JournalMetricsFamily::new(&Metrics::default()).of("broker");
+        // Twice the limit, because cursors still grow when nothing new may be created.
+        let journal =
+            Journal::open(
+                dir,
+                persisted::settings(true, 2 * BYTES_MAX),
+                metrics,
+                |record| match serde_json::from_slice::<Vec<Change>>(record) {
+                    Ok(changes) => table.apply(&changes),
+                    Err(reason) => tracing::error!(%reason, "skipping an unknown record in the broker's catalog"),
+                },
+            )?;
+        Ok(Self(PersistentState::new(table, journal, RunningTimeline::resume(&TimelineState::default(), clock))))
+    }
+
+    pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Option<T> {
+        serde_json::from_str(self.0.lock().rows.get(key)?.get()).ok()
+    }
+
+    pub fn contains(&self, key: &Key) -> bool {
+        self.0.lock().rows.contains_key(key)
+    }
+
+    /// Returns the items of `owner` with their values.
+    pub fn items<T: DeserializeOwned>(&self, kind: Kind, owner: &str) -> Vec<(String, T)> {
+        let table = self.0.lock();
+        let rows = table.rows.range(kind.of(owner)..).take_while(|(key, _)| key.0 == kind && key.1 == owner);
+        rows.filter_map(|(key, value)| Some((key.2.clone(), serde_json::from_str(value.get()).ok()?))).collect()
+    }
+
+    /// Returns the owners whose names start with `prefix`.
+    pub fn owners(&self, kind: Kind, prefix: &str) -> Vec<String> {
+        let table = self.0.lock();
+        let keys = table.rows.range(kind.of(prefix)..).map(|(key, _)| key);
+        keys.take_while(|key| key.0 == kind && key.1.starts_with(prefix)).map(|key| key.1.clone()).collect()
+    }
+
+    /// Returns the changes that remove all rows of `owner` of these kinds.
+    pub fn removals(&self, kinds: &[Kind], owner: &str) -> Vec<Change> {
+        let items = |kind: &Kind| {
+            let items = self.items::<serde::de::IgnoredAny>(*kind, owner);
+            items.iter().map(|(item, _)| kind.item(owner, item).remove()).collect::<Vec<_>>()
+        };
+        kinds.iter().flat_map(items).collect()
+    }
+
+    /// Applies `changes` at once. A crash keeps all or none of them, and [`Self::settle`] makes them durable.
+    pub fn change(&self, changes: Vec<Change>) {
+        // A journal that rejects the record is rewritten from memory, and `settle` fails until then.
+        let _ = self.0.change(|table, _| (table.apply(&changes), vec![changes]));
+    }
+
+    /// Like [`Self::change`], for changes that add rows.
+    pub fn create(&self, changes: Vec<Change>) -> Result<(), Refusal> {
+        if self.0.lock().bytes > BYTES_MAX {
+            return Err(Refusal::not_allowed(format!(
+                "topics, subscriptions and schemas have reached the broker's limit of {} MiB; delete unused ones",
+                BYTES_MAX >> 20
+            )));
+        }
+        self.change(changes);
+        Ok(())
+    }
+
+    /// Waits until all changes so far are on disk.
+    pub async fn settle(&self) -> Result<(), Refusal> {
+        let settled = self.0.read_durable::<(), Box<dyn std::error::Error + Send + Sync>>(|_, _| ());
+        settled.await.map_err(Refusal::disk)
+    }
+
+    /// Compacts the journal whenever that is due, which also repairs it after a disk error.
+    pub async fn maintain(&self) {
+        while self.0.journal().compaction_due().await {
+            if let Err(reason) = self.0.compact().await {
+                tracing::debug!(%reason, "cannot compact the broker's catalog");
+            }
+        }
+    }
+
+    pub async fn close(&self) {
+        self.0.close("the broker").await;
+    }
+}

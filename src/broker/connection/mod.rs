@@ -1,0 +1,217 @@
+//! Serves one connection of Pulsar's binary protocol: the handshake, the keep-alive, and the loops that read and write.
+//!
+//! Requests that may wait (for the disk, or for another client) run beside the loop, so they delay no other request.
+
+mod consumer;
+mod input;
+mod lookup;
+mod producer;
+mod session;
+
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use pulsar::message::proto::{
+    AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandConnected, CommandPing,
+    base_command::Type,
+};
+use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::time::{sleep_until, timeout};
+
+use crate::auth::Identity;
+use crate::broker::{Broker, PADDING_BYTES};
+use crate::frame::{self, Request};
+use crate::listener::{Client, HANDSHAKE_TIMEOUT, Stream};
+use crate::peer::{OUTPUT_BYTES_MAX, Peer, UNASKED};
+use input::Input;
+use session::Session;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
+use tidegate_pulsar::wire::keep_alive::{Check, KeepAlive};
+
+const SERVER_VERSION: &str = concat!("Tidegate-", env!("CARGO_PKG_VERSION"));
+
+/// The last protocol version before cluster migration and topic watchers.
+const PROTOCOL_VERSION: i32 = 19;
+
+/// Maximum size of the first frame, which arrives before the client is authenticated.
+const CONNECT_BYTES_MAX: usize = 16 << 10;
+
+/// Room for commands beyond `broker.message_max`, such as a long list of acknowledgments.
+const COMMAND_BYTES_MAX: usize = 1 << 20;
+
+/// Number of unanswered requests at which a connection is not read any more.
+const REQUESTS_MAX: usize = 1024;
+
+/// Time in which a client must replace its expired token.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Interval at which a connection that is not being read looks whether its output has been written.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
+    let mut input = Input::new(&broker.receive_memory);
+    let (identity, can_refresh) =
+        timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
+    let peer = Arc::new(Peer::new(client.address, identity.role.clone()));
+    let session = Session::new(broker, client, peer.clone());
+    let (reader, mut writer) = tokio::io::split(stream);
+    let login = Login { expires: expiry(&identity), can_refresh, is_challenged: false };
+    let ended = tokio::select! {
+        ended = read(&session, reader, input, login) => ended,
+        ended = write(&session, &mut writer) => return ended,
+        () = peer.close.cancelled() => Err(io::Error::other("the client is silent, and another one takes its place")),
+    };
+    if ended.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::FileTooLarge) {
+        refusals::report(Limit::BrokerMessage, client.address.ip());
+    }
+    ended
+}
+
+/// Authenticates the client. Also returns whether it can replace an expired token.
+async fn handshake(
+    broker: &Broker,
+    stream: &mut Stream,
+    input: &mut Input<'_>,
+    client: &Client,
+) -> io::Result<(Identity, bool)> {
+    let request = loop {
+        match input.next(CONNECT_BYTES_MAX)? {
+            Some(request) if request.kind == Type::Connect as i32 => break request,
+            Some(_) => return Err(io::Error::other("the first command is not CONNECT")),
+            None => input.read(stream).await?,
+        }
+    };
+    let connect: CommandConnect = request.decode().map_err(io::Error::other)?;
+    let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
+    let identity = broker.authenticator.authenticate(token, client.certificate.as_deref());
+    let connected = CommandConnected {
+        server_version: SERVER_VERSION.to_owned(),
+        protocol_version: Some(connect.protocol_version().min(PROTOCOL_VERSION)),
+        max_message_size: i32::try_from(broker.settings.message_max).ok(),
+    };
+    let response = match &identity {
+        Ok(_) => frame::encode(Type::Connected, &connected),
+        Err(refusal) => frame::error(UNASKED, refusal.clone()),
+    };
+    stream.write_all(&response).await?;
+    stream.flush().await?;
+    let can_refresh = connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
+    Ok((identity.map_err(|refusal| io::Error::other(refusal.message))?, can_refresh))
+}
+
+async fn read(
+    session: &Session<'_>,
+    mut stream: ReadHalf<Stream>,
+    mut input: Input<'_>,
+    mut login: Login,
+) -> io::Result<()> {
+    let (peer, settings) = (&session.peer, &session.broker.settings);
+    let frame_max = settings.message_max as usize + PADDING_BYTES + COMMAND_BYTES_MAX;
+    let (ping_after, silence_max) = (settings.keep_alive, 2 * settings.keep_alive);
+    let (mut keep_alive, mut requests) = (KeepAlive::new(Instant::now()), FuturesUnordered::new());
+    loop {
+        // Entries alone never fill the output this far. A client that does not read its responses does.
+        let has_capacity =
+            |requests: usize| requests < REQUESTS_MAX && peer.queued_bytes() < OUTPUT_BYTES_MAX + frame_max;
+        let mut needs_bytes = false;
+        while !needs_bytes && has_capacity(requests.len()) {
+            match input.next(frame_max)? {
+                None => needs_bytes = true,
+                Some(request) if request.kind == Type::Send as i32 => session.send(request).await?,
+                Some(request) if request.kind == Type::AuthResponse as i32 => login.refresh(session, &request)?,
+                Some(request) if request.kind == Type::Pong as i32 => {
+                    keep_alive.pong(Instant::now());
+                    peer.pong.notify_waiters();
+                }
+                Some(request) => requests.extend(session.handle(&request).map_err(io::Error::other)?),
+            }
+        }
+        let deadlines = [login.expires, (!needs_bytes).then(|| Instant::now() + PAUSE)];
+        let deadline = deadlines.into_iter().flatten().fold(keep_alive.deadline(ping_after, silence_max), Instant::min);
+        tokio::select! {
+            biased;
+            Some(()) = requests.next() => continue,
+            read = input.read(&mut stream), if needs_bytes => {
+                read?;
+                keep_alive.received(Instant::now());
+                peer.reads.fetch_add(1, SeqCst);
+            }
+            () = sleep_until(deadline.into()) => {}
+        }
+        login.check(peer)?;
+        match keep_alive.check(Instant::now(), ping_after, silence_max) {
+            Check::Alive => {}
+            Check::Ping => peer.send(Type::Ping, &CommandPing {}),
+            Check::Dead(_) => return Err(io::Error::other("the client does not answer pings")),
+        }
+    }
+}
+
+async fn write(session: &Session<'_>, stream: &mut WriteHalf<Stream>) -> io::Result<()> {
+    let mut turn = 0_usize;
+    loop {
+        let parts = session.peer.take_output().await;
+        let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            match stream.write_vectored(rest).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => IoSlice::advance_slices(&mut rest, written),
+            }
+        }
+        stream.flush().await?;
+        if session.peer.written(parts.iter().map(|part| part.len()).sum()) {
+            turn = turn.wrapping_add(1);
+            session.resume_consumers(turn);
+        }
+    }
+}
+
+/// The validity of a connection's token.
+struct Login {
+    expires: Option<Instant>,
+    can_refresh: bool,
+    is_challenged: bool,
+}
+
+impl Login {
+    /// Asks for a new token when the current one expires, and fails if none arrives.
+    fn check(&mut self, peer: &Peer) -> io::Result<()> {
+        if self.expires.is_none_or(|expires| Instant::now() < expires) {
+            return Ok(());
+        }
+        if self.is_challenged || !self.can_refresh {
+            return Err(io::Error::other("the client's token has expired"));
+        }
+        (self.expires, self.is_challenged) = (Some(Instant::now() + REFRESH_TIMEOUT), true);
+        let refresh = AuthData { auth_method_name: Some("token".into()), auth_data: Some(b"PulsarAuthRefresh".into()) };
+        let challenge = CommandAuthChallenge {
+            server_version: Some(SERVER_VERSION.to_owned()),
+            challenge: Some(refresh),
+            protocol_version: Some(PROTOCOL_VERSION),
+        };
+        peer.send(Type::AuthChallenge, &challenge);
+        Ok(())
+    }
+
+    fn refresh(&mut self, session: &Session<'_>, request: &Request) -> io::Result<()> {
+        let response: CommandAuthResponse = request.decode().map_err(io::Error::other)?;
+        let token = response.response.and_then(|data| data.auth_data).unwrap_or_default();
+        let identity = session.broker.authenticator.authenticate(Some(&token), None);
+        let identity = identity.map_err(|refusal| io::Error::other(refusal.message))?;
+        if identity.role != session.peer.role {
+            return Err(io::Error::other("the client's new token has another role"));
+        }
+        (self.expires, self.is_challenged) = (expiry(&identity), false);
+        Ok(())
+    }
+}
+
+fn expiry(identity: &Identity) -> Option<Instant> {
+    Instant::now().checked_add(identity.valid_for?)
+}

@@ -1,0 +1,68 @@
+//! The set of entries that a subscription has acknowledged. [pure]
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::entry::Offset;
+
+/// Maximum number of acknowledged ranges behind unacknowledged entries. An acknowledgment that needs another range is
+/// ignored, so its entry is delivered again after a reconnect.
+const RANGES_MAX: usize = 100_000;
+
+/// Maximum number of ranges that are saved, as in Pulsar. The others are delivered again after a restart.
+const RANGES_SAVED_MAX: usize = 10_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The first entry that is not acknowledged.
+    floor: Offset,
+    /// Start and end of each acknowledged range above the floor. No two touch.
+    ranges: BTreeMap<Offset, Offset>,
+}
+
+impl Cursor {
+    pub fn at(floor: Offset) -> Self {
+        Self { floor, ranges: BTreeMap::new() }
+    }
+
+    pub fn floor(&self) -> Offset {
+        self.floor
+    }
+
+    /// Returns the offset that follows the last acknowledged entry.
+    pub fn top(&self) -> Offset {
+        self.ranges.last_key_value().map_or(self.floor, |(_, end)| *end)
+    }
+
+    pub fn acknowledge(&mut self, Range { mut start, mut end }: Range<Offset>) {
+        if start >= end || end <= self.floor {
+            return;
+        }
+        while let Some((&from, &to)) = self.ranges.range(..=end).next_back().filter(|(_, to)| **to >= start) {
+            self.ranges.remove(&from);
+            (start, end) = (start.min(from), end.max(to));
+        }
+        if start <= self.floor {
+            self.floor = end;
+        } else if self.ranges.len() < RANGES_MAX {
+            self.ranges.insert(start, end);
+        }
+    }
+
+    /// Returns the first offset from `from` on that is not acknowledged.
+    pub fn next_unacknowledged(&self, from: Offset) -> Offset {
+        let from = from.max(self.floor);
+        self.ranges.range(..=from).next_back().map_or(from, |(_, end)| from.max(*end))
+    }
+
+    /// Returns the number of unacknowledged entries below `end`.
+    pub fn backlog(&self, end: Offset) -> u64 {
+        end.saturating_sub(self.floor + self.ranges.iter().map(|(start, end)| end - start).sum::<u64>())
+    }
+
+    pub fn to_save(&self) -> Self {
+        Self { floor: self.floor, ranges: self.ranges.iter().take(RANGES_SAVED_MAX).map(|(a, b)| (*a, *b)).collect() }
+    }
+}

@@ -1,0 +1,94 @@
+//! Encodes and decodes the commands in Pulsar's frames, whose layout `tidegate_pulsar::wire::frame` describes. [pure]
+//!
+//! A `BaseCommand` has a type, and one field whose number equals that type. The broker reads and writes these two
+//! directly, because the generated struct has room for all commands at once and takes kilobytes.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint, int32, message};
+use pulsar::message::proto::{CommandError, CommandSuccess, base_command::Type};
+
+use crate::refusal::Refusal;
+
+/// The value of a protobuf field.
+pub enum Field<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+/// Removes the next field from a protobuf message. Returns `None` if it is malformed.
+pub fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+    let (number, kind) = decode_key(bytes).ok()?;
+    let length = match kind {
+        WireType::Varint => return Some((number, Field::Number(decode_varint(bytes).ok()?))),
+        WireType::LengthDelimited => usize::try_from(decode_varint(bytes).ok()?).ok()?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => return None,
+    };
+    let (content, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some((number, Field::Bytes(content)))
+}
+
+/// A frame from a client.
+pub struct Request {
+    /// The command's [`Type`], which may be one that the generated types do not know.
+    pub kind: i32,
+    command: Bytes,
+    /// The entry that follows a SEND command.
+    pub payload: Bytes,
+}
+
+impl Request {
+    /// Splits a whole frame, which starts with its size.
+    pub fn parse(mut frame: Bytes) -> Result<Self, String> {
+        let malformed = || "the frame is malformed".to_owned();
+        frame.try_get_u32().map_err(|_| malformed())?;
+        let size = frame.try_get_u32().ok().map(|size| size as usize).filter(|size| *size <= frame.len());
+        let base = frame.split_to(size.ok_or_else(malformed)?);
+        let (mut rest, mut kind, mut command) = (&base[..], 0, Bytes::new());
+        while !rest.is_empty() {
+            match next_field(&mut rest).ok_or_else(malformed)? {
+                (1, Field::Number(number)) => kind = number as i32,
+                (_, Field::Bytes(bytes)) => command = base.slice_ref(bytes),
+                _ => {}
+            }
+        }
+        Ok(Self { kind, command, payload: frame })
+    }
+
+    pub fn decode<M: Message + Default>(&self) -> Result<M, String> {
+        M::decode(&self.command[..]).map_err(|e| e.to_string())
+    }
+}
+
+/// Returns the size of the frame at the start of `input`, including the size field.
+pub fn size(input: &[u8]) -> Option<usize> {
+    Some((u32::from_be_bytes(*input.first_chunk()?) as usize).saturating_add(4))
+}
+
+/// Appends a command's frame, in which `payload_bytes` more bytes must follow.
+pub fn put(out: &mut BytesMut, kind: Type, command: &impl Message, payload_bytes: usize) {
+    let kind = kind as i32;
+    let size = int32::encoded_len(1, &kind) + message::encoded_len(kind.cast_unsigned(), command);
+    out.reserve(8 + size);
+    out.put_u32((4 + size + payload_bytes) as u32); // bounded by `broker.message_max`
+    out.put_u32(size as u32);
+    int32::encode(1, &kind, out);
+    message::encode(kind.cast_unsigned(), command, out);
+}
+
+pub fn encode(kind: Type, command: &impl Message) -> Bytes {
+    let mut out = BytesMut::new();
+    put(&mut out, kind, command, 0);
+    out.freeze()
+}
+
+pub fn success(request_id: u64) -> Bytes {
+    encode(Type::Success, &CommandSuccess { request_id, schema: None })
+}
+
+pub fn error(request_id: u64, Refusal { code, message }: Refusal) -> Bytes {
+    encode(Type::Error, &CommandError { request_id, error: code as i32, message })
+}

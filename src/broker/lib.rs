@@ -1,0 +1,99 @@
+//! The embedded broker: a single-node server for Pulsar's binary protocol and the part of its admin API that Tidegate
+//! uses. See docs/broker.md.
+//!
+//! ```text
+//! listener ─┬─► connection ─► topic ─┬─► log       messages, in segment files
+//!           └─► admin ──────► broker ┴─► catalog   everything else, in one journal
+//! ```
+//! A topic is a mutex around pure state (`producers`, `dedup`, `subscription`). Connections change it directly, and
+//! the threads of a `pool` do its disk work. Responses go to a connection's queue (`peer`), so a topic never waits.
+
+mod admin;
+mod auth;
+mod broker;
+mod catalog;
+mod connection;
+mod cursor;
+mod dedup;
+mod entry;
+mod frame;
+mod listener;
+mod log;
+mod maintenance;
+mod name;
+mod peer;
+mod producers;
+mod refusal;
+mod store;
+mod subscription;
+#[cfg(test)]
+mod tests;
+mod topic;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use auth::{TokenError, token};
+
+use broker::Broker;
+use listener::Listeners;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavailable};
+use tidegate_common::sys::service::Service;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+
+/// Time limit at shutdown for closing the connections, and again for finishing the disk work.
+const STOP_MAX: Duration = Duration::from_secs(5);
+
+/// A broker that accepts connections until [`RunningBroker::stop`] is called.
+pub struct RunningBroker {
+    /// The bound address of `broker.listen`. It serves `pulsar://` and `http://`.
+    pub address: SocketAddr,
+    /// The bound address of `broker.tls_listen`. It serves `pulsar+ssl://` and `https://`.
+    pub tls_address: Option<SocketAddr>,
+    tasks: Tasks,
+    broker: Arc<Broker>,
+}
+
+/// Opens `broker.dir` and starts the broker on the current runtime. Reads only `[broker]` and `pulsar.clusters`.
+pub async fn start(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
+    let listeners = Listeners::bind(&config.broker, clock)?;
+    let (address, tls_address) = listeners.addresses();
+    let (settings, clock) = (config.broker.clone(), clock.clone());
+    let cluster = config.pulsar.clusters.first().cloned().unwrap_or_default();
+    let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
+    let broker = Arc::new(opening.await.map_err(unavailable)??);
+    let tasks = Tasks::new();
+    listeners.serve(&broker, &tasks)?;
+    maintenance::start(&broker, &tasks);
+    tracing::info!(%address, dir = %config.broker.dir.display(), "the embedded broker is listening");
+    Ok(RunningBroker { address, tls_address, tasks, broker })
+}
+
+impl RunningBroker {
+    /// Returns the broker's tasks, which stop if one of them fails. Pass them to `StopSignals::requested` and
+    /// `exit_result`.
+    pub fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+
+    /// Closes all connections and saves the subscriptions' positions. Returns `false` if that took too long.
+    pub async fn stop(&self) -> bool {
+        let in_time = self.tasks.stop(STOP_MAX).await;
+        tokio::time::timeout(STOP_MAX, self.broker.close()).await.is_ok() && in_time
+    }
+}
+
+/// Runs only the broker, until shutdown is requested.
+pub fn run(config: &CloudConfig) -> Result<(), AppError> {
+    run::run(async {
+        let signals = StopSignals::listen()?;
+        let broker = start(config, &Clock::system()).await?;
+        let status = format!("listening on {}", broker.address);
+        signals.requested(&[broker.tasks()], Service::ready(broker.tasks(), move || status.clone())).await;
+        let in_time = broker.stop().await;
+        exit_result(&[broker.tasks()], in_time)
+    })
+}

@@ -1,0 +1,100 @@
+//! The broker's periodic work: saving cursors, retention, and freeing disk space.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::broker::Broker;
+use crate::catalog::Kind;
+use crate::store::lock;
+use crate::topic::Trim;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::Tasks;
+
+/// Interval for saving cursors. After a crash, the entries acknowledged in this time are delivered again.
+const TICK: Duration = Duration::from_millis(500);
+
+const RETENTION_EVERY: Duration = Duration::from_secs(5);
+
+/// Minimum pause between two searches for space, each of which looks at all topics.
+const RECLAIM_PAUSE: Duration = Duration::from_millis(10);
+
+pub fn start(broker: &Arc<Broker>, tasks: &Tasks) {
+    let (a, b, c) = (broker.clone(), broker.clone(), broker.clone());
+    spawn(tasks, "broker catalog", async move { a.store.catalog.maintain().await });
+    spawn(tasks, "broker retention", async move { retain(&b).await });
+    spawn(tasks, "broker cursors", async move {
+        loop {
+            tokio::time::sleep(TICK).await;
+            c.topics("").iter().for_each(|topic| topic.tick());
+        }
+    });
+}
+
+fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    let stopping = tasks.stopping().clone();
+    tasks.spawn(name, async move {
+        stopping.run_until_cancelled(work).await;
+        Ok::<(), Infallible>(())
+    });
+}
+
+/// Deletes files. Errors are logged where they occur, and the next round tries again.
+async fn retain(broker: &Broker) {
+    let (store, log, mut last_trim) = (&broker.store, LogThrottle::default(), Instant::now());
+    loop {
+        let _ = tokio::time::timeout(TICK, store.space.pressure.notified()).await;
+        empty_trash(broker).await;
+        let dir = store.dir.clone();
+        if let Ok(free) = store.readers.run(move || files::free_bytes(&dir)).await {
+            store.space.set_free(free);
+        }
+        if last_trim.elapsed() >= RETENTION_EVERY {
+            for topic in broker.topics("") {
+                while topic.trim(Trim::Expired).await == Ok(true) {}
+            }
+            last_trim = Instant::now();
+        }
+        while store.space.is_short() && reclaim(broker).await {
+            if log.should_log("") {
+                tracing::warn!(
+                    "the broker is short of disk space and deletes acknowledged messages early, so replays reach \
+                     less far back; free up disk space, or raise broker.disk_max"
+                );
+            }
+        }
+        tokio::time::sleep(RECLAIM_PAUSE).await;
+    }
+}
+
+/// Deletes the oldest segment that may go for space, and returns whether there was one.
+async fn reclaim(broker: &Broker) -> bool {
+    let topics = broker.topics("").into_iter();
+    let mut candidates: Vec<_> = topics.filter_map(|topic| Some((topic.trimmable(Trim::ForSpace)?, topic))).collect();
+    candidates.sort_by_key(|(modified_ms, _)| *modified_ms);
+    for (_, topic) in candidates {
+        if topic.trim(Trim::ForSpace).await == Ok(true) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Removes the files of deleted topics, once their deletion is durable.
+async fn empty_trash(broker: &Broker) {
+    let (store, topics) = (&broker.store, lock(&broker.trash).clone());
+    if topics.is_empty() || store.catalog.settle().await.is_err() {
+        return;
+    }
+    for topic in topics {
+        let id = topic.id;
+        match store.writers.run(move || topic.purge()).await {
+            Ok(()) => {
+                store.catalog.change(vec![Kind::Trash.of(&id.to_string()).remove()]);
+                lock(&broker.trash).retain(|topic| topic.id != id);
+            }
+            Err(e) => drop(store.disk_error("delete", &e)),
+        }
+    }
+}

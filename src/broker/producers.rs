@@ -1,0 +1,109 @@
+//! Decides which producers may write to a topic, by Pulsar's access modes. [pure]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use pulsar::message::proto::{ProducerAccessMode, ServerError};
+
+use crate::refusal::Refusal;
+
+/// An open producer. `L` leads to its client.
+#[derive(Clone, Debug)]
+pub struct Producer<L> {
+    /// A number that no other producer or consumer of this process has.
+    pub key: u64,
+    pub name: Arc<str>,
+    pub link: L,
+}
+
+#[derive(Debug)]
+pub enum Admission<L> {
+    /// The producer is open. The `fenced` ones have lost their access and must be told.
+    Open { fenced: Vec<Producer<L>> },
+    /// The producer waits for exclusive access, and must ask again when another one leaves.
+    Waiting,
+}
+
+#[derive(Debug)]
+pub struct Producers<L> {
+    open: BTreeMap<u64, Producer<L>>,
+    waiting: VecDeque<u64>,
+    is_exclusive: bool,
+    /// The topic epoch, which rises with each new exclusive producer. A producer that returns with an older one has
+    /// been replaced.
+    pub epoch: Option<u64>,
+}
+
+impl<L> Producers<L> {
+    pub fn new(epoch: Option<u64>) -> Self {
+        Self { open: BTreeMap::new(), waiting: VecDeque::new(), is_exclusive: false, epoch }
+    }
+
+    /// Opens a producer. `epoch` is the topic epoch that it had before it reconnected.
+    pub fn admit(
+        &mut self,
+        producer: Producer<L>,
+        mode: ProducerAccessMode,
+        epoch: Option<u64>,
+    ) -> Result<Admission<L>, Refusal> {
+        use ProducerAccessMode as Mode;
+        let is_reserved = self.is_exclusive || self.waiting.front().is_some_and(|first| *first != producer.key);
+        let is_free = self.open.is_empty() && !is_reserved;
+        let refuse = |code, message: &str| Err(Refusal::new(code, message));
+        match mode {
+            Mode::Shared if is_reserved => {
+                return refuse(ServerError::ProducerBusy, "Topic has an existing exclusive producer");
+            }
+            Mode::Shared if self.named(&producer.name).is_some() => {
+                let message = format!("Producer with name '{}' is already connected to topic", producer.name);
+                return refuse(ServerError::ProducerBusy, &message);
+            }
+            Mode::Shared => {
+                self.open.insert(producer.key, producer);
+                return Ok(Admission::Open { fenced: Vec::new() });
+            }
+            _ if epoch.is_some() && epoch < self.epoch => {
+                return refuse(ServerError::ProducerFenced, "Topic epoch has already moved to another producer");
+            }
+            Mode::Exclusive if !is_free => return refuse(ServerError::ProducerFenced, "Topic has existing producers"),
+            Mode::WaitForExclusive if !is_free => {
+                if !self.waiting.contains(&producer.key) {
+                    self.waiting.push_back(producer.key);
+                }
+                return Ok(Admission::Waiting);
+            }
+            _ => {}
+        }
+        let fenced = self.remove_if(|_| true);
+        self.waiting.retain(|key| *key != producer.key);
+        self.epoch = epoch.or(Some(self.epoch.map_or(0, |epoch| epoch.saturating_add(1))));
+        self.is_exclusive = true;
+        self.open.insert(producer.key, producer);
+        Ok(Admission::Open { fenced })
+    }
+
+    pub fn get(&self, key: u64) -> Option<&Producer<L>> {
+        self.open.get(&key)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Producer<L>> {
+        self.iter().find(|producer| &*producer.name == name)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Producer<L>> {
+        self.open.values()
+    }
+
+    /// Removes an open or waiting producer.
+    pub fn remove(&mut self, key: u64) -> Option<Producer<L>> {
+        self.waiting.retain(|waiting| *waiting != key);
+        let removed = self.open.remove(&key);
+        self.is_exclusive &= !self.open.is_empty();
+        removed
+    }
+
+    pub fn remove_if(&mut self, goes: impl Fn(&Producer<L>) -> bool) -> Vec<Producer<L>> {
+        let keys: Vec<u64> = self.iter().filter(|producer| goes(producer)).map(|producer| producer.key).collect();
+        keys.into_iter().filter_map(|key| self.remove(key)).collect()
+    }
+}

@@ -1,0 +1,175 @@
+//! The resources that all topics share: the catalog, disk space, and threads for disk work.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+
+use pulsar::message::proto::ServerError;
+use tokio::sync::{Notify, oneshot};
+
+use crate::catalog::Catalog;
+use crate::refusal::Refusal;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::{files, tasks};
+
+/// Size at which a segment is full, in bytes. A topic's last segment is read when the topic is first used.
+const SEGMENT_BYTES_MAX: u64 = 32 << 20;
+
+/// Maximum of the disk space that stays free for the catalog, so that acknowledgments are saved on a full disk.
+const FREE_BYTES_MAX: u64 = 256 << 20;
+
+pub struct Store {
+    pub catalog: Catalog,
+    /// The directory of all segment files.
+    pub dir: Arc<Path>,
+    pub next_ledger: AtomicU64,
+    pub space: Space,
+    /// Threads that write and sync. Several, because the file system merges concurrent syncs.
+    pub writers: Pool,
+    /// Threads that read, so that consumers with a backlog never delay a receipt.
+    pub readers: Pool,
+    pub clock: Clock,
+    pub disk_errors: LogThrottle,
+}
+
+impl Store {
+    /// Logs a disk error, and returns it for the client.
+    pub fn disk_error(&self, what: &str, error: &io::Error) -> Refusal {
+        if self.disk_errors.should_log(&format!("{what} {error}")) {
+            tracing::error!(dir = %self.dir.display(), %error, "the broker cannot {what} a segment file; retrying");
+        }
+        if files::is_full(error) { Space::refusal("the broker's disk is full") } else { Refusal::disk(error) }
+    }
+}
+
+/// Locks a mutex even after a panic, which must cost only the connection that caused it.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Counts the bytes of segment files against `broker.disk_max` and against the free space of their disk.
+pub struct Space {
+    max: u64,
+    used: AtomicI64,
+    /// Bytes of accepted entries that are not written yet.
+    reserved: AtomicI64,
+    /// The last measurement of the free space, adjusted by our own writes and deletions.
+    free: AtomicI64,
+    /// Notified when space gets short.
+    pub pressure: Notify,
+}
+
+impl Space {
+    pub fn new(max: u64, used: u64, free: u64) -> Self {
+        let [used, reserved, free] = [used, 0, free].map(|bytes| AtomicI64::new(signed(bytes)));
+        Self { max, used, reserved, free, pressure: Notify::new() }
+    }
+
+    pub fn segment_bytes(&self) -> u64 {
+        (self.max / 16).min(SEGMENT_BYTES_MAX)
+    }
+
+    fn margin(&self) -> i64 {
+        signed((self.max / 16).min(FREE_BYTES_MAX))
+    }
+
+    /// Returns the room below `broker.disk_max`, and the room on the disk.
+    fn rooms(&self) -> (i64, i64) {
+        let reserved = self.reserved.load(Relaxed);
+        (signed(self.max) - self.used.load(Relaxed) - reserved, self.free.load(Relaxed) - self.margin() - reserved)
+    }
+
+    /// Returns whether acknowledged entries should be deleted early, so that producers need not be refused.
+    pub fn is_short(&self) -> bool {
+        let (below_max, on_disk) = self.rooms();
+        below_max.min(on_disk) < 2 * self.margin()
+    }
+
+    fn check(&self, bytes: u64) -> Result<(), Refusal> {
+        match self.rooms() {
+            (below_max, _) if below_max < signed(bytes) => {
+                Err(Self::refusal(&format!("the stored messages have reached broker.disk_max, {} bytes", self.max)))
+            }
+            (_, on_disk) if on_disk < signed(bytes) => {
+                Err(Self::refusal(&format!("the broker's disk is full, and {} bytes must stay free", self.margin())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless there is room for more than a few entries, so that refused producers do not return too early.
+    pub fn check_for_producer(&self) -> Result<(), Refusal> {
+        self.check(self.segment_bytes() / 2)
+    }
+
+    pub fn reserve(&self, bytes: u64) -> Result<(), Refusal> {
+        if self.is_short() {
+            self.pressure.notify_one();
+        }
+        self.check(bytes)?;
+        self.reserved.fetch_add(signed(bytes), Relaxed);
+        Ok(())
+    }
+
+    pub fn release(&self, reserved: u64) {
+        self.reserved.fetch_sub(signed(reserved), Relaxed);
+    }
+
+    /// Counts bytes that were written, or deleted if negative.
+    pub fn count(&self, bytes: i64) {
+        self.used.fetch_add(bytes, Relaxed);
+        self.free.fetch_sub(bytes, Relaxed);
+    }
+
+    pub fn set_free(&self, bytes: u64) {
+        self.free.store(signed(bytes), Relaxed);
+    }
+
+    /// Returns the error of Pulsar's backlog quota `producer_request_hold`, after which clients retry.
+    fn refusal(reason: &str) -> Refusal {
+        Refusal::new(ServerError::ProducerBlockedQuotaExceededError, reason)
+    }
+}
+
+/// Converts a size, leaving room for sums.
+fn signed(bytes: u64) -> i64 {
+    bytes.min(1 << 60).cast_signed()
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A fixed number of threads, which end when the pool is dropped.
+///
+/// The queue is bounded by its users: each topic, subscription and request has at most one job in it.
+pub struct Pool(mpsc::Sender<Job>);
+
+impl Pool {
+    pub fn new(name: &str, threads: usize) -> io::Result<Self> {
+        let (sender, jobs) = mpsc::channel::<Job>();
+        let jobs = Arc::new(Mutex::new(jobs));
+        for _ in 0..threads {
+            let jobs = jobs.clone();
+            let next = move || lock(&jobs).recv();
+            tasks::thread(name, move || {
+                while let Ok(job) = next() {
+                    // The panic hook has logged it.
+                    let _ = catch_unwind(AssertUnwindSafe(job));
+                }
+            })?;
+        }
+        Ok(Self(sender))
+    }
+
+    pub fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        let _ = self.0.send(Box::new(job));
+    }
+
+    pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        let (sender, result) = oneshot::channel();
+        self.spawn(move || drop(sender.send(job())));
+        result.await.map_err(io::Error::other)?
+    }
+}

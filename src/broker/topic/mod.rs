@@ -1,0 +1,212 @@
+//! A topic or partition: its log, producers and subscriptions behind one lock, which is never held during I/O.
+
+mod consume;
+mod publish;
+mod retention;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, OnceCell};
+
+pub use consume::{Start, Subscriber, no_consumer};
+pub use retention::Trim;
+
+use crate::catalog::{Change, Kind};
+use crate::cursor::Cursor;
+use crate::dedup::Dedup;
+use crate::log::{self, Log, Recovered, Segment};
+use crate::name::TopicName;
+use crate::peer::{Link, Peer};
+use crate::producers::Producers;
+use crate::refusal::Refusal;
+use crate::store::{Store, lock};
+use publish::Pending;
+use tidegate_pulsar::provision::desired::Retention;
+
+/// A topic's row in the catalog.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct TopicRow {
+    /// A random number that names the topic's files. A topic that is created again gets another one.
+    pub id: u64,
+    pub epoch: Option<u64>,
+    pub is_terminated: bool,
+}
+
+/// The policies of a topic and its namespace.
+#[derive(Clone, Copy, Debug)]
+pub struct Policies {
+    pub deduplicates: bool,
+    pub retention: Retention,
+    /// Maximum size of an entry with its metadata, in bytes.
+    pub message_max: usize,
+}
+
+/// What a role may do with a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    Produce,
+    Consume,
+}
+
+pub struct Topic {
+    pub name: TopicName,
+    pub id: u64,
+    store: Arc<Store>,
+    state: Mutex<State>,
+    loaded: OnceCell<()>,
+    /// Held while the topic's files are written or deleted, before `state`.
+    files: Mutex<()>,
+    /// Number of catalog changes that clients must not rely on before they are durable, and how many of them are.
+    changes: AtomicU64,
+    settled: AtomicU64,
+    /// Notified when a producer leaves, for those that wait for exclusive access.
+    pub vacancy: Notify,
+}
+
+pub struct State {
+    pub log: Log,
+    pub producers: Producers<Link>,
+    pub subscriptions: BTreeMap<String, Subscriber>,
+    pub is_terminated: bool,
+    /// Messages and bytes received since the start.
+    pub received: (u64, u64),
+    /// Messages and bytes sent since the start.
+    pub sent: (u64, u64),
+    policies: Policies,
+    dedup: Dedup,
+    /// Entries and responses for the next commit, in order.
+    queue: Vec<Pending>,
+    is_committing: bool,
+    /// Whether the next commit must start a segment even without entries, so that the previous ones can be deleted.
+    needs_snapshot: bool,
+    is_deleted: bool,
+}
+
+impl Topic {
+    pub fn new(name: TopicName, row: TopicRow, policies: Policies, segments: Vec<Segment>, store: Arc<Store>) -> Self {
+        let cursors = store.catalog.items::<Cursor>(Kind::Cursor, &row.id.to_string()).into_iter();
+        let subscriptions = cursors.map(|(key, cursor)| (key, Subscriber::new(cursor, name.index(), true))).collect();
+        let state = State {
+            log: Log { end: segments.last().map_or(0, |last| last.base), segments, ..Log::default() },
+            producers: Producers::new(row.epoch),
+            subscriptions,
+            is_terminated: row.is_terminated,
+            received: (0, 0),
+            sent: (0, 0),
+            policies,
+            dedup: Dedup::default(),
+            queue: Vec::new(),
+            is_committing: false,
+            needs_snapshot: false,
+            is_deleted: false,
+        };
+        Self {
+            name,
+            id: row.id,
+            store,
+            state: Mutex::new(state),
+            loaded: OnceCell::new(),
+            files: Mutex::new(()),
+            // Even a row that was read at startup may be only in the page cache.
+            changes: AtomicU64::new(1),
+            settled: AtomicU64::new(0),
+            vacancy: Notify::new(),
+        }
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Locks a topic that a client is about to join or change.
+    fn lock_existing(&self) -> Result<MutexGuard<'_, State>, Refusal> {
+        let state = self.lock();
+        if state.is_deleted { Err(Refusal::not_found(format!("Topic {} was deleted", self.name))) } else { Ok(state) }
+    }
+
+    /// Reads the end of the log, once. The topic must not be used before.
+    pub async fn load(&self) -> Result<(), Refusal> {
+        let load = || async {
+            let segments = self.lock().log.segments.clone();
+            let Recovered { dedup, last, snapshot_ledger } = match segments.is_empty() {
+                true => Recovered::default(),
+                false => self.store.readers.run(move || log::recover(&segments)).await?,
+            };
+            let state = &mut *self.lock();
+            // If damage has shortened the log, new entries must not get offsets that count as acknowledged.
+            let acknowledged = state.subscriptions.values().map(|s| s.subscription.cursor().top());
+            state.log.end = acknowledged.chain(last.map(|last| last.offset + 1)).fold(state.log.end, u64::max);
+            (state.dedup, state.log.last, state.log.snapshot_ledger) = (dedup, last, snapshot_ledger.unwrap_or(0));
+            Ok(())
+        };
+        self.loaded.get_or_try_init(load).await.map(drop).map_err(|e| self.store.disk_error("read", &e))
+    }
+
+    /// Notes a catalog change that was just made, for [`Self::settle`].
+    fn mark_changed(&self) {
+        self.changes.fetch_add(1, SeqCst);
+    }
+
+    /// Waits until the topic, its epoch and its subscriptions are on disk.
+    pub async fn settle(&self) -> Result<(), Refusal> {
+        let changes = self.changes.load(SeqCst);
+        if self.settled.load(SeqCst) < changes {
+            self.store.catalog.settle().await?;
+            self.settled.fetch_max(changes, SeqCst);
+        }
+        Ok(())
+    }
+
+    fn save_row(&self, state: &State) {
+        let row = TopicRow { id: self.id, epoch: state.producers.epoch, is_terminated: state.is_terminated };
+        self.store.catalog.change(vec![Kind::Topic.of(self.name.path()).set(&row)]);
+        self.mark_changed();
+    }
+
+    pub fn set_policies(&self, policies: Policies) {
+        self.lock().policies = policies;
+    }
+
+    pub fn has_clients(&self) -> bool {
+        let state = self.lock();
+        let has_consumers = state.subscriptions.values().any(|s| !s.subscription.consumers().is_empty());
+        has_consumers || state.producers.iter().next().is_some()
+    }
+
+    /// Closes the producers and consumers that `goes` selects. Their clients open them again.
+    pub fn disconnect(self: &Arc<Self>, goes: impl Fn(&Peer, Action) -> bool) {
+        let state = &mut *self.lock();
+        self.close_producers(state, |link| goes(&link.peer, Action::Produce));
+        self.close_consumers(state, |link| goes(&link.peer, Action::Consume));
+    }
+
+    /// Disconnects all clients and ends the current ledger, as Pulsar does when a topic moves.
+    pub fn unload(self: &Arc<Self>) {
+        self.disconnect(|_, _| true);
+        self.lock().log.open_since_ms = None;
+    }
+
+    /// Refuses all further entries.
+    pub fn terminate(self: &Arc<Self>) -> Result<(), Refusal> {
+        let state = &mut *self.lock_existing()?;
+        state.is_terminated = true;
+        self.save_row(state);
+        self.close_producers(state, |_| true);
+        Ok(())
+    }
+
+    /// Disconnects all clients for good, and returns the changes that delete the topic from the catalog. Call
+    /// [`Self::purge`] once they are durable.
+    pub fn delete(self: &Arc<Self>) -> Vec<Change> {
+        self.lock().is_deleted = true;
+        self.disconnect(|_, _| true);
+        let id = self.id.to_string();
+        let mut changes = self.store.catalog.removals(&[Kind::Cursor], &id);
+        changes.extend([Kind::Topic.of(self.name.path()).remove(), Kind::Trash.of(&id).set(&true)]);
+        changes
+    }
+}

@@ -1,0 +1,292 @@
+//! Opens producers, and commits their entries in groups: one write and one sync for all that wait.
+//!
+//! Every response to a producer passes through the queue, so responses keep the order of the requests. A duplicate is
+//! therefore confirmed only after its original is on disk.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use bytes::Bytes;
+use pulsar::message::proto::{
+    CommandCloseProducer, CommandProducerSuccess, CommandSend, CommandSendError, CommandSendReceipt, MessageIdData,
+    ProducerAccessMode, ServerError, base_command::Type,
+};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{State, Topic};
+use crate::entry::{Entry, Metadata};
+use crate::frame;
+use crate::log::record::{self, Sequence};
+use crate::log::{LastEntry, NONE, Segment};
+use crate::peer::{Link, Peer, UNASKED};
+use crate::producers::{Admission, Producer};
+use crate::refusal::Refusal;
+use crate::store::lock;
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::refusals;
+
+pub(super) struct Pending {
+    peer: Arc<Peer>,
+    work: Work,
+    /// The share of the broker's memory for unconfirmed entries.
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+enum Work {
+    Store(CommandSend, NewEntry),
+    ConfirmDuplicate(CommandSend),
+    Respond(Bytes),
+}
+
+struct NewEntry {
+    /// The producer's name and highest sequence ID, if the entry counts for deduplication.
+    sequence: Option<(Arc<str>, u64)>,
+    metadata: Metadata,
+    bytes: Bytes,
+}
+
+impl NewEntry {
+    fn sequence(&self) -> Option<Sequence<'_>> {
+        self.sequence.as_ref().map(|(producer, highest)| (&**producer, *highest))
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        record::size(self.sequence(), &self.bytes)
+    }
+}
+
+impl Topic {
+    /// Opens a producer, and returns the response without its request ID. It says whether the producer has to wait.
+    pub fn open_producer(
+        self: &Arc<Self>,
+        producer: Producer<Link>,
+        mode: ProducerAccessMode,
+        epoch: Option<u64>,
+    ) -> Result<CommandProducerSuccess, Refusal> {
+        let state = &mut *self.lock_existing()?;
+        if state.is_terminated {
+            return Err(Refusal::new(ServerError::TopicTerminatedError, "Topic was already terminated"));
+        }
+        let address = producer.link.peer.address.ip();
+        self.store.space.check_for_producer().inspect_err(|_| refusals::report(Limit::BrokerDisk, address))?;
+        let last = state.dedup.last(&producer.name).filter(|_| state.policies.deduplicates);
+        let mut success = CommandProducerSuccess {
+            producer_name: producer.name.to_string(),
+            last_sequence_id: Some(last.map_or(-1, u64::cast_signed)),
+            producer_ready: Some(false),
+            ..CommandProducerSuccess::default()
+        };
+        if let Admission::Open { fenced } = state.producers.admit(producer, mode, epoch)? {
+            fenced.into_iter().for_each(|producer| self.send_close(state, producer.link));
+            success.producer_ready = Some(true);
+            if mode != ProducerAccessMode::Shared {
+                success.topic_epoch = state.producers.epoch;
+                self.save_row(state);
+            }
+        }
+        Ok(success)
+    }
+
+    /// Removes a producer, and sends `response` once its entries are confirmed.
+    pub fn remove_producer(self: &Arc<Self>, key: u64, response: Option<(Arc<Peer>, Bytes)>) {
+        let state = &mut *self.lock();
+        state.producers.remove(key);
+        self.vacancy.notify_waiters();
+        if let Some((peer, frame)) = response {
+            self.enqueue(state, Pending { peer, work: Work::Respond(frame), _memory: None });
+        }
+    }
+
+    pub(super) fn close_producers(self: &Arc<Self>, state: &mut State, goes: impl Fn(&Link) -> bool) {
+        for producer in state.producers.remove_if(|producer| goes(&producer.link)) {
+            self.send_close(state, producer.link);
+        }
+        self.vacancy.notify_waiters();
+    }
+
+    fn send_close(self: &Arc<Self>, state: &mut State, Link { peer, id, .. }: Link) {
+        let frame = frame::encode(Type::CloseProducer, &CommandCloseProducer { producer_id: id, request_id: UNASKED });
+        self.enqueue(state, Pending { peer, work: Work::Respond(frame), _memory: None });
+    }
+
+    /// Queues an entry from the producer `key`. Like Pulsar, it ignores a producer that the broker has closed.
+    pub fn publish(self: &Arc<Self>, key: u64, send: CommandSend, bytes: Bytes, memory: OwnedSemaphorePermit) {
+        let metadata = match send.txnid_most_bits.or(send.txnid_least_bits) {
+            Some(_) => Err(Refusal::unsupported("transactions")),
+            None => Metadata::verify(&bytes),
+        };
+        let state = &mut *self.lock();
+        let Some(Producer { name, link, .. }) = state.producers.get(key).cloned() else { return };
+        let work = metadata.and_then(|metadata| self.accept(state, &name, send, metadata, bytes));
+        let is_full = work.as_ref().is_err_and(|e| e.code == ServerError::ProducerBlockedQuotaExceededError);
+        let work = work.unwrap_or_else(|refusal| Work::Respond(send_error(&send, refusal)));
+        self.enqueue(state, Pending { peer: link.peer.clone(), work, _memory: Some(memory) });
+        if is_full {
+            // A later entry that fits would overtake this one, which would then count as a duplicate.
+            refusals::report(Limit::BrokerDisk, link.peer.address.ip());
+            self.close_producers(state, |other| other.id == link.id && Arc::ptr_eq(&other.peer, &link.peer));
+        }
+    }
+
+    fn accept(
+        &self,
+        state: &mut State,
+        producer: &Arc<str>,
+        send: CommandSend,
+        metadata: Metadata,
+        bytes: Bytes,
+    ) -> Result<Work, Refusal> {
+        let (size, max) = (bytes.len(), state.policies.message_max);
+        if size > max && metadata.chunk.1 <= 1 {
+            return Err(Refusal::not_allowed(format!("Exceed maximum message size: {size} bytes, the limit is {max}")));
+        }
+        // All chunks of a message have one sequence ID, so only the last one counts.
+        let counts = state.policies.deduplicates && !metadata.is_unfinished();
+        if counts && state.dedup.is_duplicate(producer, send.sequence_id) {
+            return Ok(Work::ConfirmDuplicate(send));
+        }
+        let entry = NewEntry { sequence: counts.then(|| (producer.clone(), highest(&send))), metadata, bytes };
+        self.store.space.reserve(entry.disk_bytes())?;
+        if counts {
+            state.dedup.accept(producer, highest(&send));
+        }
+        Ok(Work::Store(send, entry))
+    }
+
+    fn enqueue(self: &Arc<Self>, state: &mut State, pending: Pending) {
+        state.queue.push(pending);
+        self.schedule_commit(state);
+    }
+
+    pub(super) fn schedule_commit(self: &Arc<Self>, state: &mut State) {
+        if !std::mem::replace(&mut state.is_committing, true) {
+            let topic = self.clone();
+            self.store.writers.spawn(move || topic.commit());
+        }
+    }
+
+    /// Waits until the queue is written.
+    pub async fn finish_commits(self: &Arc<Self>) {
+        if self.lock().is_committing {
+            let topic = self.clone();
+            let commit = move || {
+                topic.commit();
+                Ok(())
+            };
+            let _ = self.store.writers.run(commit).await;
+        }
+    }
+
+    /// Writes the queued entries and sends the responses. Blocks.
+    pub(super) fn commit(self: &Arc<Self>) {
+        let _files = lock(&self.files);
+        let mut state = self.lock();
+        let mut batch = std::mem::take(&mut state.queue);
+        let entries: Vec<_> = batch.iter().filter_map(Pending::entry).map(|e| (e.sequence(), &e.bytes[..])).collect();
+        let mut result = Ok(());
+        if !entries.is_empty() || state.needs_snapshot {
+            let (target, first) = (self.choose_segment(&mut state), state.log.end);
+            drop(state);
+            let written = target.and_then(|(segment, snapshot)| {
+                let written = segment.append(snapshot.as_deref(), first, &entries);
+                Ok((written.map_err(|e| self.store.disk_error("write", &e))?, segment))
+            });
+            state = self.lock();
+            result = written.map(|(bytes, segment)| self.record_write(&mut state, segment, bytes));
+        }
+        if result.is_err() {
+            // The entries that arrived meanwhile must not be stored without their predecessors.
+            batch.append(&mut state.queue);
+            state.dedup.roll_back();
+            state.log.open_since_ms = None;
+            self.close_producers(&mut state, |_| true);
+        }
+        let stored = self.respond(&mut state, batch, &result);
+        self.offer(&mut state, &stored);
+        state.is_committing = false;
+        if !state.queue.is_empty() || state.needs_snapshot {
+            self.schedule_commit(&mut state);
+        }
+    }
+
+    /// Returns the segment to write, with the deduplication snapshot if it is a new one.
+    fn choose_segment(&self, state: &mut State) -> Result<(Segment, Option<Vec<u8>>), Refusal> {
+        let is_open = !std::mem::take(&mut state.needs_snapshot) && state.log.open_since_ms.is_some();
+        match state.log.segments.last() {
+            _ if state.is_deleted => Err(Refusal::not_found(format!("Topic {} was deleted", self.name))),
+            Some(last) if is_open && last.bytes < self.store.space.segment_bytes() => Ok((last.clone(), None)),
+            _ => {
+                let ledger = self.store.next_ledger.fetch_add(1, SeqCst);
+                let segment = Segment::new(self.store.dir.clone(), self.id, ledger, state.log.end);
+                Ok((segment, Some(state.dedup.snapshot())))
+            }
+        }
+    }
+
+    fn record_write(&self, state: &mut State, mut segment: Segment, bytes: u64) {
+        let (log, now_ms) = (&mut state.log, self.store.clock.unix_ms_or_zero());
+        self.store.space.count((bytes - segment.bytes).cast_signed());
+        if log.segments.pop_if(|last| last.ledger == segment.ledger).is_none() {
+            (log.open_since_ms, log.snapshot_ledger) = (Some(now_ms), segment.ledger);
+        }
+        (segment.bytes, segment.modified_ms) = (bytes, now_ms);
+        log.segments.push(segment);
+    }
+
+    /// Sends the responses of a commit, and returns the entries that it has added to the log.
+    fn respond(&self, state: &mut State, batch: Vec<Pending>, result: &Result<(), Refusal>) -> Vec<Entry> {
+        let (ledger, base) = state.log.segments.last().map_or((0, 0), |last| (last.ledger, last.base));
+        let mut stored = Vec::new();
+        for Pending { peer, work, .. } in batch {
+            if let Work::Store(_, entry) = &work {
+                self.store.space.release(entry.disk_bytes());
+            }
+            match (work, result) {
+                (Work::Respond(frame), _) => peer.send_frame(&frame),
+                (Work::Store(send, _) | Work::ConfirmDuplicate(send), Err(refusal)) => {
+                    peer.send_frame(&send_error(&send, refusal.clone()));
+                }
+                (Work::ConfirmDuplicate(send), Ok(())) => send_receipt(&peer, &send, (NONE, NONE)),
+                (Work::Store(send, NewEntry { sequence, metadata, bytes }), Ok(())) => {
+                    let offset = state.log.end;
+                    let entry = Entry { offset, id: (ledger, offset - base), metadata, bytes };
+                    if let Some((producer, highest)) = sequence {
+                        state.dedup.store(&producer, highest, offset);
+                    }
+                    (state.log.end, state.log.last) = (offset + 1, Some(LastEntry::of(&entry)));
+                    state.received.0 += u64::from(metadata.messages().cast_unsigned());
+                    state.received.1 += entry.bytes.len() as u64;
+                    send_receipt(&peer, &send, entry.id);
+                    stored.push(entry);
+                }
+            }
+        }
+        stored
+    }
+}
+
+impl Pending {
+    fn entry(&self) -> Option<&NewEntry> {
+        if let Work::Store(_, entry) = &self.work { Some(entry) } else { None }
+    }
+}
+
+fn highest(send: &CommandSend) -> u64 {
+    // The Java client sends -1 for none.
+    send.sequence_id.max(send.highest_sequence_id().cast_signed().max(0).cast_unsigned())
+}
+
+fn send_receipt(peer: &Peer, send: &CommandSend, (ledger_id, entry_id): (u64, u64)) {
+    let receipt = CommandSendReceipt {
+        producer_id: send.producer_id,
+        sequence_id: send.sequence_id,
+        message_id: Some(MessageIdData { ledger_id, entry_id, ..MessageIdData::default() }),
+        highest_sequence_id: Some(send.highest_sequence_id()),
+    };
+    peer.send(Type::SendReceipt, &receipt);
+}
+
+fn send_error(send: &CommandSend, Refusal { code, message }: Refusal) -> Bytes {
+    let (producer_id, sequence_id) = (send.producer_id, highest(send));
+    frame::encode(Type::SendError, &CommandSendError { producer_id, sequence_id, error: code as i32, message })
+}
