@@ -31,7 +31,7 @@ fn main() {
         std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
     let (events, bytes, rows) =
         (argument("--events", 1_000_000), argument("--bytes", 256), argument("--rows", 200_000));
-    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (broker, dir) = (Broker::pulsar(), tempfile::tempdir().unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for (tenant, events) in [("files", events), ("rows", rows)] {
         broker.create_namespace(&format!("{tenant}/telemetry"));

@@ -56,7 +56,7 @@ fn main() {
     let client =
         std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let broker = Broker::start();
+    let broker = Broker::pulsar();
     system::provision_lanes(Path::new(BINARY), dir.path(), &broker, &["telemetry", "official"], 1);
     let mut ratios = Vec::new();
     for pair in 1..=argument("--pairs", 3) {

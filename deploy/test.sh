@@ -1,12 +1,23 @@
 #!/usr/bin/env bash
-# Installs what is missing and runs every test; the end-to-end ones start real Pulsar brokers of their own.
-# `deploy/test.sh NAME` runs the tests whose name contains NAME; `deploy/test.sh --install` only installs.
-# TIDEGATE_TEST_PULSAR_VERSION=3.0.7 selects another version of Pulsar; see docs/pulsar.md.
+# Installs what is missing and runs every test. The end-to-end ones start brokers of their own: most of them the embedded
+# broker, and a chosen set also the oldest and the newest supported Pulsar (docs/pulsar.md).
+# usage: deploy/test.sh [--pulsar] [NAME]   NAME: only tests whose name contains it; --pulsar: on a real Pulsar instead
+#        deploy/test.sh --install           only installs
+# TIDEGATE_TEST_PULSAR_VERSION=3.0.7 selects another version for --pulsar.
+# TIDEGATE_TEST_PULSAR_VERSIONS="3.0.7 4.2.4" selects other versions for the chosen set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
 need_rust
 need protoc=protobuf-compiler cc=build-essential
+if [ "${1:-}" = --pulsar ]; then
+  export TIDEGATE_TEST_BROKER=pulsar
+  shift
+fi
+versions=()
+if [ "${TIDEGATE_TEST_BROKER:-}" != pulsar ] && [ "${1:---install}" = --install ]; then
+  read -ra versions <<<"${TIDEGATE_TEST_PULSAR_VERSIONS-2.10.5 5.0.1}"
+fi
 tests=(cargo test --locked --all-features --lib --tests)
 # The processor builds while the network brings the rest.
 if [ "${1:-}" != --install ]; then
@@ -25,13 +36,20 @@ need_postgres
 . deploy/python.sh
 . deploy/node.sh
 bash deploy/pulsar/pulsar.sh fetch ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"}
+for version in "${versions[@]}"; do
+  bash deploy/pulsar/pulsar.sh fetch --no-archive --version "$version" || {
+    echo "test.sh: the tests need Pulsar $version. Provide what is missing above, or name only the versions that this machine" \
+      "can run: TIDEGATE_TEST_PULSAR_VERSIONS=2.10.5 needs only Java 17." >&2
+    exit 69
+  }
+done
 [ "${1:-}" != --install ] || exit 0
 wait "$building" || true # tests.py says what cargo could not build
 # Unit and property tests beside the code, then tests/*: each starts its servers on free ports in its own directories.
 if [ $# != 0 ]; then
   "${tests[@]}" -- "$@"
 else
-  python3 deploy/tests.py <"$built"
+  python3 deploy/tests.py "${versions[@]}" <"$built"
   # The example's loop. Not by default: it installs 600 MB of Python.
   if [ -n "${TIDEGATE_TEST_ANOMALY:-}" ]; then
     TIDEGATE_BIN="${CARGO_TARGET_DIR:-target}/debug/tidegate" deploy/examples/anomaly/run.sh --quick

@@ -108,7 +108,8 @@ async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_broker_passes_over_when_a_subscription_changes_hands_is_stored_in_its_place() {
-    let broker = Broker::shared();
+    // The embedded broker skips nothing.
+    let broker = Broker::pulsar();
     for round in 0..ROUNDS {
         if takes_over(&broker, &format!("joint-{round}")).await {
             return;

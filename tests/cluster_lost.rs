@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(90);
 async fn what_only_the_lost_cluster_had_is_in_the_database_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.
-    let (east, west) = (Broker::start(), Broker::start_with(Options { proxied: true, ..Options::default() }));
+    let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));
     system::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], 2);
     let database = Postgres::start();
     let service = format!("service = \"{}\"", west.service_url());

@@ -88,7 +88,7 @@ fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.
-    let (east, west) = (Broker::start_with(Options { proxied: true, ..Options::default() }), Broker::start());
+    let (east, west) = (Broker::pulsar_with(Options { proxied: true, ..Options::default() }), Broker::pulsar());
     system::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
     let mut cloud = Cloud::start(&west, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let config = format!(

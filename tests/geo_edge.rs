@@ -17,7 +17,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 #[test]
 fn an_event_acknowledged_at_one_cluster_arrives_once_at_the_other() {
     let dir = tempfile::tempdir().unwrap();
-    let (west, east) = (Broker::start(), Broker::start());
+    let (west, east) = (Broker::pulsar(), Broker::pulsar());
     system::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);
 
     let topic = "persistent://tidegate/telemetry/telemetry";

@@ -192,7 +192,8 @@ fn a_topic_that_appeared_by_itself_is_reported_and_left_alone() {
 
 #[test]
 fn a_wrong_address_is_named_with_the_way_out() {
-    let broker = Broker::shared();
+    // Only Pulsar has a service port that can be mistaken for the admin port.
+    let broker = Broker::pulsar_with(Options { name: Some("shared"), ..Options::default() });
     let mut config = config_for(&broker, "nobody");
     let mut expect = |admin: String, parts: &[&str], code: u8| {
         config.pulsar.admin = admin;
@@ -258,7 +259,7 @@ const ADMIN: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9.sGPzqX0VjU4tKQWYi
 const NOBODY: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJub2JvZHkifQ.OE-0HZjNYALXnnaiMaRzB0nsHPZ2cTfh3_V-FpGG0uo";
 const KEY: &str = "data:;base64,YSBrZXkgZm9yIHRlc3RzIG9ubHksIDMyIGJ5dGVzISE=";
 
-/// Starts a broker with TLS, tokens and Pulsar's default deduplication limits.
+/// Starts a Pulsar with TLS, tokens and its default deduplication limits.
 fn guarded(dir: &Path) -> Broker {
     let conf = [
         "authenticationEnabled=true",
@@ -271,7 +272,7 @@ fn guarded(dir: &Path) -> Broker {
         "brokerDeduplicationProducerInactivityTimeoutMinutes=360",
         "brokerDeduplicationMaxNumberOfProducers=10000",
     ];
-    Broker::start_with(Options {
+    Broker::pulsar_with(Options {
         name: Some("guarded"),
         conf: conf.map(str::to_owned).to_vec(),
         tls: Some(certificates(dir, &["127.0.0.1"])),

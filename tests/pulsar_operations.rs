@@ -54,8 +54,8 @@ fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
 async fn events_and_the_control_link_follow_a_cluster_migration() {
     // A migrated broker blocks a thread for each client that it redirects (4.0.7, `getMigratedClusterUrl`).
     let conf = ["clusterMigrationCheckDurationSeconds=1", "numExecutorThreadPoolSize=32"].map(str::to_owned).to_vec();
-    let green = std::thread::spawn(Broker::start);
-    let (blue, green) = (Broker::start_with(Options { conf, ..Options::default() }), green.join().unwrap());
+    let green = std::thread::spawn(Broker::pulsar);
+    let (blue, green) = (Broker::pulsar_with(Options { conf, ..Options::default() }), green.join().unwrap());
     let dir = tempfile::tempdir().unwrap();
     for broker in [&blue, &green] {
         system::provision(Path::new(BINARY), dir.path(), broker, PARTITIONS);
@@ -145,7 +145,7 @@ fn provisioning_names_a_terminated_partition() {
 #[ignore = "only meaningful with TIDEGATE_TEST_PULSAR_VERSION=2.10.5"]
 async fn a_shorter_keep_alive_interval_frees_the_producer_name_sooner() {
     let conf = vec!["keepAliveIntervalSeconds=10".to_owned()];
-    let broker = Broker::start_with(Options { conf, proxied: true, ..Options::default() });
+    let broker = Broker::pulsar_with(Options { conf, proxied: true, ..Options::default() });
     broker.create_namespace("silent/telemetry");
     broker.create_partitioned_topic("silent/telemetry/telemetry", 1);
     let mut edge = Edge::start(config(&broker.service_url(), "silent"));

@@ -25,7 +25,7 @@ fn client() -> Command {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, not a test"]
 async fn drain_of_a_million_events_against_pulsars_own_client() {
-    let broker = Broker::start();
+    let broker = Broker::pulsar();
     broker.create_namespace("drain/telemetry");
     for round in 1..=3 {
         for partitions in [1, 4] {

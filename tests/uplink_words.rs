@@ -64,7 +64,8 @@ async fn a_missing_topic_asks_for_provision_and_is_used_once_it_exists() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
-    let broker = Broker::shared();
+    // Only Pulsar has an admin port that can be mistaken for the service port.
+    let broker = Broker::pulsar();
     broker.create_namespace("address/telemetry");
     broker.create_partitioned_topic("address/telemetry/telemetry", 1);
     let [nobody] = crate::support::ports::free_ports();

@@ -44,7 +44,7 @@ struct Bench {
 fn main() {
     let quick = std::env::args().any(|a| a == "--quick");
     let dir = std::env::var_os("TIDEGATE_BENCH_DIR").map_or_else(tempfile::tempdir, tempfile::tempdir_in).unwrap();
-    let broker = Broker::start();
+    let broker = Broker::pulsar();
     servers::provision(dir.path(), &broker);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (seconds, rounds, kills) = if quick { (2, 1, 1) } else { (6, 3, 5) };

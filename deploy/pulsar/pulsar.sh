@@ -44,6 +44,7 @@ usage: pulsar.sh COMMAND [OPTIONS]
   fetch     only download Pulsar (240 MB, once per machine) into
             $cache
             and create a Java class archive there, which halves the work of later starts
+            (--no-archive skips that; it costs more than a few starts save)
 
 instance options
   --name NAME         instance and cluster name (default: standalone)
@@ -95,7 +96,7 @@ die() {
 
 # ---- options ------------------------------------------------------------------------------------------------------
 
-name='' dir='' fresh=no wait_seconds=$READY_SECONDS_DEFAULT via='' install=yes lines=60 follow=no
+name='' dir='' fresh=no wait_seconds=$READY_SECONDS_DEFAULT via='' install=yes lines=60 follow=no with_archive=yes
 # Options saved per instance. An empty value means the saved value, or else the default.
 declare -A opt=()
 readonly REMEMBERED="name version port web-port bookie-port heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
@@ -154,6 +155,7 @@ parse() {
       --fresh) fresh=yes && shift ;;
       --quick) opt[quick]=yes && shift ;;
       --no-install) install=no && shift ;;
+      --no-archive) with_archive=no && shift ;;
       -f | --follow) follow=yes && shift ;;
       --*=*) set_option "${1%%=*}" "${1#*=}" && shift ;;
       --name | --dir | --version | --conf | --port | --web-port | --bookie-port | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
@@ -361,7 +363,9 @@ download_jars() {
   mkdir -p "$work/lib"
   say "fetching Pulsar $version with Maven into $cache (about 240 MB, once)"
   [[ -t 2 ]] && show=yes
-  JAVA_HOME=$(java_home) mvn -B -ntp -f "$here/pom.xml" dependency:copy-dependencies -DincludeScope=runtime \
+  # Maven runs too briefly for Java's optimizing compiler to pay off.
+  JAVA_HOME=$(java_home) MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}" \
+    mvn -B -ntp -f "$here/pom.xml" dependency:copy-dependencies -DincludeScope=runtime \
     -Dpulsar.version="$version" -Dpulsar.major="$major" -DoutputDirectory="$work/lib" >"$work/maven.log" 2>&1 </dev/null 8>&- 9>&- &
   maven_pid=$!
   while kill -0 "$maven_pid" 2>/dev/null; do
@@ -394,7 +398,7 @@ class_archive() { printf '%s/classes-%s.jsa' "$cache" "$(cksum <"$(java_home)/re
 # Creates the class archive, which Java writes when Pulsar exits. It is optional and only speeds up startup.
 keep_classes() {
   local archive work ports=()
-  [[ $how == java && $libs == "$cache/lib" && -r $(java_home)/release ]] || return 0
+  [[ $with_archive == yes && $how == java && $libs == "$cache/lib" && -r $(java_home)/release ]] || return 0
   archive=$(class_archive)
   [[ ! -f $archive ]] || return 0
   work=$(mktemp -d "$cache/archive.XXXXXX")

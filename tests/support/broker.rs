@@ -1,19 +1,25 @@
-//! Runs a standalone Pulsar through deploy/pulsar/pulsar.sh, with its own ports and directory, until dropped.
+//! Runs a broker with its own ports and directory, until dropped: `tidegate broker`, or a standalone Pulsar if
+//! `TIDEGATE_TEST_BROKER=pulsar` is set or the test asks for one.
+
+mod embedded;
+mod real;
 
 use std::path::PathBuf;
-use std::process::{Command, Output};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tempfile::TempDir;
 
+use self::embedded::Embedded;
+use self::real::Pulsar;
 use super::ports::free_ports;
 use super::proxy::Proxy;
 
 pub struct Broker {
+    /// Comes first, so that the process ends before its directory is deleted.
+    server: Box<dyn Server>,
     name: String,
-    port: u16,
-    web_port: u16,
-    tls_ports: Option<[u16; 2]>,
+    ports: Ports,
+    has_tls: bool,
     dir: TempDir,
     admin_token: Option<String>,
     proxy: Option<Proxy>,
@@ -23,7 +29,7 @@ pub struct Broker {
 pub struct Options {
     /// Broker and cluster name; derived from the port by default.
     pub name: Option<&'static str>,
-    /// `KEY=VALUE` for broker.conf.
+    /// `KEY=VALUE` for Pulsar's broker.conf. broker/embedded.rs translates them for the embedded broker.
     pub conf: Vec<String>,
     /// PEM files of the certificate, key and CA. Enables TLS for clients and the admin API.
     pub tls: Option<[PathBuf; 3]>,
@@ -31,14 +37,45 @@ pub struct Options {
     pub proxied: bool,
     /// Token for the admin API, if `conf` enables authentication.
     pub admin_token: Option<String>,
-    /// Java heap size, such as "2g". The default of 512 MB suffices for a few hundred topics.
+    /// Pulsar's Java heap size, such as "2g". The default of 512 MB suffices for a few hundred topics.
     pub heap: Option<&'static str>,
 }
 
-/// Exit code of pulsar.sh when a retry may succeed (EX_TEMPFAIL).
-const NOT_READY: i32 = 75;
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Embedded,
+    Pulsar,
+}
+
+#[derive(Clone, Copy)]
+struct Ports {
+    service: u16,
+    admin: u16,
+    tls_service: u16,
+    tls_admin: u16,
+    /// The proxy's port, which the broker gives to clients as its own.
+    advertised: Option<u16>,
+}
+
+/// A broker's process, which is killed when dropped.
+trait Server: Send + Sync {
+    fn pid(&self) -> u32;
+    fn kill9(&self);
+    fn stop(&self);
+    fn restart(&self);
+}
+
+const ADMIN_TOKEN_FILE: &str = "admin.token";
 
 static SHARED: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
+
+fn selected() -> Kind {
+    match std::env::var("TIDEGATE_TEST_BROKER").unwrap_or_default().as_str() {
+        "" | "embedded" => Kind::Embedded,
+        "pulsar" => Kind::Pulsar,
+        other => panic!("TIDEGATE_TEST_BROKER={other:?} is unknown; use embedded or pulsar"),
+    }
+}
 
 /// Returns the version of Pulsar that the tests start, or `None` for the default of pulsar.sh.
 pub fn version() -> Option<String> {
@@ -51,9 +88,13 @@ pub fn is_older_than(major: u32, minor: u32) -> bool {
 }
 
 impl Broker {
-    /// Starts a broker, which takes 3 to 15 s.
+    /// Starts the broker that `TIDEGATE_TEST_BROKER` selects.
     pub fn start() -> Self {
         Self::start_with(Options::default())
+    }
+
+    pub fn start_with(options: Options) -> Self {
+        Self::launch(selected(), options)
     }
 
     /// Returns the broker shared by concurrently running tests. Use your own topics or tenants.
@@ -66,50 +107,47 @@ impl Broker {
         })
     }
 
-    pub fn start_with(options: Options) -> Self {
-        let [port, web_port, bookie_port, tls_port, tls_web_port, proxy_port] = free_ports();
+    /// Starts a real Pulsar, which takes 3 to 15 s. Only for tests of what the embedded broker is not meant to do;
+    /// docs/pulsar.md lists them.
+    pub fn pulsar() -> Self {
+        Self::pulsar_with(Options::default())
+    }
+
+    pub fn pulsar_with(options: Options) -> Self {
+        Self::launch(Kind::Pulsar, options)
+    }
+
+    /// Starts the embedded broker, for tests of that broker itself.
+    pub fn embedded() -> Self {
+        Self::embedded_with(Options::default())
+    }
+
+    pub fn embedded_with(options: Options) -> Self {
+        Self::launch(Kind::Embedded, options)
+    }
+
+    fn launch(kind: Kind, options: Options) -> Self {
+        let [service, admin, tls_service, tls_admin, proxy_port] = free_ports();
+        // The embedded broker serves its admin API on the service port.
+        let (admin, tls_admin) = if kind == Kind::Embedded { (service, tls_service) } else { (admin, tls_admin) };
+        // The proxy must listen first, because Pulsar's own health check goes through it.
+        let proxy = options.proxied.then(|| Proxy::start(proxy_port, service));
+        let ports = Ports { service, admin, tls_service, tls_admin, advertised: proxy.as_ref().map(Proxy::port) };
         let dir = tempfile::Builder::new().prefix("broker-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let name = options.name.map_or_else(|| format!("test-{port}"), str::to_owned);
-        let tls_ports = options.tls.is_some().then_some([tls_port, tls_web_port]);
-        // The proxy must listen first, because the broker's own health check goes through it.
-        let proxy = options.proxied.then(|| Proxy::start(proxy_port, port));
-        let broker = Self { name, port, web_port, tls_ports, dir, admin_token: options.admin_token.clone(), proxy };
-        let mut arguments = vec!["--quick".to_owned()];
-        arguments.extend(version().map(|version| format!("--version={version}")));
-        for (key, value) in [("--port", port), ("--web-port", web_port), ("--bookie-port", bookie_port)] {
-            arguments.extend([key.to_owned(), value.to_string()]);
-        }
-        if let (Some(files), Some(ports)) = (&options.tls, tls_ports) {
-            for (key, port) in ["--tls-port", "--tls-web-port"].into_iter().zip(ports) {
-                arguments.extend([key.to_owned(), port.to_string()]);
-            }
-            for (key, file) in ["--tls-cert", "--tls-key", "--tls-ca"].into_iter().zip(files) {
-                arguments.extend([key.to_owned(), file.display().to_string()]);
-            }
-        }
+        let name = options.name.map_or_else(|| format!("test-{service}"), str::to_owned);
         if let Some(token) = &options.admin_token {
-            let file = broker.dir.path().join("admin.token");
-            std::fs::write(&file, token).unwrap();
-            arguments.extend(["--admin-token".to_owned(), file.display().to_string()]);
+            std::fs::write(dir.path().join(ADMIN_TOKEN_FILE), token).unwrap();
         }
-        if let Some(heap) = options.heap {
-            arguments.extend(["--heap".to_owned(), heap.to_owned()]);
-        }
-        if let Some(port) = broker.proxy.as_ref().map(Proxy::port) {
-            // A broker refuses to have both an advertised address and listeners.
-            let listener = format!("advertisedListeners=proxy:pulsar://127.0.0.1:{port}");
-            for conf in ["advertisedAddress=".to_owned(), "internalListenerName=proxy".to_owned(), listener] {
-                arguments.extend(["--conf".to_owned(), conf]);
-            }
-        }
-        options.conf.iter().for_each(|c| arguments.extend(["--conf".to_owned(), c.clone()]));
-        broker.script("start", &arguments);
-        broker
+        let server: Box<dyn Server> = match kind {
+            Kind::Embedded => Box::new(Embedded::start(&name, dir.path(), ports, &options)),
+            Kind::Pulsar => Box::new(Pulsar::start(&name, dir.path(), ports, &options)),
+        };
+        Self { server, name, ports, has_tls: options.tls.is_some(), dir, admin_token: options.admin_token, proxy }
     }
 
     /// `pulsar://…`, through the proxy if there is one.
     pub fn service_url(&self) -> String {
-        format!("pulsar://127.0.0.1:{}", self.proxy.as_ref().map_or(self.port, Proxy::port))
+        format!("pulsar://127.0.0.1:{}", self.ports.advertised.unwrap_or(self.ports.service))
     }
 
     /// The proxy that all its clients come through.
@@ -119,22 +157,24 @@ impl Broker {
 
     /// `pulsar+ssl://localhost:…`
     pub fn tls_url(&self) -> String {
-        format!("pulsar+ssl://localhost:{}", self.tls_ports.expect("started without TLS")[0])
+        assert!(self.has_tls, "started without TLS");
+        format!("pulsar+ssl://localhost:{}", self.ports.tls_service)
     }
 
     /// `https://127.0.0.1:…`
     pub fn admin_tls_url(&self) -> String {
-        format!("https://127.0.0.1:{}", self.tls_ports.expect("started without TLS")[1])
+        assert!(self.has_tls, "started without TLS");
+        format!("https://127.0.0.1:{}", self.ports.tls_admin)
     }
 
     /// `http://…`
     pub fn admin_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.web_port)
+        format!("http://127.0.0.1:{}", self.ports.admin)
     }
 
     /// Returns the file with the admin token, if authentication is enabled.
     pub fn admin_token_file(&self) -> Option<PathBuf> {
-        self.admin_token.is_some().then(|| self.dir.path().join("admin.token"))
+        self.admin_token.is_some().then(|| self.dir.path().join(ADMIN_TOKEN_FILE))
     }
 
     pub fn cluster(&self) -> &str {
@@ -143,34 +183,21 @@ impl Broker {
 
     /// Returns the broker's process ID, which changes on restart.
     pub fn pid(&self) -> u32 {
-        let text = std::fs::read_to_string(self.dir.path().join("pid")).unwrap();
-        text.trim().parse().unwrap()
+        self.server.pid()
     }
 
     /// Kill -9; the data stays.
     pub fn kill9(&self) {
-        self.script("kill", &[]);
+        self.server.kill9();
     }
 
-    /// Restarts the broker after [`Broker::kill9`] or [`Broker::stop`].
-    ///
-    /// On a busy machine, Pulsar 4.0.7 sometimes does not become ready after a kill. pulsar.sh then kills it, and this
-    /// function tries once more.
+    /// Restarts the broker after [`Broker::kill9`] or [`Broker::stop`], and waits until it is ready.
     pub fn restart(&self) {
-        let first = self.command("start", &[]).unwrap();
-        if first.status.code() == Some(NOT_READY) {
-            println!(
-                "the broker did not come back, and is started once more: {}",
-                String::from_utf8_lossy(&first.stderr)
-            );
-            self.script("start", &[]);
-        } else {
-            assert!(first.status.success(), "pulsar.sh start: {}", String::from_utf8_lossy(&first.stderr));
-        }
+        self.server.restart();
     }
 
     pub fn stop(&self) {
-        self.script("stop", &[]);
+        self.server.stop();
     }
 
     /// Creates `tenant/namespace` (and the tenant) with deduplication on and retention.
@@ -239,33 +266,5 @@ impl Broker {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         request.call().unwrap_or_else(|e| panic!("GET {url}: {e}")).body_mut().read_to_string().unwrap()
-    }
-
-    fn script(&self, command: &str, arguments: &[String]) {
-        let Output { status, stdout, stderr } =
-            self.command(command, arguments).unwrap_or_else(|e| panic!("deploy/pulsar/pulsar.sh: {e}"));
-        assert!(
-            status.success(),
-            "pulsar.sh {command}: {status}\n{}{}",
-            String::from_utf8_lossy(&stdout),
-            String::from_utf8_lossy(&stderr)
-        );
-    }
-
-    fn command(&self, command: &str, arguments: &[String]) -> std::io::Result<Output> {
-        let script = std::env::var("TIDEGATE_PULSAR_SH")
-            .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/pulsar/pulsar.sh").to_owned());
-        Command::new(script)
-            .arg(command)
-            .args(["--name", &self.name, "--dir"])
-            .arg(self.dir.path())
-            .args(arguments)
-            .output()
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let _ = self.command("kill", &[]);
     }
 }

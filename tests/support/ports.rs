@@ -11,9 +11,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const FIRST: u16 = 10_000;
 const COUNT: u16 = 22_000;
 
-/// Next port offset. Starts at random, so that concurrent test processes rarely collide.
+/// Next port offset. Starts at random, so that concurrent test processes rarely collide. deploy/tests.py keeps its
+/// processes apart with `TIDEGATE_TEST_PORT_OFFSET`.
 static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| {
-    let begin = RandomState::new().hash_one(std::process::id()) % u64::from(COUNT);
+    let given = std::env::var("TIDEGATE_TEST_PORT_OFFSET").ok().map(|offset| offset.parse().unwrap());
+    let begin = given.unwrap_or_else(|| RandomState::new().hash_one(std::process::id())) % u64::from(COUNT);
     AtomicU32::new(u32::try_from(begin).unwrap())
 });
 
