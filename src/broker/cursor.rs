@@ -66,3 +66,24 @@ impl Cursor {
         Self { floor: self.floor, ranges: self.ranges.iter().take(RANGES_SAVED_MAX).map(|(a, b)| (*a, *b)).collect() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn a_cursor_is_the_set_of_its_acknowledgments(acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)) {
+            let (mut cursor, mut is_acknowledged) = (Cursor::at(0), [false; 50]);
+            for (start, length) in acks {
+                cursor.acknowledge(start..start + length);
+                is_acknowledged[start as usize..][..length as usize].fill(true);
+            }
+            let cursor: Cursor = serde_json::from_str(&serde_json::to_string(&cursor.to_save()).unwrap()).unwrap();
+            let next = |from: u64| (from..50).find(|offset| !is_acknowledged[*offset as usize]).unwrap();
+            assert_eq!(cursor.floor(), next(0));
+            (0..50).for_each(|from| assert_eq!(cursor.next_unacknowledged(from), next(from)));
+            assert_eq!(cursor.backlog(50), is_acknowledged.iter().filter(|is| !**is).count() as u64);
+        }
+    }
+}

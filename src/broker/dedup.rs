@@ -78,3 +78,32 @@ impl Dedup {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_entries_on_disk_survive_a_failed_write_or_a_restart() {
+        let (mut dedup, name) = (Dedup::default(), Arc::from("a"));
+        dedup.accept(&name, 10);
+        dedup.accept(&name, 20);
+        dedup.store("a", 10, 0);
+        assert!(dedup.is_duplicate("a", 20) && !dedup.is_duplicate("a", 21) && !dedup.is_duplicate("b", 0));
+        let mut restored = Dedup::default();
+        restored.restore(&dedup.snapshot());
+        dedup.roll_back();
+        assert_eq!((dedup.last("a"), restored.last("a")), (Some(10), Some(10)));
+    }
+
+    #[test]
+    fn the_producers_that_wrote_longest_ago_are_forgotten_first() {
+        let mut dedup = Dedup::default();
+        for n in 0..PRODUCERS_MAX as u64 {
+            dedup.store(&n.to_string(), 1, n);
+        }
+        dedup.store("0", 2, 100_000);
+        dedup.store("new", 1, 100_001);
+        assert_eq!(["0", "1", "29999", "new"].map(|name| dedup.last(name)), [Some(2), None, Some(1), Some(1)]);
+    }
+}

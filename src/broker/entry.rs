@@ -109,3 +109,41 @@ fn split_checksum(entry: &[u8]) -> (Option<u32>, &[u8]) {
         None => (None, entry),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::entry_bytes;
+    use pulsar::message::proto::MessageMetadata;
+
+    #[test]
+    fn an_entry_that_no_consumer_could_use_is_refused() {
+        let code = |bytes: &[u8]| Metadata::verify(bytes).map(drop).map_err(|refusal| refusal.code);
+        let mut good = entry_bytes(&MessageMetadata::default(), b"data").to_vec();
+        assert_eq!((code(&good), code(&good[6..])), (Ok(()), Ok(())), "the checksum is optional");
+        good.push(0);
+        assert_eq!(code(&good), Err(ServerError::ChecksumError));
+        for metadata in [
+            MessageMetadata { marker_type: Some(10), ..Default::default() },
+            MessageMetadata { num_messages_in_batch: Some(0), ..Default::default() },
+            MessageMetadata { num_messages_in_batch: Some(i32::MAX), ..Default::default() },
+        ] {
+            assert_eq!(code(&entry_bytes(&metadata, b"")), Err(ServerError::NotAllowedError));
+        }
+    }
+
+    #[test]
+    fn the_ordering_key_wins_and_a_key_in_base64_counts_as_its_bytes() {
+        let hash = |key: &str, is_base64, ordering_key: Option<&str>| {
+            let metadata = MessageMetadata {
+                partition_key: Some(key.to_owned()),
+                partition_key_b64_encoded: Some(is_base64),
+                ordering_key: ordering_key.map(Into::into),
+                ..Default::default()
+            };
+            Metadata::parse(&entry_bytes(&metadata, b"")).unwrap().hash
+        };
+        let hashes = [hash("a", false, None), hash("YQ==", true, None), hash("b", false, Some("a"))];
+        assert_eq!(hashes, [murmur::java(b"a") as u16; 3]);
+    }
+}

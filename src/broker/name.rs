@@ -75,3 +75,19 @@ pub fn check_length(what: &str, name: &str) -> Result<(), Refusal> {
         bytes => Err(Refusal::not_allowed(format!("the {what} name has {bytes} bytes, the limit is {NAME_BYTES_MAX}"))),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_completed_and_split_or_refused() {
+        let name = TopicName::parse("events-partition-12").unwrap();
+        assert_eq!(name.to_string(), "persistent://public/default/events-partition-12");
+        assert_eq!((name.namespace(), name.base(), name.index()), ("public/default", "public/default/events", 12));
+        assert_eq!(TopicName::parse("a/b/c-partition-01").unwrap().index(), -1);
+        for text in ["", "a/b", "persistent://a", "persistent://a//c", "non-persistent://a/b/c", &"x".repeat(513)] {
+            assert!(TopicName::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -107,3 +107,46 @@ impl<L> Producers<L> {
         keys.into_iter().filter_map(|key| self.remove(key)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ProducerAccessMode::{Exclusive, ExclusiveWithFencing, Shared, WaitForExclusive};
+
+    /// Returns the keys of the fenced producers, or `None` if the new one waits.
+    fn admit(
+        all: &mut Producers<()>,
+        key: u64,
+        mode: ProducerAccessMode,
+        epoch: Option<u64>,
+    ) -> Result<Option<Vec<u64>>, ServerError> {
+        let producer = Producer { key, name: (key % 10).to_string().into(), link: () };
+        match all.admit(producer, mode, epoch).map_err(|refusal| refusal.code)? {
+            Admission::Open { fenced } => Ok(Some(fenced.iter().map(|producer| producer.key).collect())),
+            Admission::Waiting => Ok(None),
+        }
+    }
+
+    #[test]
+    fn shared_producers_need_different_names_and_keep_an_exclusive_one_out() {
+        let all = &mut Producers::new(None);
+        assert_eq!([1, 2].map(|key| admit(all, key, Shared, None)), [Ok(Some(vec![])), Ok(Some(vec![]))]);
+        assert_eq!(admit(all, 11, Shared, None), Err(ServerError::ProducerBusy));
+        assert_eq!(admit(all, 3, Exclusive, None), Err(ServerError::ProducerFenced));
+        assert_eq!(admit(all, 3, ExclusiveWithFencing, None), Ok(Some(vec![1, 2])));
+        assert_eq!(admit(all, 1, Shared, None), Err(ServerError::ProducerBusy));
+    }
+
+    #[test]
+    fn waiting_producers_follow_in_order_and_a_replaced_one_cannot_return() {
+        let all = &mut Producers::new(None);
+        assert_eq!((admit(all, 1, Exclusive, None), all.epoch), (Ok(Some(vec![])), Some(0)));
+        assert_eq!([2, 3].map(|key| admit(all, key, WaitForExclusive, None)), [Ok(None), Ok(None)]);
+        all.remove(1);
+        assert_eq!([3, 2].map(|key| admit(all, key, WaitForExclusive, None)), [Ok(None), Ok(Some(vec![]))]);
+        all.remove(3);
+        all.remove(2);
+        assert_eq!(admit(all, 1, Exclusive, Some(0)), Err(ServerError::ProducerFenced));
+        assert_eq!((admit(all, 2, Exclusive, Some(1)), all.epoch), (Ok(Some(vec![])), Some(1)));
+    }
+}

@@ -11,6 +11,10 @@ use tidegate_common::sys::files;
 /// Age at which a segment is closed if retention has a time limit, so that old entries can expire (Pulsar's default).
 const OPEN_MS_MAX: u64 = 4 * 3600 * 1000;
 
+/// Time for which a segment stays without any retention. Pulsar keeps a ledger open at least this long, so clients
+/// are used to reading recent messages that no subscription holds.
+const GRACE_MS: u64 = 10 * 60 * 1000;
+
 /// The reason to delete a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trim {
@@ -37,6 +41,7 @@ impl State {
         let bytes = u64::try_from(retention.megabytes).ok().map(|megabytes| megabytes.saturating_mul(1 << 20));
         match why {
             Trim::Expired if is_last && self.log.open_since_ms.is_some() => false,
+            Trim::Expired if time_ms == Some(0) => now_ms.saturating_sub(oldest.modified_ms) >= GRACE_MS,
             Trim::Expired => {
                 time_ms.is_some_and(|time_ms| now_ms.saturating_sub(oldest.modified_ms) >= time_ms)
                     || bytes.is_some_and(|bytes| self.log.bytes() - oldest.bytes >= bytes)
