@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs one edge, one cloud process, a real Pulsar broker and 50 devices. Kills the broker and the edge midway, then checks
+# Runs one edge, one cloud process, a broker and 50 devices. Kills the broker and the edge midway, then checks
 # that every acknowledged event arrived. `deploy/demo.sh --help` lists the options.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -7,9 +7,9 @@ cd "$(dirname "$0")/.."
 
 if [ "${1:-}" = -h ] || [ "${1:-}" = --help ]; then
   cat <<'HELP'
-usage: deploy/demo.sh [--events N] [--devices N] [--rate N] [--data FILE.csv …] [--keep]
+usage: deploy/demo.sh [--events N] [--devices N] [--rate N] [--data FILE.csv …] [--keep] [--pulsar]
 
-Builds Tidegate, starts and provisions a Pulsar broker on free ports, and starts an edge and a cloud process. While 50 devices
+Builds Tidegate, starts and provisions its embedded broker on free ports, and starts an edge and a cloud process. While 50 devices
 post 20,000 events, it kills and restarts the broker and the edge. It ends with a summary table. The exit code is 0 only if no
 event is missing, duplicated, altered or out of order.
 
@@ -17,15 +17,19 @@ event is missing, duplicated, altered or out of order.
   --devices N    number of devices (default: 50)
   --rate N       events per second across all devices (default: 1000)
   --data FILE…   replay real readings from CSV files with a header line (instead of simulated ones)
-  --keep         leave everything running and show what to try next
+  --keep         leave everything running and show the address of the devices' charts
+  --pulsar       use Apache Pulsar instead of the embedded broker (needs Java and Maven, and downloads 240 MB)
 HELP
   exit 0
 fi
 
 need_rust
-need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl
+need protoc=protobuf-compiler cc=build-essential
+if [[ " $* " = *" --pulsar "* ]]; then
+  need java=openjdk-17-jre-headless mvn=maven curl=curl
+  bash deploy/pulsar/pulsar.sh fetch
+fi
 echo "demo: building (the first build takes a few minutes)"
 # A debug build is much faster to compile, and the tests reuse it.
 cargo build --locked --package tidegate --package tidegate-demo --bins
-bash deploy/pulsar/pulsar.sh fetch
 exec "${CARGO_TARGET_DIR:-target}/debug/tidegate-demo" --tidegate "${CARGO_TARGET_DIR:-target}/debug/tidegate" "$@"

@@ -27,7 +27,7 @@ if [ "${1:-}" != --install ]; then
   trap 'kill "$building" 2>/dev/null || true; rm -f "$built"' EXIT
 fi
 need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3
-need mosquitto_pub=mosquitto-clients
+need mosquitto_pub=mosquitto-clients zstdcat=zstd
 need qemu-storage-daemon=qemu-system-common # a disk that writes down what it is asked, for power cuts
 need qemu-system-x86_64=qemu-system-x86 busybox=busybox-static # a machine that is switched off
 need chromium=chromium chromedriver=chromium-driver # the pages for people, in a browser

@@ -52,6 +52,7 @@ mod provision;
 mod pulsar_operations;
 mod reload;
 mod service_manager;
+mod standalone;
 mod support;
 mod tools;
 mod traces;

@@ -3,6 +3,7 @@
 //!
 //! The exit code is 0 only if no event is missing, duplicated, altered or out of order.
 
+mod broker;
 mod readings;
 #[path = "../../tests/support"]
 #[allow(dead_code, clippy::unwrap_used)] // shared with the tests
@@ -14,34 +15,33 @@ mod support {
     pub mod process;
 }
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broker::Broker;
 use clap::Parser;
 use support::fleet::{Fleet, Plan, simulated};
 use support::oracle::{Verdict, judge};
-use support::ports::free_port;
 use support::process::Tidegate;
 
 /// Time limit for a cold start of the broker.
 const BROKER_START_MAX: Duration = Duration::from_secs(120);
+/// Time limit for the start of a Tidegate process, and for the first event.
+const START_MAX: Duration = Duration::from_secs(30);
 /// Time limit for all events to arrive after the broker has restarted.
 const DRAIN_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Parser)]
-#[command(
-    name = "demo",
-    about = "Run an edge, a cloud process, a real Pulsar and 50 devices, and inject two faults midway"
-)]
+#[command(name = "demo", about = "Run an edge, a cloud process, a broker and 50 devices, and inject two faults midway")]
 struct Options {
     /// Path of the tidegate binary
     #[arg(long, value_name = "FILE")]
     tidegate: PathBuf,
-    /// The script that starts and stops a broker
-    #[arg(long, value_name = "FILE", default_value = "deploy/pulsar/pulsar.sh")]
-    pulsar: PathBuf,
+    /// Use Apache Pulsar instead of the embedded broker
+    #[arg(long)]
+    pulsar: bool,
     /// Directory for the data and logs of this run
     #[arg(long, value_name = "DIR", default_value = ".work/demo")]
     dir: PathBuf,
@@ -62,40 +62,8 @@ struct Options {
     keep: bool,
 }
 
-struct Broker<'a> {
-    script: &'a Path,
-    dir: PathBuf,
-    port: u16,
-    web_port: u16,
-    bookie_port: u16,
-    keep: bool,
-}
-
-impl Broker<'_> {
-    fn call(&self, verb: &str) -> Result<(), String> {
-        let status = Command::new("bash")
-            .arg(self.script)
-            .args([verb, "--name", "standalone", "--dir"])
-            .arg(&self.dir)
-            .args(["--port", &self.port.to_string(), "--web-port", &self.web_port.to_string()])
-            .args(["--bookie-port", &self.bookie_port.to_string()])
-            .stdout(std::process::Stdio::null())
-            .status()
-            .map_err(|e| format!("cannot run {}: {e}", self.script.display()))?;
-        if status.success() { Ok(()) } else { Err(format!("{} {verb} failed: {status}", self.script.display())) }
-    }
-}
-
-impl Drop for Broker<'_> {
-    fn drop(&mut self) {
-        if !self.keep {
-            let _ = self.call("kill");
-        }
-    }
-}
-
-struct System<'a> {
-    broker: Broker<'a>,
+struct System {
+    broker: Broker,
     edge: Tidegate,
     cloud: Tidegate,
     events_dir: PathBuf,
@@ -122,6 +90,7 @@ fn main() -> ExitCode {
 }
 
 fn demonstrate(options: &Options) -> Result<Verdict, String> {
+    let started = Instant::now();
     let readings = readings::load(&options.data)?;
     let mut system = start(options)?;
     let per_device = options.events.div_ceil(options.devices);
@@ -143,6 +112,9 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
         data,
         prefix: "device-".into(),
     });
+    let is_shown = |cloud: &Tidegate| cloud.get("/v1/readings").is_some_and(|page| page["total"].as_u64() > Some(0));
+    system.cloud.wait_for("to show the first event", START_MAX, is_shown);
+    say(&format!("the first event is in the console {:.2} s after the start", started.elapsed().as_secs_f64()));
     let watched = watch(&mut system, &fleet, total)?;
     let timings = Timings { longest_wait: fleet.longest_wait(), repeated: fleet.refused(), ..watched };
     let ledger = fleet.stop();
@@ -155,22 +127,20 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     Ok(verdict)
 }
 
-fn start(options: &Options) -> Result<System<'_>, String> {
+fn start(options: &Options) -> Result<System, String> {
     let dir = &options.dir;
     if dir.exists() {
         std::fs::remove_dir_all(dir).map_err(|e| format!("cannot clear {}: {e}", dir.display()))?;
     }
     std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     let dir = dir.canonicalize().map_err(|e| e.to_string())?;
-    let (port, web_port, bookie_port) = (free_port(), free_port(), free_port());
+    say(if options.pulsar { "starting Apache Pulsar" } else { "starting the embedded broker" });
     let broker =
-        Broker { script: &options.pulsar, dir: dir.join("pulsar"), port, web_port, bookie_port, keep: options.keep };
-    say("starting a Pulsar broker");
-    broker.call("start")?;
+        if options.pulsar { Broker::pulsar(&dir, options.keep)? } else { Broker::embedded(&options.tidegate, &dir) };
     let events_dir = dir.join("events");
-    let pulsar = format!("pulsar://127.0.0.1:{port}");
+    let (pulsar, admin) = (broker.service_url(), broker.admin_url());
     let cloud_toml = format!(
-        "[pulsar]\nservice = \"{pulsar}\"\nadmin = \"http://127.0.0.1:{web_port}\"\n\n[[lane]]\nname = \"telemetry\"\npartitions = 4\n\n[[sink]]\nkind = \"files\"\ndir = {events_dir:?}\n"
+        "[pulsar]\nservice = \"{pulsar}\"\nadmin = \"{admin}\"\n\n[[lane]]\nname = \"telemetry\"\npartitions = 4\n\n[[sink]]\nkind = \"files\"\ndir = {events_dir:?}\n"
     );
     let edge_toml = format!(
         "[node]\nid = \"demo-edge\"\ndata_dir = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n[uplink]\npulsar = [\"{pulsar}\"]\n",
@@ -187,13 +157,13 @@ fn start(options: &Options) -> Result<System<'_>, String> {
     say("starting the cloud process and the edge");
     let mut cloud = Tidegate::start(&options.tidegate, "cloud", &dir, &cloud_toml);
     let mut edge = Tidegate::start(&options.tidegate, "edge", &dir, &edge_toml);
-    cloud.wait_ready(Duration::from_secs(30));
-    edge.wait_ready(Duration::from_secs(30));
+    cloud.wait_ready(START_MAX);
+    edge.wait_ready(START_MAX);
     Ok(System { broker, edge, cloud, events_dir })
 }
 
 /// Shows progress, injects the faults, and waits until all events have arrived.
-fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, String> {
+fn watch(system: &mut System, fleet: &Fleet, total: u64) -> Result<Timings, String> {
     let mut progress = Progress::new(total);
     let (mut broker_down, mut edge_killed, mut all_back) = (false, None, None);
     let (mut drained_after, mut asked_at) = (Duration::ZERO, Instant::now());
@@ -204,8 +174,8 @@ fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, 
         progress.show(acknowledged, delivered);
         if !broker_down && acknowledged >= total / 4 {
             broker_down = true;
-            progress.note("stopping the broker (kill -9); the edge keeps accepting events");
-            system.broker.call("kill")?;
+            progress.note("killing the broker with -9; the edge keeps accepting events");
+            system.broker.kill9()?;
         }
         if broker_down && edge_killed.is_none() && acknowledged >= total / 2 {
             progress.note("killing the edge with -9; the devices retry unacknowledged events");
@@ -219,7 +189,7 @@ fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, 
         if edge_killed.is_some() && system.edge.pid().is_some() && all_back.is_none() && acknowledged >= total / 4 * 3 {
             progress.note("restarting the broker");
             let since = Instant::now();
-            system.broker.call("start")?;
+            system.broker.restart()?;
             if since.elapsed() > BROKER_START_MAX {
                 return Err("the broker took too long to start".into());
             }
@@ -297,7 +267,7 @@ fn say(what: &str) {
     println!("demo: {what}");
 }
 
-fn print_table(v: &Verdict, t: &Timings, system: &System<'_>) {
+fn print_table(v: &Verdict, t: &Timings, system: &System) {
     println!();
     println!("  acknowledged to devices   {:>10}", v.acknowledged);
     println!("  delivered                 {:>10}", v.delivered);
@@ -319,9 +289,11 @@ fn print_table(v: &Verdict, t: &Timings, system: &System<'_>) {
     println!("  events are in {} (read them with zstdcat)", system.events_dir.display());
 }
 
-fn keep(mut system: System<'_>) {
+fn keep(mut system: System) {
     println!();
-    println!("Everything is left running; press Ctrl-C to stop edge and cloud. Try:");
+    println!("Everything is left running; press Ctrl-C to stop it.");
+    println!("See the devices' charts at {}/#/devices", system.cloud.url());
+    println!("Also try:");
     println!(
         "  curl -i -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' {}/v1/devices/sensor-1/events",
         system.edge.url()
@@ -329,7 +301,9 @@ fn keep(mut system: System<'_>) {
     println!("  curl {}/v1/status", system.edge.url());
     println!("  curl {}/v1/audit", system.cloud.url());
     println!("  curl -N {}/v1/stream", system.cloud.url());
-    println!("  bash {} stop --name standalone --dir {}", system.broker.script.display(), system.broker.dir.display());
+    if let Some(command) = system.broker.stop_command() {
+        println!("Ctrl-C does not stop Pulsar. To stop it, run:\n  {command}");
+    }
     while system.edge.exited().is_none() && system.cloud.exited().is_none() {
         std::thread::sleep(Duration::from_millis(500));
     }

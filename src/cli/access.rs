@@ -1,13 +1,15 @@
-//! `tidegate access`: grants and revokes a gateway's permissions in Pulsar.
+//! `tidegate access`: grants and revokes a gateway's permissions in Pulsar, and creates tokens for the embedded broker.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
 use super::provision::exit_code;
-use super::{CliError, print, print_warnings, service_env};
-use tidegate_config::{CloudConfig, node_id};
+use super::{CliError, ConfigArgs, embedded, print};
+use tidegate_config::node_id;
+use tidegate_config::units::parse_duration;
 use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
 
 const AFTER: &str = "\
@@ -20,6 +22,14 @@ its own commands, and models. Pulsar enforces this when authorizationEnabled is 
 in uplink.token_file, or the name in the client certificate.
 
 Exit codes: 0 success; 64 the configuration, token or cluster must be fixed first; 75 the cluster is unreachable.";
+
+const AFTER_TOKEN: &str = "\
+Examples:
+  tidegate access grant press-7 --config cloud.toml
+  tidegate access token press-7 --config cloud.toml > press-7.token
+
+The token is signed with broker.secret_file. Put it into the gateway's uplink.token_file. It allows only what was granted
+to its role, so \"tidegate access revoke\" makes it useless.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -39,6 +49,21 @@ pub enum AccessCommand {
         #[command(flatten)]
         who: GatewayRoleArgs,
     },
+    /// Print a token for the embedded broker
+    #[command(after_long_help = AFTER_TOKEN)]
+    Token(TokenArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct TokenArgs {
+    /// Role of the token, usually the gateway's name
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    role: String,
+    /// Time after which the token expires, such as 365d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    expires: Option<Duration>,
+    #[command(flatten)]
+    config: ConfigArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -55,17 +80,27 @@ pub struct GatewayRoleArgs {
 }
 
 pub fn run(command: &AccessCommand) -> Result<(), CliError> {
-    let (AccessCommand::Grant { who, .. } | AccessCommand::Revoke { who }) = command;
-    let file = who.config.as_deref();
-    let (config, warnings) = CloudConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
-    print_warnings(&warnings);
+    let who = match command {
+        AccessCommand::Token(args) => return token(args),
+        AccessCommand::Grant { who, .. } | AccessCommand::Revoke { who } => who,
+    };
+    let config = embedded::load_cloud_config(who.config.as_deref())?;
     let role = who.role.as_ref().unwrap_or(&who.node);
     let (done, words) = match command {
         AccessCommand::Grant { dry_run: true, .. } => (access::grant(&config, &who.node, role, true), WOULD),
         AccessCommand::Grant { .. } => (access::grant(&config, &who.node, role, false), GRANTED),
-        AccessCommand::Revoke { .. } => (access::revoke(&config, &who.node, role), REVOKED),
+        _ => (access::revoke(&config, &who.node, role), REVOKED),
     };
     print(&render(&done.map_err(|e| CliError { code: exit_code(&e), message: e.to_string() })?, role, words));
+    Ok(())
+}
+
+fn token(TokenArgs { role, expires, config }: &TokenArgs) -> Result<(), CliError> {
+    let config = embedded::load_cloud_config(config.config.as_deref())?;
+    print(&format!("{}\n", embedded::token(&config, role, *expires)?));
+    if config.broker.superusers.contains(role) {
+        eprintln!("tidegate: warning: {role} is in broker.superusers, so this token allows everything");
+    }
     Ok(())
 }
 

@@ -193,7 +193,7 @@ fn cloud_summary(config: &CloudConfig) -> String {
     format!(
         "(cloud): {} from {} to {}",
         pluralize(config.lanes.len(), "lane"),
-        config.pulsar.service,
+        if config.is_embedded { "the embedded broker" } else { &config.pulsar.service },
         sinks.join(" and ")
     )
 }

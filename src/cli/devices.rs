@@ -330,7 +330,8 @@ impl DevicesFileArgs {
         if let Some(path) = &self.file {
             return Ok(DevicesFile { path: path.clone(), unnamed: self.config.is_none() });
         }
-        let file = self.config.as_deref();
+        let file = super::standalone_files::given_or_found(self.config.as_deref(), tidegate_config::Mode::Edge);
+        let file = file.as_deref();
         let (config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {

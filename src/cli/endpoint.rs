@@ -1,6 +1,6 @@
 //! Finds the address and the local token of the gateway or cloud process on this machine, from its configuration.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use ureq::http::Uri;
@@ -10,7 +10,7 @@ use super::doctor::Target;
 use super::effective_config;
 use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::mode::LoadedConfig;
-use tidegate_config::{Mode, is_loopback_host};
+use tidegate_config::{CloudConfig, Mode, is_loopback_host, local_url};
 
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
      token with --token-file";
@@ -38,22 +38,19 @@ impl LocalProcess {
                 Self::new("http", http.listen, (!names_operators).then_some(data_dir))
             }
             LoadedConfig::Cloud(config) => {
-                let scheme = if config.tls.certificate_file.is_some() { "https" } else { "http" };
                 let names_operators = config.control.operators_file.is_some();
-                Self::new(scheme, config.http.listen, (!names_operators).then_some(&config.models.dir))
+                Self::new(cloud_scheme(&config), config.http.listen, (!names_operators).then_some(&config.models.dir))
             }
         })
     }
 
     fn new(scheme: &str, listen: SocketAddr, token_dir: Option<&PathBuf>) -> Self {
-        let ip = match listen.ip() {
-            IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
-        let url = format!("{scheme}://{}", SocketAddr::new(ip, listen.port()));
-        Self { url, port: listen.port(), token_dir: token_dir.cloned() }
+        Self { url: local_url(scheme, listen), port: listen.port(), token_dir: token_dir.cloned() }
     }
+}
+
+pub fn cloud_scheme(config: &CloudConfig) -> &'static str {
+    if config.tls.certificate_file.is_some() { "https" } else { "http" }
 }
 
 /// Returns the API URL to connect to. Tries `given` first, then the `config` file, then the installed configuration.

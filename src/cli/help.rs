@@ -14,7 +14,7 @@ const COLUMNS_MAX: usize = 100;
 
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Run", &["edge", "cloud", "broker"]),
+    ("Run", &["standalone", "edge", "cloud", "broker"]),
     ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log", "support-bundle"]),
     ("Change", &["config", "model", "rollout", "command", "devices"]),
     ("Set up", &["provision", "access", "keys", "completions", "man"]),
@@ -64,7 +64,7 @@ pub fn command() -> clap::Command {
 /// Renders the top-level help, because clap cannot group subcommands. Omits commands that a Cargo feature disables.
 fn overview(top: &clap::Command) -> String {
     let width = top.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut out = format!("{}\nUsage: {NAME} <COMMAND> [OPTIONS]\n\n", summary(top));
+    let mut out = format!("{}\nUsage: {NAME} <COMMAND> [OPTIONS | --help], or {NAME} --version\n", summary(top));
     for (heading, names) in GROUPS {
         let commands = names.iter().filter_map(|name| top.find_subcommand(*name));
         let rows: Vec<String> =
@@ -73,7 +73,7 @@ fn overview(top: &clap::Command) -> String {
             out += &format!("{heading}:\n{}\n", rows.join("\n"));
         }
     }
-    format!("{out}\nOptions and examples: {NAME} <COMMAND> --help    Version: {NAME} --version\n")
+    out
 }
 
 fn summary(command: &clap::Command) -> String {
@@ -160,7 +160,7 @@ mod tests {
             assert!((1..=8).contains(&words), "the summary of {name} has {words} words");
         }
         for name in grouped {
-            let is_optional = ["edge", "cloud"].contains(&name);
+            let is_optional = ["standalone", "edge", "cloud"].contains(&name);
             assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
         }
     }

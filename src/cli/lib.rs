@@ -15,6 +15,7 @@ mod deprecated;
 mod devices;
 mod doctor;
 mod effective_config;
+mod embedded;
 mod endpoint;
 mod help;
 mod http_agent;
@@ -29,6 +30,11 @@ pub mod provision;
 mod replay;
 mod rollout;
 mod run;
+#[cfg(feature = "cloud")]
+mod server;
+#[cfg(all(feature = "edge", feature = "cloud"))]
+mod standalone;
+mod standalone_files;
 mod support;
 mod tail;
 mod terminal;
@@ -60,7 +66,7 @@ stores them on disk before it responds, and delivers each one to Pulsar once and
 broker failures. In the cloud (`tidegate cloud`), it stores the events, removes duplicates, and reports missing ones.";
 
 const AFTER: &str = "\
-To get started, see \"tidegate edge --help\" and \"tidegate cloud --help\".
+To get started, run \"tidegate standalone\". For a real site, see \"tidegate edge --help\" and \"tidegate cloud --help\".
 
 Exit codes: 0 success; 64 invalid command line or configuration; 70 internal error; 75 temporary failure (try again).";
 
@@ -75,6 +81,10 @@ struct Cli {
 // needs a place in the `GROUPS` table of the help module.
 #[derive(Subcommand)]
 enum Command {
+    /// Run gateway, broker, storage and console together
+    #[cfg(all(feature = "edge", feature = "cloud"))]
+    #[command(after_long_help = standalone::AFTER)]
+    Standalone(standalone::StandaloneArgs),
     /// Accept device events and deliver them to Pulsar
     #[cfg(feature = "edge")]
     #[command(after_long_help = run::AFTER_EDGE)]
@@ -243,6 +253,8 @@ pub fn main() -> ExitCode {
         }
     };
     let done = match cli.command {
+        #[cfg(all(feature = "edge", feature = "cloud"))]
+        Command::Standalone(args) => standalone::run(&args),
         #[cfg(feature = "edge")]
         Command::Edge(args) => run::edge(&args),
         #[cfg(feature = "cloud")]
@@ -327,6 +339,7 @@ mod tests {
 
     /// Commands that never contact a running edge or cloud. An entry also covers its subcommands.
     const STANDALONE: &[&str] = &[
+        "standalone",
         "edge",
         "cloud",
         "check",

@@ -14,8 +14,10 @@ use serde_json::{Value, json};
 use super::cloud_client::{escape_control, http_url};
 use super::command::gateway_status;
 use super::doctor::{STATUS_CONFIG_HELP, status_config};
-use super::{CliError, ConfigArgs, act_as_service, local_process, print, print_warnings, service_env};
-use tidegate_config::EdgeConfig;
+use super::{
+    CliError, ConfigArgs, act_as_service, local_process, print, print_warnings, service_env, standalone_files,
+};
+use tidegate_config::{EdgeConfig, Mode};
 use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, OfflineOutbox, inspect};
 use tidegate_storage::service_user::UserGuard;
 
@@ -56,13 +58,19 @@ pub struct DataDirArgs {
 impl DataDirArgs {
     /// Loads the gateway's configuration and applies `--data-dir` to it.
     pub fn config(&self) -> Result<EdgeConfig, CliError> {
-        self.load(self.config.config.as_deref())
+        self.load(self.file().as_deref())
+    }
+
+    /// Returns the file that `--config` names. Without it and `--data-dir`, a standalone in this directory is meant.
+    fn file(&self) -> Option<PathBuf> {
+        let standalone = || standalone_files::find(Mode::Edge).filter(|_| self.data_dir.is_none());
+        self.config.config.clone().or_else(standalone)
     }
 
     /// Loads the gateway's configuration for a status command. Without `--config`, falls back to the installed file
     /// (see [`status_config`]).
     pub fn config_for_status(&self) -> Result<EdgeConfig, CliError> {
-        let file = status_config(Path::new("/"), self.config.config.as_deref(), self.data_dir.as_deref());
+        let file = status_config(Path::new("/"), self.file().as_deref(), self.data_dir.as_deref());
         self.load(file.as_deref())
     }
 

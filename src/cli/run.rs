@@ -1,10 +1,10 @@
 //! Entry points of `edge`, `cloud`, `broker` and `provision`: load the configuration, run, and map errors to exit codes.
 
 use super::provision::{self, ProvisionArgs};
-use super::{CliError, print_warnings, service_env};
+use super::{CliError, embedded, print_warnings};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::AppError;
-use tidegate_config::{CloudConfig, ConfigErrors, Env};
+use tidegate_config::{ConfigErrors, Env};
 
 #[cfg(feature = "edge")]
 pub const AFTER_EDGE: &str = "\
@@ -34,6 +34,8 @@ First steps (config/cloud.toml explains every key):
   tidegate cloud --config cloud.toml &
   tidegate tail --config cloud.toml           follows events as they arrive
   tidegate nodes --config cloud.toml          lists the gateways
+
+With service = \"embedded\" in [pulsar], it runs and provisions its own broker, and needs no Pulsar.
 
 Every key of a [section] can also be set as an environment variable, such as TIDEGATE_HTTP_LISTEN.
 
@@ -65,30 +67,33 @@ pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
 
 /// Maps configuration errors to an exit code. After exit code 64 the service manager does not restart the process, so
 /// transient errors use 75.
-fn config_error(errors: ConfigErrors) -> CliError {
+pub fn config_error(errors: ConfigErrors) -> CliError {
     if errors.is_transient() { CliError::temporary(errors) } else { CliError::usage(errors) }
 }
 
 #[cfg(feature = "cloud")]
 pub fn cloud(args: &super::ConfigArgs) -> Result<(), CliError> {
-    let (config, warnings) = CloudConfig::load(args.config.as_deref(), &Env::of_process()).map_err(config_error)?;
-    print_warnings(&warnings);
-    Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
-    tidegate_cloud::run::run(config).map_err(CliError::from)
+    let mut config = load_and_start_logs(args)?;
+    embedded::authorize(&mut config, None)?;
+    super::server::run(&config)
 }
 
 #[cfg(feature = "cloud")]
 pub fn broker(args: &super::ConfigArgs) -> Result<(), CliError> {
-    let (config, warnings) = CloudConfig::load(args.config.as_deref(), &Env::of_process()).map_err(config_error)?;
+    tidegate_broker::run(&load_and_start_logs(args)?).map_err(CliError::from)
+}
+
+#[cfg(feature = "cloud")]
+fn load_and_start_logs(args: &super::ConfigArgs) -> Result<tidegate_config::CloudConfig, CliError> {
+    let loaded = tidegate_config::CloudConfig::load(args.config.as_deref(), &Env::of_process());
+    let (config, warnings) = loaded.map_err(config_error)?;
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
-    tidegate_broker::run(&config).map_err(CliError::from)
+    Ok(config)
 }
 
 pub fn provision(args: &ProvisionArgs) -> Result<(), CliError> {
-    let file = args.config.as_deref();
-    let (config, warnings) = CloudConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
-    print_warnings(&warnings);
+    let config = embedded::load_cloud_config(args.config.as_deref())?;
     provision::run(args, &config, &mut std::io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }

@@ -1,10 +1,12 @@
 //! Starts the cloud mode, and shuts it down in an order that loses no events.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::StartError;
 use super::lane_monitor::{LaneMonitor, LaneStatus};
-use super::{StartError, api};
 use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
@@ -13,8 +15,7 @@ use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::machine;
-use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
-use tidegate_common::sys::service::Service;
+use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::Trace;
@@ -35,27 +36,41 @@ impl From<StartError> for AppError {
     }
 }
 
-/// Runs the cloud mode until shutdown is requested. Returns once the events in memory are stored and acknowledged.
-pub fn run(config: CloudConfig) -> Result<(), AppError> {
-    let listener = api::bind(&config.http).map_err(unavailable)?;
-    run::run(run_cloud(config, listener))
+/// The cloud side, from its start until [`RunningCloud::stop`].
+pub struct RunningCloud {
+    /// The address of the API and the console.
+    pub http: SocketAddr,
+    pub tasks: Tasks,
+    spans: Tasks,
+    monitors: Arc<[LaneMonitor]>,
 }
 
-async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), AppError> {
-    let stop = StopSignals::listen()?;
-    let (tasks, spans) = (Tasks::new(), Tasks::new());
-    let (address, clock) = (listener.local_addr(), Clock::system());
-    let metrics = Metrics::of_process(&clock);
-    spans::start(&spans, collector(&config, address.port()), &clock, &metrics);
-    let monitors = super::start(&tasks, &config, listener, clock, &metrics)?;
-    refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
-    tracing::info!(pulsar = config.pulsar.service, http = %address, version = env!("CARGO_PKG_VERSION"), "cloud started");
-    // The service is ready once the API listens. A Pulsar outage shows in the status line and is no reason for a
-    // restart.
-    stop.requested(&[&tasks], Service::ready(&tasks, move || status_line(&monitors))).await;
-    let in_time = tasks.stop(STOP_CLOUD_MAX).await;
-    spans.stop(STOP_SPANS_MAX).await;
-    exit_result(&[&tasks], in_time)
+impl RunningCloud {
+    /// Starts the cloud side, which is ready once the API listens. It does not wait for Pulsar: an outage shows in the
+    /// status line and is no reason for a restart.
+    pub fn start(config: &CloudConfig, listener: BoundListener) -> Result<Self, AppError> {
+        let (tasks, spans) = (Tasks::new(), Tasks::new());
+        let (http, clock) = (listener.local_addr(), Clock::system());
+        let metrics = Metrics::of_process(&clock);
+        spans::start(&spans, collector(config, http.port()), &clock, &metrics);
+        let monitors = super::start(&tasks, config, listener, clock, &metrics)?;
+        refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
+        tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
+        Ok(Self { http, tasks, spans, monitors })
+    }
+
+    /// Returns a function that formats the current status for the service manager.
+    pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
+        let monitors = self.monitors.clone();
+        move || status_line(&monitors)
+    }
+
+    /// Stores and acknowledges the events in memory, then stops. Returns `false` if that took too long.
+    pub async fn stop(&self) -> bool {
+        let in_time = self.tasks.stop(STOP_CLOUD_MAX).await;
+        self.spans.stop(STOP_SPANS_MAX).await;
+        in_time
+    }
 }
 
 /// Returns the settings for exporting traces. The process is identified by host and API `port`, like a Prometheus

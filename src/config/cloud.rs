@@ -16,7 +16,10 @@ use super::reader::{ConfigReader, OtherMode, TableReader};
 use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
 use super::units::{GIB, MIB, TIB};
-use super::urls::{ADMIN_URL, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, SERVICE_URL, SourceUrl};
+use super::urls::{
+    ADMIN_URL, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, EMBEDDED, PostgresUrl, SERVICE_URL, ServiceOrEmbedded,
+    SourceUrl,
+};
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
@@ -31,6 +34,8 @@ pub(super) const SECTIONS: [&str; 11] =
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
     pub pulsar: Pulsar,
+    /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
+    pub is_embedded: bool,
     pub broker: Broker,
     /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
     pub clusters: Vec<Cluster>,
@@ -48,8 +53,9 @@ pub struct CloudConfig {
 section! {
     /// `[pulsar]`: the Pulsar cluster that this process consumes events from and manages gateways through.
     "pulsar" => Pulsar {
-        /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`.
-        service: String = "pulsar://127.0.0.1:6650".into(), key(SERVICE_URL);
+        /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`. With "embedded", this process runs and
+        /// provisions the broker of `[broker]` instead, and needs no Pulsar. See docs/standalone.md.
+        service: String = "pulsar://127.0.0.1:6650".into(), key(ServiceOrEmbedded);
         /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate provision`, and to read subscription
         /// positions that a broker does not report over the binary protocol.
         admin: String = "http://127.0.0.1:8080".into(), key(ADMIN_URL);
@@ -357,6 +363,7 @@ impl Default for CloudConfig {
     fn default() -> Self {
         Self {
             pulsar: Pulsar::default(),
+            is_embedded: false,
             broker: Broker::default(),
             clusters: Vec::new(),
             http: Http::default(),
@@ -381,8 +388,9 @@ impl CloudConfig {
         let root = document.parse().map_err(ConfigErrors::new)?;
         let mut reader = ConfigReader::new(document, &root, env);
         let default = Self::default();
-        let config = Self {
+        let mut config = Self {
             pulsar: reader.section(),
+            is_embedded: false,
             broker: reader.section(),
             clusters: reader.tables(Cluster::NAME, |fields| Some(Cluster::read(fields))).unwrap_or_default(),
             http: reader.section(),
@@ -394,6 +402,7 @@ impl CloudConfig {
             trace: reader.section(),
             log: reader.section(),
         };
+        cloud_rules::resolve_embedded(&mut config, &mut reader, env);
         cloud_rules::check(&config, &mut reader);
         let other =
             OtherMode { file: "edge.toml", sections: &super::edge::SECTIONS, variables: super::edge::variables() };
@@ -412,7 +421,8 @@ impl CloudConfig {
     /// Returns one line for each setting that differs from its default. Secrets are hidden.
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
-        let mut lines = changes(&self.pulsar, &default.pulsar);
+        let embedded = Pulsar { service: EMBEDDED.into(), admin: default.pulsar.admin.clone(), ..self.pulsar.clone() };
+        let mut lines = changes(if self.is_embedded { &embedded } else { &self.pulsar }, &default.pulsar);
         lines.extend(changes(&self.broker, &default.broker));
         lines.extend(self.clusters.iter().map(|c| format!("cluster {}: {}, {}", c.name, c.service, c.admin)));
         lines.extend(changes(&self.http, &default.http));

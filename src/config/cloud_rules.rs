@@ -7,12 +7,37 @@ use super::cloud::{
     Trace,
 };
 use super::edge::ClientCertificates;
+use super::env::Env;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::table::Section;
+use super::urls::{EMBEDDED, local_url};
 
 /// Maximum size of an object that S3 accepts in a single PutObject request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
+
+/// Replaces `pulsar.service = "embedded"` by the embedded broker's URLs, so that other code sees an ordinary Pulsar.
+pub(super) fn resolve_embedded(config: &mut CloudConfig, reader: &mut ConfigReader<'_>, env: &Env) {
+    let (service, admin) = (KeyPath::of::<Pulsar>("service"), KeyPath::of::<Pulsar>("admin"));
+    config.is_embedded = config.pulsar.service == EMBEDDED || env.is_standalone_cloud() && !reader.is_set(service);
+    if !config.is_embedded {
+        return;
+    }
+    config.pulsar.service = local_url("pulsar", config.broker.listen);
+    config.pulsar.admin = local_url("http", config.broker.listen);
+    if config.broker.listen.port() == 0 {
+        reader
+            .error(KeyPath::of::<Broker>("listen"), "has port 0, where no client would find the broker; write a port");
+    }
+    if config.pulsar.clusters.len() > 1 || !config.clusters.is_empty() {
+        let text =
+            "is \"embedded\", which is a single cluster; remove [[cluster]], and keep one name in pulsar.clusters";
+        reader.error(service, text);
+    }
+    if reader.is_set(admin) {
+        reader.warn(admin, "has no effect with the embedded broker, whose admin API is at broker.listen; remove it");
+    }
+}
 
 /// Validates settings that depend on each other and records the problems in `reader`.
 pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {

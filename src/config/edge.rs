@@ -10,7 +10,7 @@ pub use super::devices::{
 };
 use super::document::Document;
 use super::edge_rules;
-use super::env::Env;
+use super::env::{Env, with_cloud_prefix};
 pub use super::inference::Inference;
 use super::key_text::{RevokedId, TrustedKey};
 pub use super::link::Hours;
@@ -436,8 +436,8 @@ impl EdgeConfig {
         env: &Env,
     ) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let config = Self::apply_rules(self, &mut reader, env);
-        let other =
-            OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: super::cloud::variables() };
+        let variables = super::cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]);
+        let other = OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: variables.collect() };
         reader.finish(config, &other)
     }
 

@@ -33,6 +33,8 @@ const IGNORED_PREFIXES: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
 pub struct Env {
     variables: BTreeMap<String, OsString>,
     host_name: Option<String>,
+    /// The gateway's variables, if this is the environment of the cloud side of `tidegate standalone`.
+    gateway_variables: Vec<String>,
 }
 
 impl Env {
@@ -46,13 +48,13 @@ impl Env {
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
             .filter(|(name, _)| name.starts_with(PREFIX))
             .collect();
-        Self { variables, host_name: machine::name() }
+        Self { variables, host_name: machine::name(), ..Self::default() }
     }
 
     /// Creates an environment with the given variables and no host name.
     pub fn of<N: Into<String>, V: Into<OsString>>(variables: impl IntoIterator<Item = (N, V)>) -> Self {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
-        Self { variables, host_name: None }
+        Self { variables, ..Self::default() }
     }
 
     /// Sets the host name, from which the default `node.id` is derived.
@@ -60,6 +62,31 @@ impl Env {
     pub fn on_host(mut self, name: &str) -> Self {
         self.host_name = Some(name.to_owned());
         self
+    }
+
+    /// Sets the variable `name`, unless it already has a value.
+    pub fn set_default(&mut self, name: &str, value: impl Into<OsString>) {
+        if self.get(name).is_none() {
+            self.variables.insert(name.to_owned(), value.into());
+        }
+    }
+
+    /// Returns the environment for the cloud side of `tidegate standalone`, which shares its variables with a gateway.
+    ///
+    /// A variable that exists for both, such as `TIDEGATE_HTTP_LISTEN`, belongs to the gateway. The cloud side reads
+    /// `TIDEGATE_CLOUD_HTTP_LISTEN` instead. `pulsar.service` defaults to `"embedded"`.
+    #[must_use]
+    pub fn for_standalone_cloud(self) -> Self {
+        Self { gateway_variables: super::edge::variables(), ..self }
+    }
+
+    pub(super) fn is_standalone_cloud(&self) -> bool {
+        !self.gateway_variables.is_empty()
+    }
+
+    /// Returns the name that the variable `name` has in this environment. See [`Self::for_standalone_cloud`].
+    pub(super) fn own_name(&self, name: String) -> String {
+        if self.gateway_variables.contains(&name) { with_cloud_prefix(&name) } else { name }
     }
 
     /// Adds the `TIDEGATE_…` variables from a systemd environment file (`NAME=VALUE` lines), without overriding
@@ -117,6 +144,10 @@ impl Env {
             .collect();
         id.contains(|c: char| c.is_ascii_alphanumeric()).then_some(id)
     }
+}
+
+pub(super) fn with_cloud_prefix(name: &str) -> String {
+    name.replacen(PREFIX, "TIDEGATE_CLOUD_", 1)
 }
 
 /// Prints only the variable names, because a value may be a token.

@@ -49,7 +49,7 @@ pub use local_config::LocalConfig;
 pub use mode::Mode;
 pub use names::node_id;
 pub use problem::{ConfigErrors, Warning};
-pub use urls::is_loopback_host;
+pub use urls::{is_loopback_host, local_url};
 
 #[cfg(test)]
 mod tests;

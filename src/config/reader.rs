@@ -426,7 +426,8 @@ impl<'d> TableReader<'_, 'd> {
         if self.index.is_some() {
             return None;
         }
-        let (env, name) = (self.reader.env, variable(self.section, key));
+        let env = self.reader.env;
+        let name = env.own_name(variable(self.section, key));
         self.reader.variables.push(name.clone());
         let mut given = env.get(&name).map(|value| (name.clone(), value));
         if let Some(old) = old_name(self.section, key).map(|old| variable(self.section, old))

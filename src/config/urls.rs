@@ -3,11 +3,12 @@
 //! A URL that contains `user:password@` is rejected without being quoted in the error.
 
 use std::error::Error as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
 use super::confinement::Resource;
+use super::suggest::closest;
 use super::value_types::{ValueType, echo};
 
 /// OTLP's default port for HTTP (IANA).
@@ -101,6 +102,42 @@ impl ValueType for ServerUrl {
 
     fn resources(&self, value: &String) -> Vec<Resource> {
         vec![Resource::Server(value.clone())]
+    }
+}
+
+/// Returns the URL under which programs on this machine reach a server that listens on `listen`.
+pub fn local_url(scheme: &str, listen: SocketAddr) -> String {
+    let ip = match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    format!("{scheme}://{}", SocketAddr::new(ip, listen.port()))
+}
+
+/// The value of `pulsar.service` that selects the embedded broker.
+pub(super) const EMBEDDED: &str = "embedded";
+
+/// Value type for `pulsar.service`: a service URL, or [`EMBEDDED`].
+pub(super) struct ServiceOrEmbedded;
+
+impl ValueType for ServiceOrEmbedded {
+    type Value = String;
+
+    fn expected(&self) -> String {
+        format!("{}, or {EMBEDDED:?}", SERVICE_URL.expected)
+    }
+
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        match closest(text, [EMBEDDED]) {
+            _ if text == EMBEDDED => Ok(text.to_owned()),
+            Some(near) => Err(format!("{} is not a service URL; did you mean {near:?}?", echo(text))),
+            None => SERVICE_URL.parse_text(text),
+        }
+    }
+
+    fn render(&self, value: &String) -> Option<String> {
+        SERVICE_URL.render(value)
     }
 }
 

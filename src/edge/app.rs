@@ -37,6 +37,7 @@ use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
+use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Trace;
 use tidegate_config::{EdgeConfig, LocalConfig};
@@ -63,34 +64,95 @@ pub struct ConfigInput {
 }
 
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
+pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
+    let prepared = PreparedGateway::new(source, logs)?;
+    run(async {
+        let stop = StopSignals::listen()?;
+        let gateway = prepared.start().await?;
+        stop.requested(&gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line())).await;
+        exit_result(&gateway.tasks(), gateway.stop().await)
+    })
+}
+
+/// A gateway that has bound its ports and chosen its configuration, but does not serve yet.
 ///
 /// The state saved on disk determines whether the local or a pushed configuration runs. SIGHUP reloads the local
 /// configuration and applies every change that needs no restart.
-pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
-    // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
-    // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a failure
-    // here does not count as a start of a document on trial.
-    let local_config = source.local.config();
-    let http = Listener::bind(&local_config.http)
-        .map_err(unavailable)?
-        .with_other_connections(local_config.mqtt.max_connections);
-    let mqtt = mqtt::Listener::bind(&local_config.mqtt, local_config.http.max_connections).map_err(unavailable)?;
-    let plan = StartupPlan::load(&source)?;
-    if plan.startup.config.log != local_config.log {
-        logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
-    }
-    run(run_edge(source, plan, Ports { http, mqtt }, logs))
-}
-
-async fn run_edge(
+pub struct PreparedGateway {
     source: ConfigInput,
     plan: StartupPlan,
-    Ports { http, mqtt }: Ports,
+    http: Listener,
+    mqtt: mqtt::Listener,
     logs: Logs,
-) -> Result<(), AppError> {
+}
+
+impl PreparedGateway {
+    pub fn new(source: ConfigInput, logs: Logs) -> Result<Self, AppError> {
+        // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
+        // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a
+        // failure here does not count as a start of a document on trial.
+        let local = source.local.config();
+        let http = Listener::bind(&local.http).map_err(unavailable)?.with_other_connections(local.mqtt.max_connections);
+        let mqtt = mqtt::Listener::bind(&local.mqtt, local.http.max_connections).map_err(unavailable)?;
+        let plan = StartupPlan::load(&source)?;
+        if plan.startup.config.log != local.log {
+            logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
+        }
+        Ok(Self { source, plan, http, mqtt, logs })
+    }
+
+    /// Opens the stores, starts the uplink, and then serves the ports.
+    pub async fn start(self) -> Result<Gateway, AppError> {
+        start(self).await
+    }
+}
+
+/// A gateway that serves devices, until [`Gateway::stop`].
+pub struct Gateway {
+    /// The address for plain HTTP.
+    pub http: SocketAddr,
+    ingest: Tasks,
+    uplink: Tasks,
+    spans: Tasks,
+    links: Links,
+    outbox: Outbox,
+    commands: Commands,
+    state_store: Programs,
+    broker: SharedBroker,
+    forwarder: EventForwarder,
+}
+
+impl Gateway {
+    /// Returns the task groups whose failure must stop the process.
+    pub fn tasks(&self) -> [&Tasks; 2] {
+        [&self.ingest, &self.uplink]
+    }
+
+    /// Returns a function that formats the current status for the service manager.
+    pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
+        let (outbox, links) = (self.outbox.clone(), self.links.clone());
+        move || status_line::edge_line(&outbox.status(), &links.snapshot())
+    }
+
+    /// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the
+    /// outbox last. Returns `false` if some tasks did not stop in time.
+    pub async fn stop(&self) -> bool {
+        let in_time = self.ingest.stop(STOP_INGEST_MAX).await & self.uplink.stop(STOP_UPLINK_MAX).await;
+        self.forwarder.last_values().save().await;
+        self.forwarder.sparkplug().save().await;
+        self.commands.close().await;
+        self.state_store.close().await;
+        self.broker.close().await;
+        self.outbox.close().await;
+        self.spans.stop(STOP_SPANS_MAX).await;
+        in_time
+    }
+}
+
+async fn start(PreparedGateway { source, plan, http, mqtt, logs }: PreparedGateway) -> Result<Gateway, AppError> {
     let config = plan.startup.config.clone();
     plan.log();
-    let (stop, hang_up) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
+    let (hang_up, address) = (listen(SignalKind::hangup())?, http.local_addr());
     let clock = Clock::system();
     known_time::restore(&config.node.data_dir, &clock);
     let metrics = Metrics::of_process(&clock);
@@ -123,7 +185,7 @@ async fn run_edge(
     };
     let mqtt_ctx = mqtt_context(&config, &edge, &commands, tls.clone());
     edge.start().await.map_err(setup)?;
-    log_started(&config, http.local_addr());
+    log_started(&config, address);
     let gateway = HttpContext {
         node: config.node.id.clone(),
         scoring: Scoring::new(inference.clone(), router.clone()),
@@ -150,8 +212,7 @@ async fn run_edge(
     inference.wait_until_loaded().await;
     mqtt.start(&ingest, mqtt_ctx, &metrics);
     http.start(&ingest, gateway);
-    stop.requested(&[&ingest, &uplink], status_line::service(&ingest, outbox.clone(), links)).await;
-    close([&ingest, &uplink, &spans], (&commands, &state_store, &broker, &forwarder), &outbox).await
+    Ok(Gateway { http: address, ingest, uplink, spans, links, outbox, commands, state_store, broker, forwarder })
 }
 
 /// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
@@ -197,25 +258,6 @@ fn agent_context(
     AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher }
 }
 
-/// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the outbox
-/// last.
-async fn close(
-    [ingest, uplink, spans]: [&Tasks; 3],
-    stores: (&Commands, &Programs, &SharedBroker, &EventForwarder),
-    outbox: &Outbox,
-) -> Result<(), AppError> {
-    let in_time = ingest.stop(STOP_INGEST_MAX).await & uplink.stop(STOP_UPLINK_MAX).await;
-    let (commands, state_store, broker, forwarder) = stores;
-    forwarder.last_values().save().await;
-    forwarder.sparkplug().save().await;
-    commands.close().await;
-    state_store.close().await;
-    broker.close().await;
-    outbox.close().await;
-    spans.stop(STOP_SPANS_MAX).await;
-    exit_result(&[ingest, uplink], in_time)
-}
-
 struct Components {
     outbox: Outbox,
     router: Router,
@@ -259,11 +301,6 @@ impl Components {
         state_store.start(tasks);
         Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, inference })
     }
-}
-
-struct Ports {
-    http: Listener,
-    mqtt: mqtt::Listener,
 }
 
 /// Runs `work` on a blocking thread, and converts its error or panic to a message.

@@ -12,7 +12,7 @@ use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
 use super::{Target, certificates, clock, gateway, limits};
-use crate::local_process;
+use crate::{embedded, local_process};
 use tidegate_cloud::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
@@ -29,9 +29,17 @@ use tidegate_pulsar::wire::Connector;
 const STEPS_MAX: usize = 5;
 
 /// Creates the diagnostic checks for a cloud process. Blocking checks start immediately.
-pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
+pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
+    if let Err(e) = embedded::authorize_command(&mut config) {
+        let finding = Finding::from_error("pulsar", &e, "the embedded broker cannot verify tokens", "");
+        checks.push(Check::blocking("pulsar", move || vec![finding]));
+    }
+    if config.is_embedded {
+        let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None, barrier: false };
+        checks.push(Check::blocking("disk", move || disk::check(&store)));
+    }
     let (listen, token) = (config.http.listen, local_process::cloud_token(&config));
     let dir = config.models.dir.clone();
     checks.push(Check::blocking("process", move || {
@@ -141,6 +149,9 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
     let named = [
         ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
         ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
+        ConfiguredFile::of("broker.cert_file", config.broker.cert_file.as_ref(), false),
+        ConfiguredFile::of("broker.key_file", config.broker.key_file.as_ref(), true),
+        ConfiguredFile::of("broker.secret_file", config.broker.secret_file.as_ref(), true),
         ConfiguredFile::of("tls.certificate_file", config.tls.certificate_file.as_ref(), false),
         ConfiguredFile::of("tls.client_ca_file", config.tls.client_ca_file.as_ref(), false),
         ConfiguredFile::of("tls.key_file", config.tls.key_file.as_ref(), true),

@@ -33,7 +33,7 @@ pub use self::disk::used_bytes;
 pub use self::finding::list;
 use self::finding::{Finding, Level};
 pub use self::installed::{STATUS_CONFIG_HELP, status_config};
-use super::{CliError, ConfigArgs, ModeArgs, act_as_service, print};
+use super::{CliError, ConfigArgs, ModeArgs, act_as_service, print, standalone_files};
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::{ConfigErrors, Env, Mode, Warning};
@@ -42,7 +42,8 @@ use tidegate_storage::service_user::UserGuard;
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
 exist, it uses the one whose service is enabled; if neither exists, the defaults. The service's variables are read from
-edge.env or cloud.env in the same directory. Some checks require root.
+edge.env or cloud.env in the same directory. Some checks require root. In the directory where you started
+\"tidegate standalone\", it checks both of its parts instead.
 
   sudo tidegate doctor
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
@@ -85,7 +86,14 @@ impl Report {
 }
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
-    let report = examine(&Target::resolve(args.config.config.as_deref(), args.mode.given()));
+    let (file, mode) = (args.config.config.as_deref(), args.mode.given());
+    let mut report = examine(&Target::resolve(file, mode));
+    if file.is_none() && mode.is_none() && standalone_files::find(Mode::Cloud).is_some() {
+        let cloud = examine(&Target::resolve(None, Some(Mode::Cloud)));
+        report.heading += &format!(", and {}", cloud.heading);
+        let label = |finding: Finding| Finding { what: format!("cloud: {}", finding.what), ..finding };
+        report.findings.extend(cloud.findings.into_iter().map(label));
+    }
     print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
     if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
 }
@@ -105,10 +113,11 @@ pub struct Target {
 }
 
 impl Target {
-    /// Uses the `given` file, or else the installed configuration.
+    /// Uses the `given` file, or else that of a standalone in this directory, or else the installed one.
     pub fn resolve(given: Option<&Path>, mode: Option<Mode>) -> Self {
         let named = given.map(|file| (file.to_owned(), None));
-        let (file, other) = named.or_else(|| installed::find(Path::new("/"), mode)).unzip();
+        let standalone = || Some((standalone_files::find(mode.unwrap_or(Mode::Edge))?, None));
+        let (file, other) = named.or_else(standalone).or_else(|| installed::find(Path::new("/"), mode)).unzip();
         let mut env = Env::of_process();
         let mut read_failure = None;
         if let Some(path) = file.as_deref()
@@ -121,6 +130,9 @@ impl Target {
             let why = "the service's variables, possibly including its token, are missing, so the findings below may be \
                  wrong";
             read_failure = Some(Finding::warning("configuration", what, why, "run this command with sudo"));
+        }
+        if let Some(file) = &file {
+            env = standalone_files::env_for(file, env);
         }
         Self { file, env, mode, other: other.flatten(), read_failure }
     }

@@ -2,18 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use tidegate_common::observe::status::{LinkState, LinkStatus, Links};
-use tidegate_common::sys::service::Service;
-use tidegate_common::sys::tasks::Tasks;
-use tidegate_storage::outbox::{LaneStatus, Outbox};
-
-/// Notifies the service manager that the gateway is ready, and keeps the status line up to date.
-pub fn service(tasks: &Tasks, outbox: Outbox, links: Links) -> Service {
-    Service::ready(tasks, move || edge_line(&outbox.status(), &links.snapshot()))
-}
+use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_storage::outbox::LaneStatus;
 
 /// Formats the status line: whether events are accepted, the size of the backlog, and the state of the uplink.
-fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> String {
+pub fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> String {
     let refusing = lanes.iter().find_map(|lane| Some((&lane.lane, lane.refusing.as_ref()?)));
     let taking =
         refusing.map_or("accepting events".to_owned(), |(lane, why)| format!("lane {lane} is rejecting events: {why}"));

@@ -1,0 +1,103 @@
+//! The demo's broker: `tidegate broker` or Apache Pulsar. It is a process of its own, so that the demo can kill it.
+
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::START_MAX;
+use super::support::ports::{free_port, free_ports};
+use super::support::process::Tidegate;
+
+const PULSAR_SCRIPT: &str = "deploy/pulsar/pulsar.sh";
+
+pub enum Broker {
+    Embedded { process: Tidegate, port: u16 },
+    Pulsar(Pulsar),
+}
+
+impl Broker {
+    pub fn embedded(tidegate: &Path, dir: &Path) -> Self {
+        let port = free_port();
+        let config = format!("[broker]\nlisten = \"127.0.0.1:{port}\"\ndir = {:?}\n", dir.join("broker"));
+        let mut process = Tidegate::start(tidegate, "broker", dir, &config);
+        wait_until_listening(&mut process, port);
+        Self::Embedded { process, port }
+    }
+
+    /// Starts Pulsar. With `keep`, it outlives the demo.
+    pub fn pulsar(dir: &Path, keep: bool) -> Result<Self, String> {
+        let [port, web_port, bookie_port] = free_ports();
+        let pulsar = Pulsar { dir: dir.join("pulsar"), port, web_port, bookie_port, keep };
+        pulsar.call("start")?;
+        Ok(Self::Pulsar(pulsar))
+    }
+
+    pub fn service_url(&self) -> String {
+        let (Self::Embedded { port, .. } | Self::Pulsar(Pulsar { port, .. })) = self;
+        format!("pulsar://127.0.0.1:{port}")
+    }
+
+    pub fn admin_url(&self) -> String {
+        let (Self::Embedded { port, .. } | Self::Pulsar(Pulsar { web_port: port, .. })) = self;
+        format!("http://127.0.0.1:{port}")
+    }
+
+    pub fn kill9(&mut self) -> Result<(), String> {
+        match self {
+            Self::Embedded { process, .. } => process.kill9(),
+            Self::Pulsar(pulsar) => pulsar.call("kill")?,
+        }
+        Ok(())
+    }
+
+    pub fn restart(&mut self) -> Result<(), String> {
+        match self {
+            Self::Embedded { process, port } => {
+                process.restart();
+                wait_until_listening(process, *port);
+            }
+            Self::Pulsar(pulsar) => pulsar.call("start")?,
+        }
+        Ok(())
+    }
+
+    /// Returns the command that stops the broker, if Ctrl-C does not.
+    pub fn stop_command(&self) -> Option<String> {
+        let Self::Pulsar(pulsar) = self else { return None };
+        Some(format!("bash {PULSAR_SCRIPT} stop --name standalone --dir {}", pulsar.dir.display()))
+    }
+}
+
+fn wait_until_listening(process: &mut Tidegate, port: u16) {
+    process.wait_for("to listen", START_MAX, |_| TcpStream::connect(("127.0.0.1", port)).is_ok());
+}
+
+pub struct Pulsar {
+    dir: PathBuf,
+    port: u16,
+    web_port: u16,
+    bookie_port: u16,
+    keep: bool,
+}
+
+impl Pulsar {
+    fn call(&self, verb: &str) -> Result<(), String> {
+        let status = Command::new("bash")
+            .args([PULSAR_SCRIPT, verb, "--name", "standalone", "--dir"])
+            .arg(&self.dir)
+            .args(["--port", &self.port.to_string(), "--web-port", &self.web_port.to_string()])
+            .args(["--bookie-port", &self.bookie_port.to_string()])
+            .stdout(Stdio::null())
+            .status()
+            .map_err(|e| format!("cannot run {PULSAR_SCRIPT}: {e}"))?;
+        if status.success() { Ok(()) } else { Err(format!("{PULSAR_SCRIPT} {verb} failed: {status}")) }
+    }
+}
+
+impl Drop for Pulsar {
+    fn drop(&mut self) {
+        if !self.keep {
+            let _ = self.call("kill");
+        }
+    }
+}

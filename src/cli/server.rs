@@ -1,0 +1,83 @@
+//! Runs the cloud side. With `pulsar.service = "embedded"`, it first starts and provisions the embedded broker.
+
+use std::time::Duration;
+
+use super::provision::exit_code;
+use super::{CliError, EXIT_USAGE};
+use tidegate_broker::RunningBroker;
+use tidegate_cloud::api;
+use tidegate_cloud::run::RunningCloud;
+use tidegate_common::listen::BoundListener;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
+use tidegate_common::sys::service::Service;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::provision::desired::ClusterEndpoint;
+use tidegate_pulsar::provision::{self, Progress, ProvisionPlan, Step};
+
+/// Runs `tidegate cloud` until shutdown is requested.
+pub fn run(config: &CloudConfig) -> Result<(), CliError> {
+    let listener = api::bind(&config.http).map_err(unavailable)?;
+    Ok(run::run(async {
+        let stop = StopSignals::listen()?;
+        let server = Server::start(config, listener).await?;
+        stop.requested(&server.tasks(), Service::ready(&server.cloud.tasks, server.cloud.status_line())).await;
+        exit_result(&server.tasks(), server.stop().await)
+    })?)
+}
+
+/// The cloud side and its embedded broker, if it has one.
+pub struct Server {
+    pub cloud: RunningCloud,
+    broker: Option<RunningBroker>,
+}
+
+impl Server {
+    /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
+    pub async fn start(config: &CloudConfig, listener: BoundListener) -> Result<Self, AppError> {
+        let broker = if config.is_embedded { Some(start_broker(config).await?) } else { None };
+        Ok(Self { cloud: RunningCloud::start(config, listener)?, broker })
+    }
+
+    /// Returns the task groups whose failure must stop the process.
+    pub fn tasks(&self) -> Vec<&Tasks> {
+        self.broker.iter().map(RunningBroker::tasks).chain([&self.cloud.tasks]).collect()
+    }
+
+    /// Stops the broker last, so that it gets the final acknowledgments. Returns `false` if that took too long.
+    pub async fn stop(&self) -> bool {
+        let in_time = self.cloud.stop().await;
+        match &self.broker {
+            Some(broker) => broker.stop().await && in_time,
+            None => in_time,
+        }
+    }
+}
+
+async fn start_broker(config: &CloudConfig) -> Result<RunningBroker, AppError> {
+    let broker = tidegate_broker::start(config, &Clock::system()).await?;
+    let config = config.clone();
+    let provision = move || provision::provision(&config, false, false, Duration::ZERO, &mut ProgressLog);
+    let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
+    broker.stop().await;
+    let text = format!("cannot provision the embedded broker: {e}");
+    Err(if exit_code(&e) == EXIT_USAGE { setup(text) } else { unavailable(text) })
+}
+
+struct ProgressLog;
+
+impl Progress for ProgressLog {
+    fn planned(&mut self, _: &[ClusterEndpoint], plan: &ProvisionPlan) {
+        plan.warnings.iter().for_each(|remark| tracing::warn!("{}", remark.text));
+    }
+
+    fn step_started(&mut self, _: usize, _: usize, _: &str, step: &Step) {
+        tracing::debug!(step = step.description, "provisioning the embedded broker");
+    }
+
+    fn step_finished(&mut self, _: Duration) {}
+
+    fn retrying(&mut self, _: &str, _: &AdminError) {}
+}

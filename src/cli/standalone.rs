@@ -1,0 +1,192 @@
+//! `tidegate standalone`: runs the embedded broker, the cloud side and a gateway in one process.
+//!
+//! The parts read an ordinary `edge.toml` and `cloud.toml`, so the same files can later run as separate processes.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::run::config_error;
+use super::server::Server;
+use super::{CliError, embedded, endpoint, print, print_warnings, standalone_files};
+use tidegate_common::observe::logs::Logs;
+use tidegate_common::sys::files::{self, LockHolder};
+use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavailable};
+use tidegate_common::sys::service::Service;
+use tidegate_config::cloud::Sink;
+use tidegate_config::log::Log;
+use tidegate_config::{CloudConfig, EdgeConfig, Env, LocalConfig, Mode, local_url};
+use tidegate_edge::app::{ConfigInput, PreparedGateway};
+
+pub const AFTER: &str = "\
+It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTTP), 1883 (MQTT), 6650 (broker) and 8900
+(console). The first start creates ./tidegate-data, with an edge.toml and a cloud.toml that you can edit.
+
+Run the other commands from the same directory:
+  tidegate tail                       follows events as they arrive
+  tidegate audit                      checks that no event is missing
+  tidegate doctor                     finds problems and suggests fixes
+
+TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
+key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/standalone.md.
+
+Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
+
+#[derive(Args, Clone, Debug)]
+pub struct StandaloneArgs {
+    /// Configuration file of the gateway [default: edge.toml in the data directory, created if missing]
+    #[arg(long, value_name = "FILE")]
+    edge_config: Option<PathBuf>,
+    /// Configuration file of the cloud side and the broker [default: cloud.toml in the data directory, created if
+    /// missing]
+    #[arg(long, value_name = "FILE")]
+    cloud_config: Option<PathBuf>,
+    /// Use only the gateway's local configuration for this run, and ignore any pushed configuration
+    #[arg(long)]
+    ignore_pushed: bool,
+}
+
+pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
+    let Setup { edge_file, cloud_file, gateway, cloud } = Setup::load(args)?;
+    let edge = gateway.local.config().clone();
+    let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
+    let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
+    let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
+    let gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
+    Ok(run::run(async {
+        let stop = StopSignals::listen()?;
+        let server = Server::start(&cloud, listener).await.map_err(in_file(&cloud_file))?;
+        let gateway = gateway.start().await.map_err(in_file(&edge_file))?;
+        let post = local_url("http", gateway.http);
+        let look = local_url(endpoint::cloud_scheme(&cloud), server.cloud.http);
+        print(&format!(
+            "Post:  curl -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \
+             {post}/v1/devices/sensor-1/events\nLook:  {look}/#/devices\nData:  {}\nStop:  Ctrl-C\n",
+            data_dirs(&edge, &cloud)
+        ));
+        let tasks = [gateway.tasks().to_vec(), server.tasks()].concat();
+        let (of_gateway, of_cloud) = (gateway.status_line(), server.cloud.status_line());
+        let status = move || format!("{}; {}", of_gateway(), of_cloud());
+        stop.requested(&tasks, Service::ready(&server.cloud.tasks, status)).await;
+        // The gateway stops first, while the broker can still confirm its last events.
+        exit_result(&tasks, gateway.stop().await & server.stop().await)
+    })?)
+}
+
+/// The validated configuration of all parts.
+struct Setup {
+    edge_file: PathBuf,
+    cloud_file: PathBuf,
+    gateway: ConfigInput,
+    cloud: CloudConfig,
+}
+
+impl Setup {
+    fn load(args: &StandaloneArgs) -> Result<Self, CliError> {
+        let dir = standalone_files::default_data_dir();
+        let edge_file = given_or_created(args.edge_config.as_deref(), &dir, Mode::Edge, || first_edge_toml(&dir))?;
+        let (edge, _) = EdgeConfig::load(Some(&edge_file), &Env::of_process()).map_err(config_error)?;
+        let dir = &edge.node.data_dir;
+        check_not_running(dir)?;
+        let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
+        let env = Env::of_process().for_standalone_cloud();
+        let (mut cloud, mut warnings) = CloudConfig::load(Some(&cloud_file), &env).map_err(config_error)?;
+        embedded::authorize(&mut cloud, None)?;
+        if let Some(lane) = edge.lanes.iter().find(|lane| cloud.lanes.iter().all(|known| known.name != lane.name)) {
+            let (lane, file) = (&lane.name, cloud_file.display());
+            return Err(CliError::usage(format!(
+                "the gateway has the lane {lane:?}, but {file} does not, so its events would never be stored; add a \
+                 [[lane]] with name = {lane:?} to that file"
+            )));
+        }
+        // A process has one span exporter, and the gateway's also starts traces.
+        cloud.trace.otlp.take_if(|_| edge.trace.otlp.is_some());
+        let (file, broker) = (edge_file.clone(), cloud.clone());
+        let reload =
+            move || LocalConfig::load(Some(&file), standalone_files::gateway_env(&file, Env::of_process(), &broker)?);
+        let local = reload().map_err(config_error)?;
+        // Both parts warn about an unknown variable.
+        warnings.retain(|warning| !local.warnings().contains(warning));
+        print_warnings(&[local.warnings(), &warnings].concat());
+        let gateway = ConfigInput { local, reload: Box::new(reload), ignore_pushed: args.ignore_pushed };
+        Ok(Self { edge_file, cloud_file, gateway, cloud })
+    }
+}
+
+fn check_not_running(data_dir: &Path) -> Result<(), CliError> {
+    // Other errors are reported when the gateway opens the directory.
+    let Ok(LockHolder::Process(pid)) = LockHolder::of(data_dir) else { return Ok(()) };
+    let process = pid.map(|pid| format!(" (process {pid})")).unwrap_or_default();
+    Err(CliError::temporary(format!(
+        "another tidegate{process} is already running with the data in {}; use that one, or stop it first",
+        data_dir.display()
+    )))
+}
+
+/// Returns `given`, or else the file in `data_dir`, which is created from `text` if it is missing.
+fn given_or_created(
+    given: Option<&Path>,
+    data_dir: &Path,
+    mode: Mode,
+    text: impl FnOnce() -> String,
+) -> Result<PathBuf, CliError> {
+    let file = given.map_or_else(|| standalone_files::path(data_dir, mode), Path::to_owned);
+    if given.is_none() && !file.exists() {
+        let written = files::create_data_dir(data_dir).and_then(|()| files::replace(&file, text().as_bytes()));
+        written.map_err(|e| {
+            let remedy = "start in a directory that this user may write to, or set TIDEGATE_NODE_DATA_DIR";
+            CliError::temporary(format!("cannot write {}: {e}; {remedy}", file.display()))
+        })?;
+    }
+    Ok(file)
+}
+
+fn first_edge_toml(data_dir: &Path) -> String {
+    // The name is written down, because the audit needs it to stay the same when the host is renamed.
+    let id = EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.node.id);
+    format!(
+        "# The gateway of \"tidegate standalone\". Tidegate's config/edge.toml explains every key.\n\
+         # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\n\
+         [node]\nid = \"{id}\"\ndata_dir = {}\n\n\
+         [http]\n#listen = \"127.0.0.1:8800\"\nmax_connections = 4096\n\n\
+         [mqtt]\n#listen = \"127.0.0.1:1883\"\nmax_connections = 4096\n\n\
+         [log]\nlevel = \"warn\"\n",
+        toml_path(data_dir)
+    )
+}
+
+fn first_cloud_toml(edge: &EdgeConfig) -> String {
+    let [broker, events, cloud] = ["broker", "events", "cloud"].map(|name| toml_path(&edge.node.data_dir.join(name)));
+    let lanes: String = edge.lanes.iter().flat_map(|lane| ["[[lane]]\nname = \"", &lane.name, "\"\n\n"]).collect();
+    format!(
+        "# The broker, storage and console of \"tidegate standalone\". Tidegate's config/cloud.toml explains every key.\n\n\
+         [pulsar]\nservice = \"embedded\"\n\n\
+         [broker]\n#listen = \"127.0.0.1:6650\"\ndir = {broker}\n\n\
+         [http]\n#listen = \"127.0.0.1:8900\"\n\n\
+         {lanes}[[sink]]\nkind = \"files\"\ndir = {events}\n\n\
+         [models]\ndir = {cloud}\n"
+    )
+}
+
+fn toml_path(path: &Path) -> toml::Value {
+    path.to_string_lossy().as_ref().into()
+}
+
+/// Lists the data directory, and the directories with events that are outside of it.
+fn data_dirs(edge: &EdgeConfig, cloud: &CloudConfig) -> String {
+    let data_dir = &edge.node.data_dir;
+    let sinks =
+        cloud.sinks.iter().filter_map(|sink| if let Sink::Files(files) = sink { Some(&files.dir) } else { None });
+    let others = sinks.chain(cloud.is_embedded.then_some(&cloud.broker.dir)).filter(|dir| !dir.starts_with(data_dir));
+    let all: Vec<String> = [data_dir].into_iter().chain(others).map(|dir| dir.display().to_string()).collect();
+    all.join(", ")
+}
+
+/// Names the configuration file in a startup error, because both files have keys such as `http.listen`.
+fn in_file(file: &Path) -> impl Fn(AppError) -> AppError {
+    move |mut error| {
+        let (AppError::Setup(text) | AppError::Unavailable(text) | AppError::Failed(text)) = &mut error;
+        *text = format!("{}: {text}", file.display());
+        error
+    }
+}

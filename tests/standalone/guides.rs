@@ -1,0 +1,75 @@
+//! Runs the commands of the README and of docs/get-started.md, and compares their output with what the pages show.
+//!
+//! The only changes are free ports, and the built program in place of the steps that install it.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+
+use super::{BINARY, Site};
+
+const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
+
+/// Returns the code blocks of `page` in `language`, with the ports of `site`.
+fn blocks(page: &str, language: &str, site: &Site) -> Vec<String> {
+    let mut page = page.to_owned();
+    for (default, port) in DEFAULT_PORTS.into_iter().zip(site.ports) {
+        page = page.replace(&format!("127.0.0.1:{default}"), &format!("127.0.0.1:{port}"));
+    }
+    let all = page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language));
+    all.filter(|block| !block.contains("cargo build")).map(|block| block.trim().to_owned()).collect()
+}
+
+/// Runs `script` in Bash, and returns all that it printed. `tidegate` is a script that runs `prelude` first.
+fn run_script(site: &Site, prelude: &str, script: &str) -> String {
+    let program = site.path("tidegate");
+    fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {BINARY} \"$@\"\n")).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let log = File::create(site.path("script.log")).unwrap();
+    let mut bash = Command::new("bash");
+    bash.args(["-ec", &format!("PATH=$PWD:$PATH\n{script}")]).current_dir(site.dir.path()).process_group(0);
+    let mut bash = bash.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+    let status = bash.wait().unwrap();
+    // A script that failed has left its background jobs.
+    Command::new("kill").args(["-KILL", "--", &format!("-{}", bash.id())]).output().unwrap();
+    let output = site.read("script.log");
+    assert!(status.success(), "{status}:\n{output}");
+    output
+}
+
+/// Asserts that `output` has the `samples` in order. `…` stands for any text, and the width of spaces does not count.
+fn assert_shows(output: &str, samples: &[String]) {
+    assert!(samples.len() >= 2, "the page has too few samples: is it written otherwise now?");
+    let plain = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut rest = plain(output);
+    for piece in samples.iter().flat_map(|sample| sample.split(['…', '\n'])).map(plain) {
+        let at = rest.find(&piece).unwrap_or_else(|| panic!("{piece:?} is missing or out of order in:\n{output}"));
+        rest.drain(..at + piece.len());
+    }
+}
+
+#[test]
+fn the_first_event_of_the_readme_arrives() {
+    let readme = fs::read_to_string("README.md").unwrap();
+    let section = readme.split("\n## ").find(|section| section.starts_with("See your first event")).unwrap();
+    let mut site = Site::new();
+    let [start, post] = &blocks(section, "sh", &site)[..] else { panic!("expected two commands") };
+    site.start(start.strip_prefix("tidegate ").unwrap());
+    let output = site.read("out") + &run_script(&site, "", post);
+    assert_shows(&output, &blocks(section, "text", &site));
+    site.wait_audited(1);
+}
+
+#[test]
+fn get_started_works_as_written() {
+    let (page, site) = (fs::read_to_string("docs/get-started.md").unwrap(), Site::new());
+    let [http, mqtt, broker, console] = site.ports;
+    let ports = format!(
+        "export TIDEGATE_MQTT_LISTEN=127.0.0.1:{mqtt} TIDEGATE_BROKER_LISTEN=127.0.0.1:{broker}\n\
+         case \"$*\" in *cloud.toml) port={console} ;; *) port={http} ;; esac\n\
+         export TIDEGATE_HTTP_LISTEN=127.0.0.1:$port"
+    );
+    let script = blocks(&page, "sh", &site).join("\n").replace("mosquitto_pub ", &format!("mosquitto_pub -p {mqtt} "));
+    assert_shows(&run_script(&site, &ports, &script), &blocks(&page, "text", &site));
+}

@@ -1,0 +1,73 @@
+//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows docs/standalone.md.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::{BINARY, PATIENCE, get, post, temporary_dir};
+use crate::support::ports::free_ports;
+use crate::support::process::{Tidegate, run};
+
+/// Runs a command that must succeed, and returns its standard output.
+fn tidegate(line: &str) -> String {
+    let (code, out, err) = run(Path::new(BINARY), &line.split(' ').collect::<Vec<_>>());
+    assert_eq!(code, 0, "tidegate {line}:\n{out}{err}");
+    out.trim().to_owned()
+}
+
+#[test]
+fn a_gateway_with_tls_and_a_token_delivers_and_is_managed_and_other_tokens_are_refused() {
+    let temporary = temporary_dir();
+    let (dir, [plain, tls]) = (temporary.path().display(), free_ports());
+    tidegate(&format!("keys server --name localhost --dir {dir}/tls"));
+    let [artifact, controller] = ["artifact", "controller"].map(|role| {
+        let output = tidegate(&format!("keys signing {dir}/{role}.key --role {role}"));
+        output.split_whitespace().find(|word| word.starts_with("tidegate-pub-")).unwrap().to_owned()
+    });
+    fs::write(format!("{dir}/secret"), [7; 32]).unwrap();
+    let cloud = format!(
+        "[pulsar]\nservice = \"embedded\"\n[[sink]]\nkind = \"files\"\ndir = \"{dir}/events\"\n\
+         [broker]\nlisten = \"127.0.0.1:{plain}\"\ntls_listen = \"0.0.0.0:{tls}\"\ndir = \"{dir}/broker\"\n\
+         cert_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n\
+         [control]\ncontroller_key = \"{dir}/controller.key\"\nartifact_keys = [\"{artifact}\"]\n"
+    );
+    let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", temporary.path(), &cloud);
+    cloud.wait_ready(PATIENCE);
+    let config = format!("--config {}", cloud.config());
+    let start_gateway = |name: &str, token: &str| {
+        let edge = format!(
+            "[node]\nid = \"{name}\"\ndata_dir = \"{dir}/{name}/data\"\n\
+             [uplink]\npulsar = [\"pulsar+ssl://localhost:{tls}\"]\nca_file = \"{dir}/tls/ca.pem\"\ntoken = \"{token}\"\n\
+             [downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n"
+        );
+        let mut edge = Tidegate::start(Path::new(BINARY), "edge", &temporary.path().join(name), &edge);
+        edge.wait_ready(PATIENCE);
+        post(&format!("{}/v1/devices/sensor-1/events", edge.url()), json!({ "temperature": 21.5 }));
+        edge
+    };
+
+    tidegate(&format!("access grant press-7 {config}"));
+    let mut edge = start_gateway("press-7", &tidegate(&format!("access token press-7 --expires 1h {config}")));
+    let is_stored = |cloud: &Tidegate| cloud.get("/v1/audit").is_some_and(|a| a["streams"][0]["delivered"] == 1);
+    cloud.wait_for("to store the event", PATIENCE, is_stored);
+    cloud.wait_for("to know the gateway", PATIENCE, |cloud| cloud.get("/v1/nodes/press-7").is_some());
+
+    fs::write(format!("{dir}/push.toml"), "[log]\nlevel = \"warn\"\n").unwrap();
+    tidegate(&format!("config push {dir}/push.toml --sign {dir}/artifact.key --node press-7 --wait {config}"));
+    tidegate(&format!("command send sensor-1 reboot --node press-7 {config}"));
+    let commands = format!("{}/v1/devices/sensor-1/commands?wait=1s", edge.url());
+    edge.wait_for("to get the command", PATIENCE, |_| get(&commands)["commands"][0]["name"] == "reboot");
+
+    // One token has a role without permissions, and the other is signed with another secret.
+    let ungranted = tidegate(&format!("access token press-8 {config}"));
+    tidegate(&format!("access grant press-9 {config}"));
+    fs::write(format!("{dir}/secret"), [8; 32]).unwrap();
+    let forged = tidegate(&format!("access token press-9 {config}"));
+    for (name, token, reason) in [("press-8", ungranted, "not authorized"), ("press-9", forged, "another key")] {
+        let mut edge = start_gateway(name, &token);
+        edge.wait_for("to be refused", PATIENCE, |edge| edge.log().contains(reason));
+        assert_eq!(edge.backlog(), Some(1));
+    }
+    assert_eq!(cloud.terminate(PATIENCE), Some(0));
+}
