@@ -165,7 +165,7 @@ fn unreachable() -> Vec<Entry> {
         document("black-hole", |p| uplink(&p.black_hole), NOT_CONNECTED),
         document("mute-host", |p| uplink(&p.mute), NOT_CONNECTED),
         document("dead-dns", |_| uplink("pulsar://no-such-host.invalid:6650"), NOT_CONNECTED),
-        document("not-pulsar", |p| uplink(&p.broker.admin_url().replace("http", "pulsar")), NOT_CONNECTED),
+        document("not-pulsar", |p| uplink(&p.web_server()), NOT_CONNECTED),
         document("other-cluster", |p| uplink(&p.other_cluster.service_url()), NOT_CONNECTED),
         document(
             "other-cluster-by-name",

@@ -11,6 +11,7 @@ use crate::support::central::in_seconds;
 use crate::support::certificates::certificates;
 use crate::support::ports::free_ports;
 use crate::support::provision;
+use crate::support::proxy::Proxy;
 
 /// This key and the next are for tests only.
 const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
@@ -26,6 +27,7 @@ pub struct Places {
     pub mute: String,
     /// A port that is taken.
     pub taken: String,
+    portal: Proxy,
     dir: tempfile::TempDir,
     _held: Vec<TcpStream>,
     _listeners: Vec<TcpListener>,
@@ -62,12 +64,16 @@ impl Places {
         tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
         let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (full, held) = black_hole().await;
+        let [port, nowhere] = free_ports();
+        let portal = Proxy::start(port, nowhere);
+        portal.portal(true);
         Self {
             broker,
             other_cluster,
             black_hole: format!("pulsar://{}", full.local_addr().unwrap()),
             mute: format!("pulsar://{}", mute.local_addr().unwrap()),
             taken: mute.local_addr().unwrap().to_string(),
+            portal,
             dir,
             _held: held,
             _listeners: vec![mute, full],
@@ -90,6 +96,11 @@ impl Places {
         let missing = ["nowhere.pem", "nowhere.token", "nowhere.toml"];
         let paths: Vec<PathBuf> = present.iter().chain(&missing).map(|name| self.file(name)).collect();
         format!("allowed_files = {paths:?}\n")
+    }
+
+    /// Returns a `pulsar://` URL for a port that speaks only HTTP.
+    pub fn web_server(&self) -> String {
+        format!("pulsar://127.0.0.1:{}", self.portal.port())
     }
 
     /// Returns a `pulsar+ssl://` URL for our broker's plain port.
