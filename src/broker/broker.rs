@@ -34,8 +34,9 @@ pub const PADDING_BYTES: usize = 10 << 10;
 /// Memory for entries that wait for the disk, in bytes. Connections are not read while it is used up.
 const PUBLISH_BYTES: usize = 16 << 20;
 
-/// Memory for large frames that have arrived in part, in bytes. It is separate, so that slow links delay no commit.
-const RECEIVE_BYTES: usize = 128 << 20;
+/// Memory for one role's large frames that have arrived in part, in bytes. The largest frame of any configuration fits.
+/// All roles together get twice as much. It is separate from [`PUBLISH_BYTES`], so that slow links delay no commit.
+pub const RECEIVE_BYTES: usize = 66 << 20;
 
 const PARTITIONS_MAX: u32 = 1024;
 
@@ -49,6 +50,8 @@ pub struct Broker {
     /// One permit per byte.
     pub publish_memory: Arc<Semaphore>,
     pub receive_memory: Semaphore,
+    /// Each role's share of `receive_memory`. Only whoever signs tokens or certificates can add a role.
+    receive_shares: Mutex<HashMap<String, Arc<Semaphore>>>,
     /// Deleted topics whose files still exist.
     pub trash: Mutex<Vec<Arc<Topic>>>,
     /// All topics and partitions, by path.
@@ -86,7 +89,8 @@ impl Broker {
         };
         let broker = Self {
             publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * settings.message_max as usize))),
-            receive_memory: Semaphore::new(RECEIVE_BYTES),
+            receive_memory: Semaphore::new(2 * RECEIVE_BYTES),
+            receive_shares: Mutex::default(),
             settings,
             cluster,
             authenticator,
@@ -145,6 +149,16 @@ impl Broker {
         self.next_key.fetch_add(1, SeqCst)
     }
 
+    pub fn receive_share(&self, role: &str) -> Arc<Semaphore> {
+        let mut shares = lock(&self.receive_shares);
+        shares.entry(role.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(RECEIVE_BYTES))).clone()
+    }
+
+    /// Counts a topic, subscription or schema that `role` is about to create against its share of the catalog.
+    pub fn charge(&self, role: &str, bytes: usize) -> Result<(), Refusal> {
+        if self.is_superuser(role) { Ok(()) } else { self.store.catalog.charge(role, bytes) }
+    }
+
     /// Returns the topics and partitions whose paths start with `prefix`.
     pub fn topics(&self, prefix: &str) -> Vec<Arc<Topic>> {
         let topics = lock(&self.topics);
@@ -181,12 +195,13 @@ impl Broker {
     }
 
     /// Returns the loaded topic for a producer or consumer, and creates it if `may_create` and the policies allow it.
-    pub async fn open_topic(&self, name: &TopicName, may_create: bool) -> Result<Arc<Topic>, Refusal> {
+    pub async fn open_topic(&self, role: &str, name: &TopicName, may_create: bool) -> Result<Arc<Topic>, Refusal> {
         if self.partitions(name).is_some() {
             return Err(Refusal::not_allowed(format!("{name} is partitioned; use its partitions")));
         }
         if may_create && self.find(name).is_err() {
             self.check_auto_creation(name)?;
+            self.charge(role, name.path().len())?;
             self.create(name, None)?;
         }
         let topic = self.find(name)?.pop().filter(|topic| topic.name == *name);
@@ -282,8 +297,9 @@ impl Broker {
             (namespace.deduplication == Some(true), namespace.retention_policies)
         });
         let own_max = self.store.catalog.get::<usize>(&Kind::MessageMax.of(name.base())).filter(|max| *max > 0);
-        let message_max = own_max.unwrap_or(usize::MAX).min(self.settings.message_max as usize + PADDING_BYTES);
-        Policies { deduplicates, retention: retention.unwrap_or(limits(0)), message_max }
+        let chunk_max = self.settings.message_max as usize + PADDING_BYTES;
+        let message_max = own_max.unwrap_or(usize::MAX).min(chunk_max);
+        Policies { deduplicates, retention: retention.unwrap_or(limits(0)), message_max, chunk_max }
     }
 
     /// Applies changed policies to the topics whose paths start with `prefix`.

@@ -1,16 +1,19 @@
 //! Keeps everything but the messages: a table of JSON values in memory, with every change in one journal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::Mutex;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::refusal::Refusal;
+use crate::store::lock;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::fair_share::FairShare;
 use tidegate_storage::journal::running_timeline::RunningTimeline;
 use tidegate_storage::journal::timeline::{TimeSample, TimelineState};
 use tidegate_storage::journal::{Journal, JournalMetricsFamily, OpenError};
@@ -18,6 +21,12 @@ use tidegate_storage::persisted::{self, JournaledState, PersistentState};
 
 /// Size in bytes at which nothing new may be created. It is enough for about 100,000 topics with a subscription each.
 const BYTES_MAX: u64 = 32 << 20;
+
+/// A role may add as much to the catalog as it leaves free.
+const SHARE: FairShare = FairShare(1);
+
+/// Estimated size of the row of a topic, subscription or schema, without its name or the schema itself.
+const CHARGE_BYTES: usize = 100;
 
 /// Estimated size of a row in the journal, without its names and value.
 const ROW_BYTES: usize = 40;
@@ -125,14 +134,15 @@ impl JournaledState for Table {
     }
 }
 
-pub struct Catalog(PersistentState<Table>);
+/// The table, and the bytes that each role has added to it since the start.
+pub struct Catalog(PersistentState<Table>, Mutex<HashMap<String, u64>>);
 
 impl Catalog {
     /// Reads the journal in `dir`, and locks it against other processes. Blocks.
     pub fn open(dir: &Path, clock: &Clock) -> Result<Self, OpenError> {
         let mut table = Table::default();
         let metrics = JournalMetricsFamily::new(&Metrics::default()).of("broker");
-        // Twice the limit, because cursors still grow when nothing new may be created.
+        // Twice the limit, because changes to existing rows are never refused.
         let journal =
             Journal::open(
                 dir,
@@ -143,7 +153,8 @@ impl Catalog {
                     Err(reason) => tracing::error!(%reason, "skipping an unknown record in the broker's catalog"),
                 },
             )?;
-        Ok(Self(PersistentState::new(table, journal, RunningTimeline::resume(&TimelineState::default(), clock))))
+        let timeline = RunningTimeline::resume(&TimelineState::default(), clock);
+        Ok(Self(PersistentState::new(table, journal, timeline), Mutex::default()))
     }
 
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Option<T> {
@@ -193,6 +204,29 @@ impl Catalog {
         }
         self.change(changes);
         Ok(())
+    }
+
+    /// Counts a new row with a name or schema of `bytes` against the share of `role`. Fails if that is used up.
+    pub fn charge(&self, role: &str, bytes: usize) -> Result<(), Refusal> {
+        let total = self.0.lock().bytes;
+        let mut roles = lock(&self.1);
+        let added = roles.entry(role.to_owned()).or_default();
+        // Deletions are not counted by role, but no role holds more than the total.
+        let held = total.min(*added) + (CHARGE_BYTES + bytes) as u64;
+        if !SHARE.allows(held, BYTES_MAX.saturating_sub(total)) {
+            return Err(Refusal::not_allowed(format!(
+                "the role {role} has used its share of the broker's {} MiB for topics, subscriptions and schemas; \
+                 delete unused ones",
+                BYTES_MAX >> 20
+            )));
+        }
+        *added = held;
+        Ok(())
+    }
+
+    /// Returns whether the gaps between acknowledgments may be saved. They must not fill the journal.
+    pub fn has_room_for_gaps(&self) -> bool {
+        self.0.lock().bytes < BYTES_MAX / 4 * 3
     }
 
     /// Waits until all changes so far are on disk.

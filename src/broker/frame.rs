@@ -10,6 +10,9 @@ use pulsar::message::proto::{CommandError, CommandSuccess, base_command::Type};
 
 use crate::refusal::Refusal;
 
+/// Maximum size of a command, such as a long list of acknowledgments. Decoded, it can take forty times as much.
+pub const COMMAND_BYTES_MAX: usize = 1 << 20;
+
 /// The value of a protobuf field.
 pub enum Field<'a> {
     Number(u64),
@@ -35,7 +38,7 @@ pub fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
 pub struct Request {
     /// The command's [`Type`], which may be one that the generated types do not know.
     pub kind: i32,
-    command: Bytes,
+    pub command: Bytes,
     /// The entry that follows a SEND command.
     pub payload: Bytes,
 }
@@ -47,6 +50,9 @@ impl Request {
         frame.try_get_u32().map_err(|_| malformed())?;
         let size = frame.try_get_u32().ok().map(|size| size as usize).filter(|size| *size <= frame.len());
         let base = frame.split_to(size.ok_or_else(malformed)?);
+        if base.len() > COMMAND_BYTES_MAX {
+            return Err(format!("a command has {} bytes, the limit is {COMMAND_BYTES_MAX}", base.len()));
+        }
         let (mut rest, mut kind, mut command) = (&base[..], 0, Bytes::new());
         while !rest.is_empty() {
             match next_field(&mut rest).ok_or_else(malformed)? {

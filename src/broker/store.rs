@@ -101,15 +101,16 @@ impl Space {
     }
 
     /// Fails unless there is room for more than a few entries, so that refused producers do not return too early.
-    pub fn check_for_producer(&self) -> Result<(), Refusal> {
-        self.check(self.segment_bytes() / 2)
+    pub fn check_for_producer(&self, spare: u64) -> Result<(), Refusal> {
+        self.check(self.segment_bytes() / 2 + spare)
     }
 
-    pub fn reserve(&self, bytes: u64) -> Result<(), Refusal> {
+    /// Reserves `bytes`, if that leaves room for `spare` more.
+    pub fn reserve(&self, bytes: u64, spare: u64) -> Result<(), Refusal> {
         if self.is_short() {
             self.pressure.notify_one();
         }
-        self.check(bytes)?;
+        self.check(bytes + spare)?;
         self.reserved.fetch_add(signed(bytes), Relaxed);
         Ok(())
     }

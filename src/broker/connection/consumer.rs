@@ -45,9 +45,12 @@ impl Session<'_> {
         check_length("consumer", command.consumer_name())?;
         let (id, name, hashes) = (command.consumer_id, &command.subscription, sticky_hashes(command)?);
         let topic = self.authorize(&command.topic, &[Action::Consume])?;
-        let topic = self.broker.open_topic(&topic, command.force_topic_creation()).await?;
+        let topic = self.broker.open_topic(&self.peer.role, &topic, command.force_topic_creation()).await?;
         if let Some(holder) = topic.exclusive_consumer(name).filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
             holder.close_if_dead().await;
+        }
+        if command.durable() {
+            self.charge_subscription(&topic, name)?;
         }
         let offset = topic.resolve(self.start(command)).await?;
         let consumer = Consumer {
@@ -73,6 +76,12 @@ impl Session<'_> {
             return Err(refusal);
         }
         Ok(frame::success(command.request_id))
+    }
+
+    /// Counts a durable subscription against the role's share of the catalog, unless it exists.
+    pub(super) fn charge_subscription(&self, topic: &Topic, name: &str) -> Result<(), Refusal> {
+        let exists = topic.lock().subscriptions.contains_key(name);
+        if exists { Ok(()) } else { self.broker.charge(&self.peer.role, name.len()) }
     }
 
     /// Returns where a new subscription starts. A reader starts *with* the message that it names, as in Pulsar.

@@ -1,10 +1,11 @@
 //! Reads a client's frames. Entries stay in the buffer that they were read into until they are written to disk.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::frame::{self, Request};
 
@@ -15,14 +16,16 @@ const READ_BYTES_MAX: usize = 256 << 10;
 pub struct Input<'b> {
     buffer: BytesMut,
     read_bytes: usize,
-    /// The broker's memory for frames above [`READ_BYTES_MAX`], and this connection's share of it.
+    /// The broker's memory for frames above [`READ_BYTES_MAX`].
     memory: &'b Semaphore,
-    reserved: Option<SemaphorePermit<'b>>,
+    /// The share of `memory` for the client's role. Before the role is known, frames are too small to need it.
+    pub share: Option<Arc<Semaphore>>,
+    reserved: Option<(OwnedSemaphorePermit, SemaphorePermit<'b>)>,
 }
 
 impl<'b> Input<'b> {
     pub fn new(memory: &'b Semaphore) -> Self {
-        Self { buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, memory, reserved: None }
+        Self { buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, memory, share: None, reserved: None }
     }
 
     /// Returns the next frame if it has arrived. The error of a frame above `bytes_max` is `FileTooLarge`.
@@ -47,8 +50,9 @@ impl<'b> Input<'b> {
     /// Reads more bytes, after [`Self::next`] has returned `None`. Cancel-safe.
     pub async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         let size = frame::size(&self.buffer).unwrap_or(0);
-        if size > READ_BYTES_MAX && self.reserved.is_none() {
-            self.reserved = self.memory.acquire_many(size as u32).await.ok(); // `next` has checked the size
+        if let Some(share) = self.share.as_ref().filter(|_| size > READ_BYTES_MAX && self.reserved.is_none()) {
+            let own = share.clone().acquire_many_owned(size as u32).await.ok(); // `next` has checked the size
+            self.reserved = own.zip(self.memory.acquire_many(size as u32).await.ok());
         }
         let missing = size.saturating_sub(self.buffer.len());
         if self.buffer.capacity() - self.buffer.len() < missing.max(1) {

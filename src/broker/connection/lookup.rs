@@ -133,7 +133,9 @@ impl Session<'_> {
         }
         let version = known.len() as u64;
         let key = Kind::Schema.item(name.base(), &format!("{version:04}"));
-        self.broker.store.catalog.create(vec![key.set(&STANDARD.encode(schema.encode_to_vec()))])?;
+        let text = STANDARD.encode(schema.encode_to_vec());
+        self.broker.charge(&self.peer.role, name.base().len() + text.len())?;
+        self.broker.store.catalog.create(vec![key.set(&text)])?;
         Ok(version.to_be_bytes().into())
     }
 

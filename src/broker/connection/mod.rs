@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use pulsar::message::proto::{
     AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandConnected, CommandPing,
     base_command::Type,
@@ -24,7 +24,7 @@ use tokio::time::{sleep_until, timeout};
 
 use crate::auth::Identity;
 use crate::broker::{Broker, PADDING_BYTES};
-use crate::frame::{self, Request};
+use crate::frame::{self, COMMAND_BYTES_MAX, Request};
 use crate::listener::{Client, HANDSHAKE_TIMEOUT, Stream};
 use crate::peer::{OUTPUT_BYTES_MAX, Peer, UNASKED};
 use input::Input;
@@ -41,11 +41,9 @@ const PROTOCOL_VERSION: i32 = 19;
 /// Maximum size of the first frame, which arrives before the client is authenticated.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
 
-/// Room for commands beyond `broker.message_max`, such as a long list of acknowledgments.
-const COMMAND_BYTES_MAX: usize = 1 << 20;
-
-/// Number of unanswered requests at which a connection is not read any more.
-const REQUESTS_MAX: usize = 1024;
+/// Size of the unanswered requests at which a connection is not read any more, and the least that each one counts.
+const WAITING_BYTES_MAX: usize = 1 << 20;
+const REQUEST_BYTES_MIN: usize = 1 << 10;
 
 /// Time in which a client must replace its expired token.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,6 +55,7 @@ pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::
     let mut input = Input::new(&broker.receive_memory);
     let (identity, can_refresh) =
         timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
+    input.share = Some(broker.receive_share(&identity.role));
     let peer = Arc::new(Peer::new(client.address, identity.role.clone()));
     let session = Session::new(broker, client, peer.clone());
     let (reader, mut writer) = tokio::io::split(stream);
@@ -114,12 +113,13 @@ async fn read(
     let frame_max = settings.message_max as usize + PADDING_BYTES + COMMAND_BYTES_MAX;
     let (ping_after, silence_max) = (settings.keep_alive, 2 * settings.keep_alive);
     let (mut keep_alive, mut requests) = (KeepAlive::new(Instant::now()), FuturesUnordered::new());
+    let mut waiting_bytes = 0;
     loop {
         // Entries alone never fill the output this far. A client that does not read its responses does.
         let has_capacity =
-            |requests: usize| requests < REQUESTS_MAX && peer.queued_bytes() < OUTPUT_BYTES_MAX + frame_max;
+            |waiting: usize| waiting < WAITING_BYTES_MAX && peer.queued_bytes() < OUTPUT_BYTES_MAX + frame_max;
         let mut needs_bytes = false;
-        while !needs_bytes && has_capacity(requests.len()) {
+        while !needs_bytes && has_capacity(waiting_bytes) {
             match input.next(frame_max)? {
                 None => needs_bytes = true,
                 Some(request) if request.kind == Type::Send as i32 => session.send(request).await?,
@@ -128,14 +128,22 @@ async fn read(
                     keep_alive.pong(Instant::now());
                     peer.pong.notify_waiters();
                 }
-                Some(request) => requests.extend(session.handle(&request).map_err(io::Error::other)?),
+                Some(request) => {
+                    let Some(later) = session.handle(&request).map_err(io::Error::other)? else { continue };
+                    let bytes = request.command.len().max(REQUEST_BYTES_MIN);
+                    waiting_bytes += bytes;
+                    requests.push(later.map(move |()| bytes));
+                }
             }
         }
         let deadlines = [login.expires, (!needs_bytes).then(|| Instant::now() + PAUSE)];
         let deadline = deadlines.into_iter().flatten().fold(keep_alive.deadline(ping_after, silence_max), Instant::min);
         tokio::select! {
             biased;
-            Some(()) = requests.next() => continue,
+            Some(bytes) = requests.next() => {
+                waiting_bytes -= bytes;
+                continue;
+            }
             read = input.read(&mut stream), if needs_bytes => {
                 read?;
                 keep_alive.received(Instant::now());

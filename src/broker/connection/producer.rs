@@ -40,7 +40,14 @@ impl Session<'_> {
             name => name.into(),
         };
         check_length("producer", &name)?;
-        let topic = self.broker.open_topic(&self.authorize(&command.topic, &[Action::Produce])?, true).await?;
+        let topic = self.authorize(&command.topic, &[Action::Produce])?;
+        // Unlike in Pulsar, because any gateway could otherwise shut all others out of a lane.
+        if command.producer_access_mode() != ProducerAccessMode::Shared {
+            self.broker.authorize(&self.peer.role, &topic, &[Action::Consume]).map_err(|refusal| {
+                Refusal::new(refusal.code, format!("{}, which exclusive access requires", refusal.message))
+            })?;
+        }
+        let topic = self.broker.open_topic(&self.peer.role, &topic, true).await?;
         let schema_version = self.register_schema(&topic.name, command.schema.as_ref()).await?;
         self.create_initial_subscription(&topic, command.initial_subscription_name()).await?;
         topic.settle().await?;
@@ -76,6 +83,8 @@ impl Session<'_> {
     async fn create_initial_subscription(&self, topic: &Topic, name: &str) -> Result<(), Refusal> {
         if !name.is_empty() {
             self.broker.authorize(&self.peer.role, &topic.name, &[Action::Consume])?;
+            check_length("subscription", name)?;
+            self.charge_subscription(topic, name)?;
             topic.create_subscription(name, topic.resolve(Start::Earliest).await?)?;
         }
         Ok(())

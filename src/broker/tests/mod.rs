@@ -1,5 +1,6 @@
 //! Runs the broker in this process, with Tidegate's own client. The end-to-end tests cover what Tidegate needs of it.
 
+mod fairness;
 mod protocol;
 mod storage;
 
@@ -70,8 +71,12 @@ impl Site {
     }
 
     async fn connect(&self) -> Client {
+        self.connect_with(Credentials::None).await
+    }
+
+    async fn connect_with(&self, credentials: Credentials) -> Client {
         let connector = Connector {
-            credentials: Credentials::None,
+            credentials,
             ca_file: None,
             identity: None,
             connect_timeout: WITHIN,

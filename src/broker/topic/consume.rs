@@ -196,7 +196,9 @@ impl Topic {
     pub fn save_cursor(&self, state: &mut State, name: &str) -> bool {
         let Some(subscriber) = state.subscriptions.get_mut(name).filter(|s| s.is_durable) else { return false };
         if std::mem::take(&mut subscriber.subscription.is_dirty) && !state.is_deleted {
-            self.store.catalog.change(vec![self.cursor_key(name).set(&subscriber.subscription.cursor().to_save())]);
+            let (catalog, cursor) = (&self.store.catalog, subscriber.subscription.cursor());
+            let saved = if catalog.has_room_for_gaps() { cursor.to_save() } else { Cursor::at(cursor.floor()) };
+            catalog.change(vec![self.cursor_key(name).set(&saved)]);
         }
         true
     }

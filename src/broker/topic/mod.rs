@@ -42,6 +42,8 @@ pub struct Policies {
     pub retention: Retention,
     /// Maximum size of an entry with its metadata, in bytes.
     pub message_max: usize,
+    /// The same for a chunk, to which a topic's own limit does not apply. Consumers cannot read a larger entry.
+    pub chunk_max: usize,
 }
 
 /// What a role may do with a topic.

@@ -68,7 +68,8 @@ impl Topic {
             return Err(Refusal::new(ServerError::TopicTerminatedError, "Topic was already terminated"));
         }
         let address = producer.link.peer.address.ip();
-        self.store.space.check_for_producer().inspect_err(|_| refusals::report(Limit::BrokerDisk, address))?;
+        let room = self.store.space.check_for_producer(self.spare_bytes());
+        room.inspect_err(|_| refusals::report(Limit::BrokerDisk, address))?;
         let last = state.dedup.last(&producer.name).filter(|_| state.policies.deduplicates);
         let mut success = CommandProducerSuccess {
             producer_name: producer.name.to_string(),
@@ -136,8 +137,9 @@ impl Topic {
         metadata: Metadata,
         bytes: Bytes,
     ) -> Result<Work, Refusal> {
-        let (size, max) = (bytes.len(), state.policies.message_max);
-        if size > max && metadata.chunk.1 <= 1 {
+        let max = if metadata.chunk.1 > 1 { state.policies.chunk_max } else { state.policies.message_max };
+        let size = bytes.len();
+        if size > max {
             return Err(Refusal::not_allowed(format!("Exceed maximum message size: {size} bytes, the limit is {max}")));
         }
         // All chunks of a message have one sequence ID, so only the last one counts.
@@ -146,11 +148,17 @@ impl Topic {
             return Ok(Work::ConfirmDuplicate(send));
         }
         let entry = NewEntry { sequence: counts.then(|| (producer.clone(), highest(&send))), metadata, bytes };
-        self.store.space.reserve(entry.disk_bytes())?;
+        self.store.space.reserve(entry.disk_bytes(), self.spare_bytes())?;
         if counts {
             state.dedup.accept(producer, highest(&send));
         }
         Ok(Work::Store(send, entry))
+    }
+
+    /// Returns the disk space that this topic leaves to others. Lanes are partitioned, and their backlog must not stop
+    /// commands and rollouts, whose topics are not.
+    fn spare_bytes(&self) -> u64 {
+        if self.name.index() < 0 { 0 } else { self.store.space.segment_bytes() / 2 }
     }
 
     fn enqueue(self: &Arc<Self>, state: &mut State, pending: Pending) {
