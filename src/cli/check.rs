@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use super::effective_config::{self, EffectiveConfig};
 use super::terminal::{print, print_error};
 use super::text::pluralize;
-use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT};
+use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT, standalone_files};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
@@ -59,6 +59,9 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
         Some(Ok(Some(variables))) => name += &format!(" with {}", variables.display()),
         Some(Err(e)) => unread = format!("warning: {e}; {SERVICE_ENV_HINT}\n"),
         Some(Ok(None)) | None => {}
+    }
+    if let Some(file) = file {
+        env = standalone_files::env_for(file, env);
     }
     let report = validate(file, &name, given, &env);
     Report { err: unread + &report.err, ..report }

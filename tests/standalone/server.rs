@@ -43,18 +43,20 @@ fn a_gateway_with_tls_and_a_token_delivers_and_is_managed_and_other_tokens_are_r
         );
         let mut edge = Tidegate::start(Path::new(BINARY), "edge", &temporary.path().join(name), &edge);
         edge.wait_ready(PATIENCE);
-        post(&format!("{}/v1/devices/sensor-1/events", edge.url()), json!({ "temperature": 21.5 }));
         edge
     };
+    let send = |edge: &Tidegate| post(&format!("{}/v1/devices/sensor-1/events", edge.url()), json!({ "level": 3 }));
 
     tidegate(&format!("access grant press-7 {config}"));
     let mut edge = start_gateway("press-7", &tidegate(&format!("access token press-7 --expires 1h {config}")));
-    let is_stored = |cloud: &Tidegate| cloud.get("/v1/audit").is_some_and(|a| a["streams"][0]["delivered"] == 1);
-    cloud.wait_for("to store the event", PATIENCE, is_stored);
     cloud.wait_for("to know the gateway", PATIENCE, |cloud| cloud.get("/v1/nodes/press-7").is_some());
 
+    // Push before the first event, because a trial waits for devices that were active before it.
     fs::write(format!("{dir}/push.toml"), "[log]\nlevel = \"warn\"\n").unwrap();
     tidegate(&format!("config push {dir}/push.toml --sign {dir}/artifact.key --node press-7 --wait {config}"));
+    let last = send(&edge)["last"].as_u64().unwrap();
+    let is_stored = |cloud: &Tidegate| cloud.get("/v1/audit").is_some_and(|a| a["streams"][0]["delivered"] == last);
+    cloud.wait_for("to store the event", PATIENCE, is_stored);
     tidegate(&format!("command send sensor-1 reboot --node press-7 {config}"));
     let commands = format!("{}/v1/devices/sensor-1/commands?wait=1s", edge.url());
     edge.wait_for("to get the command", PATIENCE, |_| get(&commands)["commands"][0]["name"] == "reboot");
@@ -66,6 +68,7 @@ fn a_gateway_with_tls_and_a_token_delivers_and_is_managed_and_other_tokens_are_r
     let forged = tidegate(&format!("access token press-9 {config}"));
     for (name, token, reason) in [("press-8", ungranted, "not authorized"), ("press-9", forged, "another key")] {
         let mut edge = start_gateway(name, &token);
+        send(&edge);
         edge.wait_for("to be refused", PATIENCE, |edge| edge.log().contains(reason));
         assert_eq!(edge.backlog(), Some(1));
     }
