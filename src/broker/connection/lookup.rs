@@ -8,11 +8,12 @@ use prost::Message as _;
 use pulsar::message::proto::{
     CommandGetOrCreateSchema, CommandGetOrCreateSchemaResponse, CommandGetSchema, CommandGetSchemaResponse,
     CommandGetTopicsOfNamespace, CommandGetTopicsOfNamespaceResponse, CommandLookupTopic, CommandLookupTopicResponse,
-    CommandPartitionedTopicMetadata, CommandPartitionedTopicMetadataResponse, Schema, ServerError, base_command::Type,
+    CommandPartitionedTopicMetadataResponse, Schema, ServerError, base_command::Type,
     command_get_topics_of_namespace::Mode, command_lookup_topic_response::LookupType,
     command_partitioned_topic_metadata_response::LookupType as MetadataType, schema,
 };
 
+use super::newer::PartitionsRequest;
 use super::session::{Later, Session};
 use crate::catalog::Kind;
 use crate::frame;
@@ -50,9 +51,12 @@ impl Session<'_> {
     }
 
     /// Reports no partitions for a missing topic that would be created, and an error for any other missing topic.
-    pub(super) fn partitions(&self, request: &CommandPartitionedTopicMetadata) {
+    pub(super) fn partitions(&self, request: &PartitionsRequest) {
         let partitions = self.authorize(&request.topic, ANY_ACTION).and_then(|name| {
-            self.broker.find(&name).map(drop).or_else(|_| self.broker.check_auto_creation(&name))?;
+            match self.broker.find(&name) {
+                Err(_) if request.may_create() => self.broker.check_auto_creation(&name)?,
+                found => drop(found?),
+            }
             Ok(self.broker.partitions(&name).unwrap_or(0))
         });
         let mut response =

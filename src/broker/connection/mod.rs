@@ -5,6 +5,7 @@
 mod consumer;
 mod input;
 mod lookup;
+mod newer;
 mod producer;
 mod session;
 
@@ -16,8 +17,7 @@ use std::time::{Duration, Instant};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use pulsar::message::proto::{
-    AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandConnected, CommandPing,
-    base_command::Type,
+    AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandPing, base_command::Type,
 };
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{sleep_until, timeout};
@@ -88,10 +88,11 @@ async fn handshake(
     let connect: CommandConnect = request.decode().map_err(io::Error::other)?;
     let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
     let identity = broker.authenticator.authenticate(token, client.certificate.as_deref());
-    let connected = CommandConnected {
+    let connected = newer::Connected {
         server_version: SERVER_VERSION.to_owned(),
         protocol_version: Some(connect.protocol_version().min(PROTOCOL_VERSION)),
         max_message_size: i32::try_from(broker.settings.message_max).ok(),
+        features: newer::Features { partitions_without_creation: true },
     };
     let response = match &identity {
         Ok(_) => frame::encode(Type::Connected, &connected),
