@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the benchmarks against real servers and prints their ratios. See benches/README.md for how to read them.
-# usage: deploy/bench.sh [http_ingest|drain|cloud|footprint] [-- benchmark options]    (default: the first two)
+# usage: deploy/bench.sh [http_ingest|drain|cloud|broker|footprint] [-- benchmark options]    (default: the first two)
+# For `broker`, TIDEGATE_BIN names a program that is already built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -18,10 +19,13 @@ which=${1:-all}
 if [ "$which" = http_ingest ] || [ "$which" = all ]; then
   cargo bench --bench http_ingest -- "$@"
 fi
-against_official_client() {
+prepare_pulsar_and_client() {
   bash deploy/pulsar/pulsar.sh fetch
   mkdir -p .work
   (cd benches/official-client && go build -o ../../.work/official-client .)
+}
+against_official_client() {
+  prepare_pulsar_and_client
   TIDEGATE_BENCH_CLIENT="$PWD/.work/official-client" cargo bench --bench "$@"
 }
 if [ "$which" = drain ] || [ "$which" = all ]; then
@@ -30,4 +34,10 @@ fi
 if [ "$which" = cloud ]; then
   need_postgres
   against_official_client cloud -- "$@"
+fi
+if [ "$which" = broker ]; then
+  need python3=python3
+  prepare_pulsar_and_client
+  [ -n "${TIDEGATE_BIN:-}" ] || cargo build --release --locked
+  python3 benches/broker.py "${TIDEGATE_BIN:-${CARGO_TARGET_DIR:-target}/release/tidegate}" .work/official-client "$@"
 fi

@@ -2,6 +2,7 @@
 // same events (payload, key, properties) to the same topic as Tidegate drains to. It prints what it has measured as JSON.
 //
 // usage: official-client -service pulsar://127.0.0.1:6650 -topic persistent://tidegate/telemetry/bench -events 1000000 -bytes 256
+// benches/broker.py uses it as the load on both brokers.
 // With -read it receives so many events instead, from the topic's first on.
 package main
 
@@ -10,6 +11,7 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -29,6 +31,8 @@ func main() {
 	devices := flag.Int("devices", 50, "keys")
 	rate := flag.Int("rate", 0, "events per second; 0: as fast as they go")
 	delay := flag.Duration("delay", 5*time.Millisecond, "longest wait for a batch to fill; 0: no batches")
+	pending := flag.Int("pending", 50_000, "most events without a receipt")
+	limit := flag.Duration("limit", 0, "stop sending after this time; 0: send all events")
 	properties := flag.Bool("properties", true, "send the properties that Tidegate sends")
 	read := flag.Bool("read", false, "receive events, and do nothing with them")
 	flag.Parse()
@@ -51,7 +55,7 @@ func main() {
 		BatchingMaxSize:         128 * 1024,
 		BatchingMaxPublishDelay: *delay,
 		DisableBatching:         *delay == 0,
-		MaxPendingMessages:      50_000,
+		MaxPendingMessages:      *pending,
 		BatcherBuilderType:      pulsar.DefaultBatchBuilder,
 	})
 	if err != nil {
@@ -67,11 +71,18 @@ func main() {
 	}
 	var failed, waited atomic.Int64
 	var wait sync.WaitGroup
-	wait.Add(*events)
+	// At a fixed rate, a latency starts when the event is due. A stall then also counts for the events that it holds up.
+	latencies := make([]time.Duration, *events)
 	start, used := time.Now(), processorTime()
 	for i := 0; i < *events; i++ {
+		due := time.Now()
+		if *limit > 0 && due.Sub(start) > *limit {
+			*events = i
+			break
+		}
 		if *rate > 0 {
-			time.Sleep(time.Until(start.Add(time.Duration(i) * time.Second / time.Duration(*rate))))
+			due = start.Add(time.Duration(i) * time.Second / time.Duration(*rate))
+			time.Sleep(time.Until(due))
 		}
 		key := keys[i%*devices]
 		message := &pulsar.ProducerMessage{Payload: payload, Key: key, EventTime: start}
@@ -90,8 +101,11 @@ func main() {
 			}
 		}
 		given := time.Now()
+		wait.Add(1)
 		producer.SendAsync(context.Background(), message, func(_ pulsar.MessageID, _ *pulsar.ProducerMessage, err error) {
-			waited.Add(int64(time.Since(given)))
+			now := time.Now()
+			waited.Add(int64(now.Sub(given)))
+			latencies[i] = now.Sub(due)
 			if err != nil {
 				failed.Add(1)
 			}
@@ -102,13 +116,15 @@ func main() {
 		log.Fatal(err)
 	}
 	wait.Wait()
-	elapsed := time.Since(start).Seconds()
+	elapsed, busy := time.Since(start).Seconds(), processorTime()-used
 	if failed.Load() > 0 {
 		log.Fatalf("%d events failed", failed.Load())
 	}
 	each := func(total time.Duration) float64 { return total.Seconds() / float64(*events) }
-	fmt.Printf("{\"events_per_s\":%.0f,\"cpu_us\":%.3f,\"latency_ms\":%.3f}\n",
-		float64(*events)/elapsed, each(processorTime()-used)*1e6, each(time.Duration(waited.Load()))*1e3)
+	slices.Sort(latencies[:*events])
+	percentile := func(p int) float64 { return latencies[(*events-1)*p/100].Seconds() * 1e3 }
+	fmt.Printf(`{"events":%d,"events_per_s":%.0f,"cpu_us":%.3f,"latency_ms":%.3f,"p50_ms":%.3f,"p99_ms":%.3f}`+"\n",
+		*events, float64(*events)/elapsed, each(busy)*1e6, each(time.Duration(waited.Load()))*1e3, percentile(50), percentile(99))
 }
 
 // From the first event to the last.
