@@ -28,6 +28,7 @@ mod decoders;
 mod downlink_link;
 mod downlink_places;
 mod downlink_trial;
+mod embedded;
 mod fleet;
 mod geo;
 mod geo_edge;
