@@ -39,6 +39,7 @@ mod inference;
 mod ingest_http;
 mod kill_nine;
 mod link_chaos;
+mod migrate;
 mod models_cloud;
 mod models_edge;
 mod models_fleet;

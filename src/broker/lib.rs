@@ -39,13 +39,17 @@ pub use auth::{TokenError, token};
 use broker::Broker;
 use listener::Listeners;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavailable};
+use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
 /// Time limit at shutdown for closing the connections, and again for finishing the disk work.
 const STOP_MAX: Duration = Duration::from_secs(5);
+
+/// The file in `broker.dir` with which `tidegate migrate` closes the broker. Events that it accepted afterward would
+/// never reach the new cluster.
+pub const MIGRATED_FILE: &str = "migrated";
 
 /// A broker that accepts connections until [`RunningBroker::stop`] is called.
 pub struct RunningBroker {
@@ -59,6 +63,18 @@ pub struct RunningBroker {
 
 /// Opens `broker.dir` and starts the broker on the current runtime. Reads only `[broker]` and `pulsar.clusters`.
 pub async fn start(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
+    if config.broker.dir.join(MIGRATED_FILE).exists() {
+        return Err(setup(format!(
+            "the broker in {} is closed, because its data moves to a Pulsar cluster; run \"tidegate migrate\" again, \
+             which finishes the move and prints the new settings",
+            config.broker.dir.display()
+        )));
+    }
+    start_even_if_migrated(config, clock).await
+}
+
+/// Like [`start`], for `tidegate migrate`, which only reads.
+pub async fn start_even_if_migrated(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
     let listeners = Listeners::bind(&config.broker, clock)?;
     let (address, tls_address) = listeners.addresses();
     let (settings, clock) = (config.broker.clone(), clock.clone());

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud", "broker"]),
     ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log", "support-bundle"]),
     ("Change", &["config", "model", "rollout", "command", "devices"]),
-    ("Set up", &["provision", "access", "keys", "completions", "man"]),
+    ("Set up", &["provision", "migrate", "access", "keys", "completions", "man"]),
 ];
 
 pub const AFTER_COMPLETIONS: &str = "\
@@ -160,7 +160,7 @@ mod tests {
             assert!((1..=8).contains(&words), "the summary of {name} has {words} words");
         }
         for name in grouped {
-            let is_optional = ["standalone", "edge", "cloud"].contains(&name);
+            let is_optional = ["standalone", "edge", "cloud", "broker", "migrate"].contains(&name);
             assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
         }
     }

@@ -22,6 +22,8 @@ mod http_agent;
 mod interrupt;
 mod keys;
 mod local_process;
+#[cfg(feature = "cloud")]
+mod migrate;
 mod model;
 mod nodes;
 mod operator_log;
@@ -124,6 +126,10 @@ enum Command {
     /// Create the tenant, namespaces and topics in Pulsar
     #[command(after_long_help = provision::AFTER)]
     Provision(provision::ProvisionArgs),
+    /// Move from the embedded broker to Pulsar
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = migrate::AFTER)]
+    Migrate(migrate::MigrateArgs),
     /// Grant or revoke a gateway's permissions in Pulsar
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -271,6 +277,8 @@ pub fn main() -> ExitCode {
         Command::Audit(args) => audit::run(&args),
         Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),
         Command::Provision(args) => run::provision(&args),
+        #[cfg(feature = "cloud")]
+        Command::Migrate(args) => migrate::run(&args),
         Command::Access(command) => access::run(&command),
         Command::Outbox(command) => outbox::run(&command),
         Command::Devices(command) => devices::run(&command),
@@ -344,6 +352,7 @@ mod tests {
         "cloud",
         "check",
         "provision",
+        "migrate",
         "access",
         "devices",
         "keys",

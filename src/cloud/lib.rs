@@ -30,6 +30,7 @@ pub mod lane_monitor;
 mod lane_writer;
 mod losses;
 mod metrics;
+pub mod migrate;
 pub mod models;
 mod ndjson;
 mod partition_consumer;

@@ -75,7 +75,7 @@ impl PipelinedWriter {
 
     async fn receipt(&mut self) -> Result<(), TopicError> {
         if let Some(first) = self.in_flight.front() {
-            receipt(&mut self.connection, &self.topic, *first, RECEIPT_MAX).await?;
+            receipt(&mut self.connection, &self.topic, Some(*first), RECEIPT_MAX).await?;
             self.in_flight.pop_front();
         }
         Ok(())

@@ -120,7 +120,7 @@ impl WriterTask {
         open.next += 1;
         append(open.connection.output(), (PRODUCER, &open.name, sequence), now, message);
         let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), why: e.to_string() };
-        let outcome = receipt(&mut open.connection, &topic, sequence, RECEIPT_MAX).await.map_err(unknown);
+        let outcome = receipt(&mut open.connection, &topic, Some(sequence), RECEIPT_MAX).await.map_err(unknown);
         if outcome.is_ok() {
             self.open = Some(open);
         }
@@ -144,18 +144,18 @@ pub(super) async fn open_producer(
     Ok((connection, name))
 }
 
-/// Waits up to `limit` for the receipt of message `sequence`.
+/// Waits up to `limit` for the receipt of message `sequence`, or for any receipt if that is `None`.
 pub(super) async fn receipt(
     connection: &mut Connection,
     topic: &str,
-    sequence: u64,
+    sequence: Option<u64>,
     limit: Duration,
 ) -> Result<(), TopicError> {
     let broker = connection.broker.clone();
     let stored = async {
         loop {
             let Some(Frame::Command(command)) = connection.next().await? else { continue };
-            if command.send_receipt.is_some_and(|receipt| receipt.sequence_id == sequence) {
+            if command.send_receipt.is_some_and(|receipt| sequence.is_none_or(|id| receipt.sequence_id == id)) {
                 return Ok(());
             }
             if let Some(error) = command.send_error {

@@ -1,0 +1,271 @@
+//! `tidegate migrate`: moves from the embedded broker to a Pulsar cluster.
+//!
+//! The command runs the embedded broker itself, on a port that nobody else knows. So the source cannot change while it
+//! is copied, and the lock on its directory proves that the server has stopped.
+
+use std::fmt::Write as _;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+use super::provision::{self, ProvisionArgs};
+use super::{CliError, act_as_service, embedded, print};
+use tidegate_cloud::migrate::{Copied, MigrateError, Migration};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
+use tidegate_config::{CloudConfig, cloud};
+use tidegate_pulsar::admin::Admin;
+use tidegate_pulsar::admin_error::ErrorClass;
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::Address;
+
+pub const AFTER: &str = "\
+Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running, and buffer their events.
+
+  tidegate migrate --to pulsar://pulsar.example:6650 --config cloud.toml
+  tidegate migrate --to pulsar+ssl://pulsar.example --token-file token --ca-file ca.pem
+
+The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the events
+that a sink has not stored yet. Then it prints what to change on the cloud and the gateways. Once the copy has begun,
+the embedded broker no longer starts. If the command is interrupted, run it again. See docs/migrate.md.
+
+Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 75 temporary failure (run it again).";
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum size of the file that records the migration, enough for the names of 100,000 gateways.
+const RECORD_BYTES_MAX: u64 = 8 << 20;
+
+#[derive(Args, Clone, Debug)]
+pub struct MigrateArgs {
+    /// Service URL of the Pulsar cluster, pulsar:// or pulsar+ssl://
+    #[arg(long, value_name = "URL", value_parser = |url: &str| Address::parse(url))]
+    to: Address,
+    /// URL of its admin API [default: the same host, with http on port 8080 or https on port 8443]
+    #[arg(long, value_name = "URL")]
+    admin: Option<String>,
+    /// Name of the cluster [default: the only one that its admin API lists]
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+    /// File with a token that may create the tenant in the cluster
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// PEM file with the CA certificates of the cluster [default: the public CAs]
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Cloud configuration file with pulsar.service = "embedded" [default: that of `tidegate standalone`]
+    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
+    config: Option<PathBuf>,
+}
+
+/// The content of [`tidegate_broker::MIGRATED_FILE`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    to: String,
+    /// The gateways that have an inbox. `None` until the migration is complete.
+    gateways: Option<Vec<String>>,
+}
+
+pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
+    let config = embedded::load_cloud_config(args.config.as_deref())?;
+    let _service = act_as_service(&config.broker.dir)?;
+    check_source(&config)?;
+    let target = args.target(&config.pulsar)?;
+    let gateways = match Record::read(&config.broker.dir)? {
+        Some(Record { to, gateways: Some(gateways) }) if to == target.service => {
+            print("The migration is already complete.\n");
+            gateways
+        }
+        Some(Record { to, gateways: Some(_) }) => {
+            let dir = config.broker.dir.display();
+            return Err(CliError::usage(format!("the broker in {dir} has already moved to {to}; use that cluster")));
+        }
+        earlier => {
+            let is_resumed = earlier.is_some_and(|earlier| earlier.to == target.service);
+            with_source(&config, &target, |migration| migrate(migration, &config, &target, is_resumed))?
+        }
+    };
+    print(&next_steps(&config, &target, &gateways));
+    Ok(())
+}
+
+fn check_source(config: &CloudConfig) -> Result<(), CliError> {
+    let dir = config.broker.dir.display();
+    if !config.is_embedded {
+        return Err(CliError::usage(format!(
+            "pulsar.service is {}, not \"embedded\"; pass the cloud.toml of the embedded broker with --config",
+            config.pulsar.service
+        )));
+    }
+    if !config.broker.dir.is_dir() {
+        return Err(CliError::usage(format!(
+            "the broker's directory {dir} does not exist; run this command in the directory where the server ran"
+        )));
+    }
+    Ok(())
+}
+
+impl MigrateArgs {
+    /// Returns the `[pulsar]` section for the target.
+    fn target(&self, source: &cloud::Pulsar) -> Result<cloud::Pulsar, CliError> {
+        let (scheme, port) = if self.to.tls { ("https", 8443) } else { ("http", 8080) };
+        let usual = || format!("{scheme}://{}", Address { port, ..self.to.clone() }.authority());
+        let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
+        let mut target = cloud::Pulsar {
+            service: self.to.to_string(),
+            admin: self.admin.clone().unwrap_or_else(usual),
+            clusters: self.cluster.iter().cloned().collect(),
+            token: None,
+            token_file: self.token_file.as_ref().map(absolute),
+            ca_file: self.ca_file.as_ref().map(absolute),
+            ..source.clone()
+        };
+        if target.clusters.is_empty() {
+            let admin = Admin::new(&target.admin, &Credentials::from(&target), target.ca_file.as_deref());
+            let listed = admin.and_then(|admin| admin.get("clusters")).map_err(MigrateError::from)?;
+            target.clusters = listed.unwrap_or_default();
+        }
+        match target.clusters.len() {
+            1 => Ok(target),
+            _ => Err(CliError::usage(format!(
+                "{} lists the clusters {:?}; name the target with --cluster",
+                target.admin, target.clusters
+            ))),
+        }
+    }
+}
+
+/// Runs the embedded broker for as long as `work` takes.
+fn with_source<T>(
+    config: &CloudConfig,
+    target: &cloud::Pulsar,
+    work: impl FnOnce(&Migration) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let mut config = config.clone();
+    let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    config.broker = cloud::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CliError::temporary)?;
+    let broker = runtime.block_on(tidegate_broker::start_even_if_migrated(&config, &Clock::system()))?;
+    config.pulsar.service = format!("pulsar://{}", broker.address);
+    config.pulsar.admin = format!("http://{}", broker.address);
+    let migration = Migration::new(config, target, runtime.handle().clone());
+    let done = migration.map_err(CliError::from).and_then(|migration| work(&migration));
+    runtime.block_on(broker.stop());
+    done
+}
+
+/// Returns the names of the gateways.
+fn migrate(
+    migration: &Migration,
+    config: &CloudConfig,
+    target: &cloud::Pulsar,
+    is_resumed: bool,
+) -> Result<Vec<String>, CliError> {
+    let topics = migration.source_topics()?;
+    for topic in &topics.left_out {
+        eprintln!("tidegate: warning: {topic} is not copied, because it belongs to no [[lane]]");
+    }
+    let stored = migration.stored_positions()?;
+    if !is_resumed {
+        migration.check_target_is_empty()?;
+    }
+    let at_target = CloudConfig { pulsar: target.clone(), clusters: Vec::new(), is_embedded: false, ..config.clone() };
+    let how = ProvisionArgs { config: None, dry_run: false, grow_partitions: false, wait: 0 };
+    provision::run(&how, &at_target, &mut io::stdout())
+        .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
+    migration.check_target_is_provisioned()?;
+
+    let (dir, to) = (&config.broker.dir, target.service.clone());
+    Record { to: to.clone(), gateways: None }.write(dir)?;
+    print("\nThe embedded broker is now closed. If the copy is interrupted, run this command again.\n");
+    for (index, topic) in topics.to_copy.iter().enumerate() {
+        let label = format!("[{}/{}] {}", index + 1, topics.to_copy.len(), topic.trim_start_matches("persistent://"));
+        let mut shown = Instant::now();
+        let copied = migration.copy(topic, &stored, &mut |copied| {
+            if shown.elapsed() >= PROGRESS_INTERVAL {
+                shown = Instant::now();
+                print(&format!("{label}: {} …\n", describe(copied)));
+            }
+        })?;
+        print(&format!("{label}: {}\n", describe(copied)));
+    }
+    migration.clear_stored_positions()?;
+
+    let inbox = names::inbox_topic(&config.pulsar.tenant, "");
+    let gateways: Vec<String> =
+        topics.to_copy.iter().filter_map(|t| Some(t.strip_prefix(&inbox)?.to_owned())).collect();
+    Record { to, gateways: Some(gateways.clone()) }.write(dir)?;
+    print("\nThe migration is complete. Every copy was read back and compared.\n");
+    Ok(gateways)
+}
+
+fn describe(Copied { earlier, entries, bytes, unreadable }: Copied) -> String {
+    let mut text =
+        format!("{entries} {}, {} KiB", if entries == 1 { "entry" } else { "entries" }, bytes.div_ceil(1024));
+    for (count, what) in [(earlier, "copied by an earlier run"), (unreadable, "corrupt and left out")] {
+        if count > 0 {
+            let _ = write!(text, " ({count} more {what})");
+        }
+    }
+    text
+}
+
+/// Returns the instructions with which the command ends.
+fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String]) -> String {
+    let cloud::Pulsar { service, admin, clusters, .. } = target;
+    let mut of_cloud = format!("     service = {service:?}\n     admin = {admin:?}\n     clusters = {clusters:?}\n");
+    let mut of_gateway = format!("     pulsar = [{service:?}]\n");
+    let keys = [("token_file", &target.token_file, "its token"), ("ca_file", &target.ca_file, "the CA certificates")];
+    for (key, file, content) in keys {
+        if let Some(file) = file {
+            let _ = writeln!(of_cloud, "     {key} = {file:?}");
+            let _ = writeln!(of_gateway, "     {key} = \"…\"    # a file with {content} for the new cluster");
+        }
+    }
+    let grants: String = gateways.iter().flat_map(|node| ["     tidegate access grant ", node, "\n"]).collect();
+    let is_standalone = config.broker.dir.with_file_name("edge.toml").exists();
+    let own =
+        if is_standalone { "   The gateway of \"tidegate standalone\" follows cloud.toml by itself.\n" } else { "" };
+    format!(
+        "\n1. In cloud.toml, set these keys under [pulsar], and remove the old broker's token and CA file:\n{of_cloud}\
+         2. If the cluster checks permissions, grant them for every gateway:\n{grants}\
+         3. Start \"tidegate {}\" again.\n\
+         4. In edge.toml of every gateway, set these keys under [uplink], and restart it. Do not change \"cluster\".\n\
+         {of_gateway}{own}\
+         5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
+        if is_standalone { "standalone" } else { "cloud" },
+        config.broker.dir.display(),
+    )
+}
+
+impl Record {
+    fn read(broker_dir: &Path) -> Result<Option<Self>, CliError> {
+        let path = broker_dir.join(tidegate_broker::MIGRATED_FILE);
+        match files::read_prefix(&path, RECORD_BYTES_MAX).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|e| CliError::cannot_read(&path, &e)),
+        }
+    }
+
+    fn write(&self, broker_dir: &Path) -> Result<(), CliError> {
+        let path = broker_dir.join(tidegate_broker::MIGRATED_FILE);
+        let bytes = serde_json::to_vec(self).map_err(CliError::internal)?;
+        files::replace(&path, &bytes).map_err(|e| CliError::cannot_write(&path, &e))
+    }
+}
+
+impl From<MigrateError> for CliError {
+    fn from(e: MigrateError) -> Self {
+        match &e {
+            MigrateError::OtherData { .. } | MigrateError::TooLarge { .. } => Self::usage(e),
+            MigrateError::Topic(topic) if topic.is_forbidden() => Self::usage(e),
+            MigrateError::Admin(admin) if admin.class() != ErrorClass::Retry => Self::usage(e),
+            _ => Self::temporary(e),
+        }
+    }
+}

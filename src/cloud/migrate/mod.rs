@@ -1,0 +1,217 @@
+//! Copies a tenant from a broker that nobody else uses anymore to another cluster, for `tidegate migrate`.
+//!
+//! Entries keep their bytes, order and publish time, but get new message IDs. Nothing that is signed or logged contains
+//! a message ID: assignments are numbered by their place in the rollout log, and packs number their own messages.
+//! Message IDs persist in only two places:
+//! - Subscriptions. Each is moved to the copy of its last handled entry.
+//! - The sinks' checkpoints. Their positions are removed at the end, so the cloud never compares IDs of two brokers.
+
+mod copy;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+pub use self::copy::Copied;
+use self::copy::TopicCopy;
+use self::rules::Subscription;
+use super::checkpoint::Checkpoint;
+use super::control::wire::{Cluster, EntryId, TopicError, newest, unacknowledged};
+use super::sinks::{self, LaneLock, LaneSink, OpenOutcome, SinkError};
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::CloudConfig;
+use tidegate_config::cloud::{self, Sink};
+use tidegate_pulsar::admin::{Admin, encode};
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
+
+/// The namespaces in the order of copying.
+const NAMESPACES: [&str; 5] = [names::TELEMETRY, names::ROLLOUTS, names::MODELS, names::CONTROL, names::REPORTS];
+
+#[derive(Debug, thiserror::Error)]
+pub enum MigrateError {
+    #[error(transparent)]
+    Topic(#[from] TopicError),
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+    #[error("cannot update the checkpoint of a sink: {0}")]
+    Sink(#[from] SinkError),
+    #[error("a cloud process is storing lane {lane} in sink {sink}; stop it")]
+    SinkInUse { sink: String, lane: String },
+    #[error(
+        "the target already has other data in {topic}; keep gateways and cloud away from the target until the \
+         migration is done, and use a cluster on which this tenant is empty"
+    )]
+    OtherData { topic: String },
+    #[error("{topic} has a message of {bytes} bytes, but the target's limit is {max}; raise maxMessageSize there")]
+    TooLarge { topic: String, bytes: usize, max: usize },
+    #[error("the target confirmed all messages of {topic}, but does not deliver all of them; check its logs")]
+    Incomplete { topic: String },
+}
+
+/// The topics and partitions of the source.
+#[derive(Debug, Default)]
+pub struct SourceTopics {
+    pub to_copy: Vec<String>,
+    /// Topics of lanes that are no longer configured. The target does not have them.
+    pub left_out: Vec<String>,
+}
+
+/// Its methods block, so they must not be called on a thread of the runtime.
+pub struct Migration {
+    /// The configuration of the cloud, with the source in `[pulsar]`.
+    config: CloudConfig,
+    source: Endpoint,
+    target: Endpoint,
+    runtime: Handle,
+}
+
+struct Endpoint {
+    cluster: Cluster,
+    admin: Admin,
+}
+
+/// The last stored entry of each partition and subscription.
+#[derive(Debug, Default)]
+pub struct StoredPositions(BTreeMap<String, BTreeMap<String, Option<EntryId>>>);
+
+impl Migration {
+    pub fn new(config: CloudConfig, target: &cloud::Pulsar, runtime: Handle) -> Result<Self, MigrateError> {
+        Ok(Self { source: Endpoint::new(&config.pulsar)?, target: Endpoint::new(target)?, config, runtime })
+    }
+
+    /// Fails if the target cannot be reached, or has a message in any of the tenant's topics.
+    pub fn check_target_is_empty(&self) -> Result<(), MigrateError> {
+        for topic in self.target.topics(&self.config.pulsar.tenant)? {
+            if self.runtime.block_on(newest(&self.target.cluster, &topic))?.is_some() {
+                return Err(MigrateError::OtherData { topic });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the target's service URL leads to a provisioned cluster.
+    pub fn check_target_is_provisioned(&self) -> Result<(), MigrateError> {
+        for lane in &self.config.lanes {
+            let topic = names::partition(&names::lane_topic(&self.config.pulsar.tenant, &lane.name), 0);
+            self.runtime.block_on(newest(&self.target.cluster, &topic))?;
+        }
+        Ok(())
+    }
+
+    pub fn source_topics(&self) -> Result<SourceTopics, MigrateError> {
+        let tenant = &self.config.pulsar.tenant;
+        let mut configured = BTreeSet::new();
+        for lane in &self.config.lanes {
+            let topic = names::lane_topic(tenant, &lane.name);
+            configured.extend((0..lane.partitions).map(|index| names::partition(&topic, index)));
+            configured.insert(names::dead_topic(tenant, &lane.name));
+        }
+        let is_copied = |topic: &String| !self.is_lane(topic) || configured.contains(topic);
+        let (to_copy, left_out) = self.source.topics(tenant)?.into_iter().partition(is_copied);
+        Ok(SourceTopics { to_copy, left_out })
+    }
+
+    /// Reads the positions in the checkpoints of all sinks.
+    pub fn stored_positions(&self) -> Result<StoredPositions, MigrateError> {
+        let mut positions = StoredPositions::default();
+        self.for_each_checkpoint(|sink, lane, _, checkpoint| {
+            let topic = names::lane_topic(&self.config.pulsar.tenant, &lane.name);
+            for index in 0..lane.partitions {
+                let of_partition = positions.0.entry(names::partition(&topic, index)).or_default();
+                of_partition.insert(self.config.subscription(sink), checkpoint.through.get(&index).map(|at| at.entry));
+            }
+            Ok(())
+        })?;
+        Ok(positions)
+    }
+
+    /// Copies the entries of `topic` that the target lacks, verifies them, and moves the subscriptions.
+    pub fn copy(
+        &self,
+        topic: &str,
+        stored: &StoredPositions,
+        progress: &mut dyn FnMut(Copied),
+    ) -> Result<Copied, MigrateError> {
+        let (source, target) = (&self.source.cluster, &self.target.cluster);
+        let mut stored = stored.0.get(topic).cloned().unwrap_or_default();
+        for name in self.source.subscriptions(topic)? {
+            stored.entry(name).or_default();
+        }
+        let mut subscriptions = Vec::new();
+        for (name, stored) in stored {
+            let position = self.runtime.block_on(unacknowledged(source, topic, &name))?;
+            subscriptions.push(Subscription::new(name, position.unwrap_or(EntryId { ledger: 0, entry: 0 }), stored));
+        }
+        let from = subscriptions.iter().map(|each| each.unacknowledged).min().filter(|_| self.is_queue(topic));
+        let expires = topic == names::reports_topic(&self.config.pulsar.tenant);
+        let copy = TopicCopy { source, target, topic, from, expires, subscriptions };
+        self.runtime.block_on(Box::pin(copy.run(progress)))
+    }
+
+    /// Removes the source's positions from the checkpoints of all sinks. The audit in them stays.
+    pub fn clear_stored_positions(&self) -> Result<(), MigrateError> {
+        self.for_each_checkpoint(|_, _, writer, mut checkpoint| {
+            if !std::mem::take(&mut checkpoint.through).is_empty() && writer.commit(&checkpoint)?.is_none() {
+                writer.finish_commit()?;
+            }
+            Ok(())
+        })
+    }
+
+    fn for_each_checkpoint(
+        &self,
+        mut visit: impl FnMut(&Sink, &cloud::Lane, &mut dyn LaneSink, Checkpoint) -> Result<(), SinkError>,
+    ) -> Result<(), MigrateError> {
+        let (clock, never) = (Clock::system(), CancellationToken::new());
+        for sink in &self.config.sinks {
+            for lane in &self.config.lanes {
+                let (lock, subscription) = (LaneLock::default(), self.config.subscription(sink));
+                match sinks::open((sink, &lock), &subscription, &lane.name, &clock, &self.runtime, &never)? {
+                    OpenOutcome::Owned(mut writer, checkpoint) => visit(sink, lane, &mut *writer, checkpoint)?,
+                    OpenOutcome::OwnedByOther(_) => {
+                        return Err(MigrateError::SinkInUse { sink: sink.name().to_owned(), lane: lane.name.clone() });
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_lane(&self, topic: &str) -> bool {
+        topic.starts_with(&names::lane_topic(&self.config.pulsar.tenant, ""))
+    }
+
+    /// Returns whether an entry of `topic` is no longer needed once all subscriptions have acknowledged it.
+    fn is_queue(&self, topic: &str) -> bool {
+        let tenant = &self.config.pulsar.tenant;
+        self.is_lane(topic)
+            || topic.starts_with(&names::commands_topic(tenant, ""))
+            || topic == names::updates_topic(tenant)
+    }
+}
+
+impl Endpoint {
+    fn new(pulsar: &cloud::Pulsar) -> Result<Self, MigrateError> {
+        let admin = Admin::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref())?;
+        Ok(Self { cluster: Cluster::of(pulsar)?, admin })
+    }
+
+    /// Lists the topics and partitions in Tidegate's namespaces, without Pulsar's system topics.
+    fn topics(&self, tenant: &str) -> Result<Vec<String>, AdminError> {
+        let mut all = Vec::new();
+        for namespace in NAMESPACES {
+            let path = format!("persistent/{}/{namespace}", encode(tenant));
+            let topics: BTreeSet<String> = self.admin.get(&path)?.unwrap_or_default();
+            all.extend(topics.into_iter().filter(|topic| !topic.contains("/__")));
+        }
+        Ok(all)
+    }
+
+    fn subscriptions(&self, topic: &str) -> Result<Vec<String>, AdminError> {
+        Ok(self.admin.get(&format!("{}/subscriptions", topic.replacen("://", "/", 1)))?.unwrap_or_default())
+    }
+}
