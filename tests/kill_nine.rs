@@ -2,6 +2,7 @@
 //! acknowledged event is in the topic once and in order, as Pulsar's own client counts it.
 //!
 //! `TIDEGATE_TEST_KILL_ROUNDS=200 deploy/test.sh acknowledged_events_survive` is the long version.
+//! The test `both_are_killed` kills the embedded broker in every round, and the edge in three of four.
 //! A failing run prints its seed; `TIDEGATE_TEST_SEED=… ` repeats the schedule of faults.
 
 use std::path::Path;
@@ -18,18 +19,29 @@ use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const ROUNDS_IN_CI: u64 = 20;
+const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
 
 #[test]
 fn acknowledged_events_survive_kill_nine_of_edge_and_broker() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
+    campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 0));
+}
+
+#[test]
+fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
+    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", EMBEDDED_ROUNDS_IN_CI);
+    campaign(&Broker::embedded(), rounds, |_, random| (random.below(4) > 0, true));
+}
+
+/// `victims` says whether a round kills the edge, and whether it kills the broker.
+fn campaign(broker: &Broker, rounds: u64, victims: impl Fn(u64, &mut Random) -> (bool, bool)) {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
-    let broker = Broker::start();
-    system::provision(Path::new(BINARY), dir.path(), &broker, 4);
+    system::provision(Path::new(BINARY), dir.path(), broker, 4);
     let topic = "persistent://tidegate/telemetry/telemetry";
     let witness = Witness::start(&broker.service_url(), topic, &dir.path().join("seen.tsv"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &broker));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), broker));
     edge.wait_ready(Duration::from_secs(30));
     let fleet = Fleet::start(Plan {
         url: edge.url(),
@@ -39,15 +51,24 @@ fn acknowledged_events_survive_kill_nine_of_edge_and_broker() {
         data: std::sync::Arc::new(simulated),
         prefix: "device".into(),
     });
+    let mut edge_kills = 0;
     for round in 1..=rounds {
+        let (kills_edge, kills_broker) = victims(round, &mut random);
         wait_for_count("acknowledged events", round * 10, || fleet.acknowledged());
+        if kills_broker {
+            // Otherwise the edge could still be waiting to reconnect, and the kill would hit an idle broker.
+            wait_for_count("messages since the broker's start", 0, || received(broker));
+        }
         std::thread::sleep(Duration::from_millis(random.below(400)));
-        edge.kill9();
-        if round % 10 == 0 {
+        if kills_broker {
             broker.kill9();
         }
-        edge.restart();
-        if round % 10 == 0 {
+        if kills_edge {
+            edge.kill9();
+            edge.restart();
+            edge_kills += 1;
+        }
+        if kills_broker {
             std::thread::sleep(Duration::from_millis(random.below(500)));
             broker.restart();
         }
@@ -59,8 +80,13 @@ fn acknowledged_events_survive_kill_nine_of_edge_and_broker() {
     let acknowledged: u64 = ledger.values().map(|d| d.acknowledged.len() as u64).sum();
     let seen = witness.settle(acknowledged, Duration::from_secs(60));
     let verdict = judge(&ledger, arrivals(&seen));
-    println!("{rounds} rounds: {verdict:?}");
+    println!("{rounds} rounds, {edge_kills} kills of the edge: {verdict:?}");
     assert!(verdict.is_clean(), "seed {}: {verdict:#?}\n{}", random.seed(), edge.log_tail());
     assert!(verdict.acknowledged > rounds * 10, "too little load to mean anything: {verdict:?}");
     assert_sequences_increase(&seen);
+}
+
+fn received(broker: &Broker) -> u64 {
+    let stats = broker.admin("GET", "persistent/tidegate/telemetry/telemetry/partitioned-stats", "");
+    serde_json::from_str::<serde_json::Value>(&stats).unwrap()["msgInCounter"].as_u64().unwrap()
 }

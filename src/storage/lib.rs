@@ -7,6 +7,8 @@ pub mod outbox;
 pub mod persisted;
 pub mod service_user;
 pub mod state;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 mod native;
 pub mod sync_barrier;

@@ -50,7 +50,8 @@ impl Session<'_> {
         let topic = self.broker.open_topic(&self.peer.role, &topic, true).await?;
         let schema_version = self.register_schema(&topic.name, command.schema.as_ref()).await?;
         self.create_initial_subscription(&topic, command.initial_subscription_name()).await?;
-        topic.settle().await?;
+        // If a full disk is why the catalog fails, say that.
+        topic.settle().await.map_err(|e| self.broker.store.space.check_for_producer(0).err().unwrap_or(e))?;
         let holder = topic.lock().producers.named(&name).map(|producer| producer.link.peer.clone());
         if let Some(holder) = holder.filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
             holder.close_if_dead().await;

@@ -4,12 +4,14 @@
 //! head      length 4 | entry ID 4 | settled 4 | CRC of the body 4 | CRC of salt, position and the 16 bytes before 4
 //! entry     length of the producer's name 2 | name | highest sequence ID 8 | the entry as it was received
 //! snapshot  the deduplication state (entry ID 0xffffffff; the first record)
+//! marker    no body; its entry ID is the next one (the last record, which the next commit overwrites)
 //! ```
 //! Numbers are little-endian, and checksums are CRC-32. The name is empty if the entry is not deduplicated. The salt is
 //! secret, so no message can contain bytes that pass as a record.
 //!
 //! `settled` is the number of bytes of the file that were synced before the record was written. Invalid bytes below a
-//! later record's `settled` are damage. Other invalid bytes are a write that a power cut interrupted.
+//! later record's `settled` are damage. Other invalid bytes are a write that a power cut interrupted. The marker
+//! is written after each sync, so that the last commit has a later record too.
 
 use bytes::Bytes;
 
@@ -32,6 +34,14 @@ pub struct Head {
 }
 
 impl Head {
+    pub fn marker(next_entry: u32, position: u64) -> Self {
+        Self { length: 0, entry: next_entry, settled: position as u32, body_crc: crc(&[]) }
+    }
+
+    pub fn is_marker(&self) -> bool {
+        self.length == 0 && self.entry != SNAPSHOT
+    }
+
     pub fn encode(&self, salt: u64, position: u64) -> [u8; HEAD_BYTES] {
         let mut out = [0; HEAD_BYTES];
         for (field, number) in out.chunks_exact_mut(4).zip([self.length, self.entry, self.settled, self.body_crc]) {
@@ -47,7 +57,8 @@ impl Head {
         let head =
             Self { length: fields.u32()?, entry: fields.u32()?, settled: fields.u32()?, body_crc: fields.u32()? };
         // The cheap tests come first, because a search through damaged bytes tries every position.
-        let is_possible = u64::from(head.settled) <= position && (head.length > 0 || head.entry == SNAPSHOT);
+        let is_possible =
+            u64::from(head.settled) == position || (u64::from(head.settled) < position && !head.is_marker());
         (is_possible && head.encode(salt, position) == bytes).then_some(head)
     }
 }

@@ -15,6 +15,8 @@ use crate::entry::Offset;
 pub struct Recovered {
     pub dedup: Dedup,
     pub last: Option<LastEntry>,
+    /// The offset that follows the last entry, even if that entry is damaged.
+    pub end: Offset,
     /// The ledger of the newest segment with an intact snapshot.
     pub snapshot_ledger: Option<u64>,
 }
@@ -30,7 +32,7 @@ pub fn recover(segments: &[Segment]) -> io::Result<Recovered> {
             all.dedup.inherit(found.dedup);
             all.snapshot_ledger = found.snapshot_ledger;
         }
-        all.last = all.last.or(found.last);
+        (all.last, all.end) = (all.last.or(found.last), all.end.max(found.end));
         if all.snapshot_ledger.is_some() && all.last.is_some() {
             break;
         }
@@ -58,6 +60,10 @@ fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>
             found.snapshot_ledger = Some(segment.ledger);
             continue;
         }
+        if record.head.is_marker() {
+            (found.end, torn) = (end.min(segment.base + u64::from(record.head.entry)), None);
+            continue;
+        }
         let Some(entry) = segment.entry(&record).filter(|entry| entry.offset < end) else { break };
         let settled = u64::from(record.head.settled);
         // A later commit proves that an earlier gap is damage. So does a gap that ends where this commit starts.
@@ -66,7 +72,7 @@ fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>
         if let Some((Some((producer, highest)), _)) = record::split_body(&record.body) {
             found.dedup.store(producer, highest, entry.offset);
         }
-        found.last = Some(LastEntry::of(&entry));
+        (found.last, found.end) = (Some(LastEntry::of(&entry)), entry.offset + 1);
     }
     Ok((found, torn.map(|(_, offset)| offset)))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, IoSlice, Write as _};
+use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -99,13 +99,18 @@ impl Segment {
         }
         let slices = parts.into_iter().flat_map(|(head, bytes)| [IoSlice::new(&heads.0[head]), IoSlice::new(bytes)]);
         let is_new = snapshot.is_some();
-        let mut file = OpenOptions::new().append(true).create_new(is_new).open(self.path())?;
+        let mut file = OpenOptions::new().write(true).create_new(is_new).open(self.path())?;
+        file.seek(SeekFrom::Start(self.bytes))?;
         let written = write_all(&mut file, &mut slices.collect::<Vec<_>>())
             .and_then(|()| file.sync_data())
             .and_then(|()| if is_new { files::sync_dir(&self.dir) } else { Ok(()) });
         if written.is_err() {
             // Otherwise a restart could find the records in the page cache, and take them for stored.
             let _ = if is_new { fs::remove_file(self.path()) } else { file.set_len(self.bytes) };
+        } else {
+            // The entries are safe without the marker, so it needs no sync and may fail.
+            let marker = Head::marker((first - self.base) as u32 + entries.len() as u32, position);
+            let _ = file.write_all_at(&marker.encode(self.salt(), position), position);
         }
         written.map(|()| position)
     }

@@ -38,6 +38,8 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let mut segment = Segment::new(dir.path().into(), 1, 1, 0);
         (0..3).for_each(|n| append(&mut segment, &Dedup::default(), 3 * n..3 * n + 3, 30));
+        // An interrupted commit has no marker.
+        fs::File::options().write(true).open(segment.path()).unwrap().set_len(segment.bytes).unwrap();
         let before = fs::read(segment.path()).unwrap();
         zero(&segment, start..(start + length).min(before.len()));
         let after = fs::read(segment.path()).unwrap();

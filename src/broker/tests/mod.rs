@@ -1,5 +1,6 @@
 //! Runs the broker in this process, with Tidegate's own client. The end-to-end tests cover what Tidegate needs of it.
 
+mod durability;
 mod fairness;
 mod protocol;
 mod storage;

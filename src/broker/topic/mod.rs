@@ -134,14 +134,14 @@ impl Topic {
     pub async fn load(&self) -> Result<(), Refusal> {
         let load = || async {
             let segments = self.lock().log.segments.clone();
-            let Recovered { dedup, last, snapshot_ledger } = match segments.is_empty() {
+            let Recovered { dedup, last, end, snapshot_ledger } = match segments.is_empty() {
                 true => Recovered::default(),
                 false => self.store.readers.run(move || log::recover(&segments)).await?,
             };
             let state = &mut *self.lock();
             // If damage has shortened the log, new entries must not get offsets that count as acknowledged.
             let acknowledged = state.subscriptions.values().map(|s| s.subscription.cursor().top());
-            state.log.end = acknowledged.chain(last.map(|last| last.offset + 1)).fold(state.log.end, u64::max);
+            state.log.end = acknowledged.fold(state.log.end.max(end), u64::max);
             (state.dedup, state.log.last, state.log.snapshot_ledger) = (dedup, last, snapshot_ledger.unwrap_or(0));
             Ok(())
         };

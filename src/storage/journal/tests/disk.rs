@@ -1,41 +1,12 @@
 //! Tests full disks, failing disks and overload.
 
 use std::fs;
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::*;
 use crate::journal::segment::faults;
-
-/// A dedicated file system that is unmounted on drop.
-struct Mount(tempfile::TempDir);
-
-impl Mount {
-    /// Mounts a tmpfs. Prints the reason and returns `None` if this user may not mount.
-    fn tmpfs(bytes: u64) -> Option<Self> {
-        let dir = tempfile::tempdir().unwrap();
-        let options = format!("size={bytes}");
-        let out = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tidegate-test"]).arg(dir.path()).output();
-        match out {
-            Ok(out) if out.status.success() => Some(Self(dir)),
-            Ok(out) => {
-                eprintln!("SKIPPED: cannot mount a small tmpfs: {}", String::from_utf8_lossy(&out.stderr).trim());
-                None
-            }
-            Err(e) => {
-                eprintln!("SKIPPED: cannot run mount: {e}");
-                None
-            }
-        }
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg(self.0.path()).status();
-    }
-}
+use crate::testing::Mount;
 
 /// Retries compaction until it succeeds, and returns the elapsed time.
 async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
@@ -78,7 +49,7 @@ fn vast() -> Settings {
 #[tokio::test]
 async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_needs() {
     let Some(mount) = Mount::tmpfs(1 << 20) else { return };
-    let dir = mount.0.path().join("journal");
+    let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
     for _ in 0..10 {
         let (taken, reason) = fill(&journal).await;
@@ -93,11 +64,11 @@ async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_n
 #[tokio::test]
 async fn a_disk_that_others_filled_loses_nothing_and_is_used_again_once_they_leave() {
     let Some(mount) = Mount::tmpfs(2 << 20) else { return };
-    let dir = mount.0.path().join("journal");
+    let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
     let first = journal.append(&[b"first"]).unwrap();
     journal.durable(first).await.unwrap();
-    let hog = mount.0.path().join("hog");
+    let hog = mount.path().join("hog");
     fs::write(&hog, vec![0; 1_900_000]).unwrap();
     let (taken, reason) = fill(&journal).await;
     assert!(reason.contains("No space left on device"), "{reason}");

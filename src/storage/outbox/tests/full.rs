@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::disk::Mount;
 use super::kill::Dice;
 use super::wear::PAGE_BYTES;
 use super::*;
+use crate::testing::Mount;
 use tidegate_config::edge::Lane as Lanes;
 
 const DEVICES: u64 = 7;

@@ -13,9 +13,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use super::disk::mounted;
 use super::kill::{AckHistory, CHILD_DIR, CHILD_WITHOUT, Dice};
 use super::*;
+use crate::testing::mounted;
 
 const DISK_BYTES: u64 = 256 << 20;
 /// An emulated processor on a busy machine is slow.

@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use super::commit::AppendRequest;
 use super::testing::{config, open};
 use super::*;
+use crate::testing::{Seeded, setting};
 use tidegate_common::event::content::SCORE;
 use tidegate_common::event::testing::sample;
 use tidegate_common::event::trace::TRACEPARENT;
@@ -46,21 +47,6 @@ async fn read_all(reader: &mut OutboxReader, from: Seq) -> Vec<(Seq, Bytes)> {
         }
     }
     out
-}
-
-/// Reads a number from the environment variable `name`.
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap())
-}
-
-/// A seeded pseudorandom number generator.
-struct Seeded(u64);
-
-impl Seeded {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % n
-    }
 }
 
 fn stores(config: &EdgeConfig, lane: &str) -> Vec<PathBuf> {

@@ -1,0 +1,23 @@
+//! Provides small disks and simulated power cuts for the tests of this crate and of others.
+
+#![allow(clippy::unwrap_used)] // test support code
+
+mod mount;
+pub mod power_cuts;
+
+pub use mount::{Mount, Mounted, mounted};
+
+/// Reads a number from the environment variable `name`.
+pub fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// A seeded pseudorandom number generator.
+pub struct Seeded(pub u64);
+
+impl Seeded {
+    pub fn below(&mut self, n: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) % n
+    }
+}

@@ -1,0 +1,59 @@
+//! Mounts small file systems.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// A dedicated file system that is unmounted on drop.
+pub struct Mount {
+    mounted: Mounted, // declared first so that it is dropped first
+    _dir: tempfile::TempDir,
+}
+
+impl Mount {
+    /// Mounts a tmpfs. Prints the reason and returns `None` if this user may not mount.
+    pub fn tmpfs(bytes: u64) -> Option<Self> {
+        let dir = tempfile::tempdir().unwrap();
+        let mounted = mount(&["-t", "tmpfs", "-o", &format!("size={bytes}"), "tidegate-test"], dir.path())?;
+        Some(Self { mounted, _dir: dir })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.mounted.0
+    }
+}
+
+/// Mounts the ext4 `image` at `place`. Returns `None` if this user may not mount.
+pub fn mounted(options: &str, image: &Path, place: &Path) -> Option<Mounted> {
+    mount(&["-t", "ext4", "-o", options, image.to_str()?], place)
+}
+
+fn mount(args: &[&str], place: &Path) -> Option<Mounted> {
+    match Command::new("mount").args(args).arg(place).output() {
+        Ok(out) if out.status.success() => Some(Mounted(place.to_owned())),
+        Ok(out) => {
+            eprintln!("skipped: cannot mount {args:?}: {}", String::from_utf8_lossy(&out.stderr).trim());
+            None
+        }
+        Err(e) => {
+            eprintln!("skipped: cannot run mount: {e}");
+            None
+        }
+    }
+}
+
+/// Unmounts when dropped.
+pub struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let start = Instant::now();
+        // The file system stays busy until the threads that use it have exited.
+        while !Command::new("umount").arg(&self.0).stderr(Stdio::null()).status().is_ok_and(|s| s.success()) {
+            if start.elapsed() > Duration::from_secs(10) {
+                return eprintln!("{} stays mounted", self.0.display());
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}

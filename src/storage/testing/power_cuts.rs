@@ -1,0 +1,197 @@
+//! Simulates power failures on a real file system.
+//!
+//! A workload runs on an ext4 whose disk logs every write and flush (QEMU's storage daemon; no machine is emulated).
+//! The disk is then rebuilt as a power failure at a random moment could have left it: flushed writes are intact, and
+//! the others are complete, partial or missing.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use super::{Mount, Mounted, Seeded, mounted, setting};
+
+const DISK_BYTES: u64 = 64 << 20;
+/// Number of power failures simulated per recording.
+const CUTS_OF_ONE: u64 = 500;
+
+/// Returns the seed and the number of cuts of each recording, from `TIDEGATE_TEST_SEED` and `TIDEGATE_TEST_CUTS`.
+pub fn plan(default_cuts: u64) -> impl Iterator<Item = (u64, u64)> {
+    let cuts = setting("TIDEGATE_TEST_CUTS").unwrap_or(default_cuts);
+    let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(|| tidegate_common::sys::random::bits() >> 32);
+    let recordings = cuts.div_ceil(CUTS_OF_ONE).max(2);
+    (0..recordings).map(move |i| (seed + i, cuts / recordings))
+}
+
+/// The directory of a running recording. Only the files below [`Disk::root`] are recorded.
+#[derive(Clone, Copy)]
+pub struct Disk<'a>(pub &'a Path);
+
+impl Disk<'_> {
+    pub fn root(&self) -> PathBuf {
+        self.0.join("fs")
+    }
+
+    /// Returns the length of the write log, which serves as the time.
+    pub fn moment(&self) -> u64 {
+        fs::metadata(self.0.join("log")).unwrap().len()
+    }
+}
+
+/// A disk and the log of all writes to it.
+pub struct Recording {
+    pub seed: u64,
+    dir: Mount,
+    log: Vec<Entry>,
+}
+
+/// The file system after a power failure. Drop it before taking the next one.
+pub struct Cut {
+    pub root: PathBuf,
+    /// The [`Disk::moment`] of the failure.
+    pub moment: u64,
+    /// Describes the failure, for error messages.
+    pub name: String,
+    _mounted: Mounted,
+}
+
+impl Recording {
+    /// Runs `workload` on a new disk. Prints the reason and returns `None` if that is not possible here.
+    pub fn of<T>(seed: u64, workload: impl FnOnce(Disk<'_>) -> T) -> Option<(Self, T)> {
+        let dir = Mount::tmpfs(8 * DISK_BYTES)?;
+        let (path, disk) = (dir.path(), Disk(dir.path()));
+        let blank = File::create(path.join("blank")).unwrap();
+        blank.set_len(DISK_BYTES).unwrap();
+        run("mke2fs", &["-q", "-t", "ext4", "-b", "4096"], &[&path.join("blank")]);
+        run("cp", &["--sparse=always"], &[&path.join("blank"), &path.join("data")]);
+        fs::create_dir(disk.root()).unwrap();
+        let daemon = Daemon::start(path)?;
+        // Half of the runs disable ext4's safeguards for programs that omit syncs.
+        let options = if (seed / 2).is_multiple_of(2) { "loop" } else { "loop,data=writeback,noauto_da_alloc" };
+        let file_system = mounted(options, &path.join("disk"), &disk.root())?;
+        let result = workload(disk);
+        drop(file_system);
+        drop(daemon);
+        let log = entries(&mut File::open(path.join("log")).unwrap());
+        assert!(log.iter().filter(|entry| entry.is_flush).count() > 100, "the disk was not asked to flush");
+        Some((Self { seed, dir, log }, result))
+    }
+
+    /// Simulates `cuts` power failures at different moments. Call it only once.
+    pub fn cuts(&self, cuts: u64) -> impl Iterator<Item = Cut> {
+        let path = self.dir.path();
+        let log = File::open(path.join("log")).unwrap();
+        let flushed = OpenOptions::new().write(true).open(path.join("blank")).unwrap();
+        let write = move |to: &File, entry: &Entry, is_kept: &mut dyn FnMut(u64) -> bool| {
+            let mut bytes = vec![0; usize::try_from(entry.len).unwrap()];
+            log.read_exact_at(&mut bytes, entry.at).unwrap();
+            for (i, sector) in (0..).zip(bytes.chunks(512)).filter(|(i, _)| is_kept(*i)) {
+                to.write_all_at(sector, entry.to + i * SECTOR).unwrap();
+            }
+        };
+        let mut random = Seeded(self.seed);
+        let mut requests: Vec<u64> = (0..cuts).map(|_| random.below(self.log.len() as u64)).collect();
+        requests.sort_unstable();
+        let mut done = 0;
+        requests.into_iter().map(move |request| {
+            let before = &self.log[..usize::try_from(request).unwrap()];
+            let safe = before.iter().rposition(|entry| entry.is_flush).unwrap_or(0);
+            for entry in &before[done.min(safe)..safe] {
+                write(&flushed, entry, &mut |_| true);
+            }
+            done = done.max(safe);
+            // A new file, because a mount namespace created meanwhile keeps the previous one mounted.
+            run("cp", &["--sparse=always", "--remove-destination"], &[&path.join("blank"), &path.join("cut")]);
+            let cut = OpenOptions::new().write(true).open(path.join("cut")).unwrap();
+            let share = random.below(5);
+            for entry in &before[safe..] {
+                // The superblock is written atomically: it has one checksum and no second copy in use.
+                let (is_whole, is_kept) = (entry.to < 4096 || random.below(4) > 0, random.below(4) < share);
+                write(&cut, entry, &mut |_| if is_whole { is_kept } else { random.below(4) < share });
+            }
+            let name = format!("seed {}, power cut after request {request} of {}", self.seed, self.log.len());
+            let root = Disk(path).root();
+            let _mounted = mounted("loop", &path.join("cut"), &root).unwrap_or_else(|| panic!("{name}: cannot mount"));
+            Cut { root, moment: before.last().map_or(0, |entry| entry.end), name, _mounted }
+        })
+    }
+}
+
+fn run(program: &str, options: &[&str], paths: &[&Path]) {
+    let done = Command::new(program).args(options).args(paths).output().unwrap();
+    assert!(done.status.success(), "{program}: {}", String::from_utf8_lossy(&done.stderr));
+}
+
+/// QEMU's storage daemon, which exports `disk` and records all requests in `log`.
+struct Daemon(Child);
+
+impl Daemon {
+    fn start(dir: &Path) -> Option<Self> {
+        File::create(dir.join("log")).and(File::create(dir.join("disk"))).unwrap();
+        let node = |more: &str| ["--blockdev".to_owned(), more.to_owned()];
+        let child = Command::new("qemu-storage-daemon")
+            .args(node("driver=file,node-name=data,filename=data"))
+            .args(node("driver=file,node-name=log,filename=log"))
+            .args(node("driver=blklogwrites,node-name=logged,file=data,log=log,log-sector-size=512"))
+            .args(["--export", "type=fuse,id=disk,node-name=logged,mountpoint=disk,writable=on"])
+            .current_dir(dir)
+            .stderr(Stdio::inherit())
+            .spawn();
+        let daemon = match child {
+            Ok(child) => Self(child),
+            Err(e) => {
+                eprintln!("skipped: cannot run qemu-storage-daemon (Debian: qemu-system-common): {e}");
+                return None;
+            }
+        };
+        let start = Instant::now();
+        while fs::metadata(dir.join("disk")).unwrap().len() != DISK_BYTES {
+            if start.elapsed() > Duration::from_secs(20) {
+                eprintln!("skipped: qemu-storage-daemon shows no disk; it needs FUSE");
+                return None;
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Some(daemon)
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        // Stops the daemon cleanly so that it unmounts its file system.
+        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
+        let _ = self.0.wait();
+    }
+}
+
+/// One request of the log: dm-log-writes' format, as QEMU's `blklogwrites` writes it.
+struct Entry {
+    /// Log offset of the end of this entry.
+    end: u64,
+    /// Log offset of the entry's data.
+    at: u64,
+    /// Destination offset on the disk, in bytes.
+    to: u64,
+    len: u64,
+    is_flush: bool,
+}
+
+const SECTOR: u64 = 512;
+
+fn entries(log: &mut File) -> Vec<Entry> {
+    let (len, mut at, mut out) = (log.metadata().unwrap().len(), SECTOR, Vec::new());
+    while at + SECTOR <= len {
+        let mut head = [0; 32];
+        log.seek(SeekFrom::Start(at)).and_then(|_| log.read_exact(&mut head)).unwrap();
+        let field = |i: usize| u64::from_le_bytes(head[8 * i..8 * i + 8].try_into().unwrap());
+        let (to, sectors, flags) = (field(0) * SECTOR, field(1), field(2));
+        assert!(flags < 4, "a discard at {at}, which nobody has asked for");
+        let len = sectors * SECTOR;
+        at += SECTOR;
+        out.push(Entry { end: at + len, at, to, len, is_flush: flags & 1 != 0 });
+        at += len;
+    }
+    out
+}
