@@ -350,6 +350,7 @@ mod tests {
         "standalone",
         "edge",
         "cloud",
+        "broker",
         "check",
         "provision",
         "migrate",
