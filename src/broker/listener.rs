@@ -51,14 +51,14 @@ impl Listeners {
         let plain = BoundListener::bind("Pulsar", "broker.listen", settings.listen).map_err(unavailable)?;
         let Some(address) = settings.tls_listen else { return Ok(Self { plain, secure: None }) };
         let files = Tls {
-            certificate_file: settings.cert_file.clone(),
+            certificate_file: settings.certificate_file.clone(),
             key_file: settings.key_file.clone(),
             client_ca_file: settings.client_ca_file.clone(),
             client_certificates: ClientCertificates::Optional,
             ..Tls::default()
         };
         let tls = ServerTls::load(files, clock).map_err(|e| {
-            let text = e.to_string().replace("tls.certificate_file", "broker.cert_file");
+            let text = e.to_string().replace("tls.certificate_file", "broker.certificate_file");
             setup(text.replace("tls.key_file", "broker.key_file").replace("tls.client_ca", "broker.client_ca"))
         })?;
         let listener = BoundListener::bind("Pulsar with TLS", "broker.tls_listen", address).map_err(unavailable)?;

@@ -88,12 +88,12 @@ section! {
         /// Address and port for Pulsar clients and the admin API, without TLS. An address that other machines can
         /// reach requires `secret_file`.
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 6650)), key(Address);
-        /// Address and port for the same with TLS. Requires `cert_file` and `key_file`.
+        /// Address and port for the same with TLS. Requires `certificate_file` and `key_file`.
         tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:6651\"");
         /// PEM file with the broker's certificate, followed by any intermediate certificates. `tidegate keys server`
         /// can create one.
-        cert_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.pem\"");
-        /// PEM file with the unencrypted private key for `cert_file`.
+        certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.pem\"");
+        /// PEM file with the unencrypted private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.key\"");
         /// PEM file with the CA certificates used to verify client certificates. A client with such a certificate
         /// needs no token, and the certificate's common name is its role.

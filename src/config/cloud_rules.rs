@@ -102,9 +102,8 @@ fn exposure(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
 
 /// Checks that the embedded broker has a certificate for TLS, and is not open to other machines.
 fn broker(broker: &Broker, reader: &mut ConfigReader<'_>) {
-    if broker.tls_listen.is_some() && (broker.cert_file.is_none() || broker.key_file.is_none()) {
-        let text =
-            "needs a certificate; set broker.cert_file and broker.key_file, which \"tidegate keys server\" creates";
+    if broker.tls_listen.is_some() && (broker.certificate_file.is_none() || broker.key_file.is_none()) {
+        let text = "needs a certificate; set broker.certificate_file and broker.key_file, which \"tidegate keys server\" creates";
         reader.error(KeyPath::of::<Broker>("tls_listen"), text);
     }
     for (key, address) in [("listen", Some(broker.listen)), ("tls_listen", broker.tls_listen)] {

@@ -29,7 +29,7 @@ fn a_gateway_with_tls_and_a_token_delivers_and_is_managed_and_other_tokens_are_r
     let cloud = format!(
         "[pulsar]\nservice = \"embedded\"\n[[sink]]\nkind = \"files\"\ndir = \"{dir}/events\"\n\
          [broker]\nlisten = \"127.0.0.1:{plain}\"\ntls_listen = \"0.0.0.0:{tls}\"\ndir = \"{dir}/broker\"\n\
-         cert_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n\
+         certificate_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n\
          [control]\ncontroller_key = \"{dir}/controller.key\"\nartifact_keys = [\"{artifact}\"]\n"
     );
     let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", temporary.path(), &cloud);

@@ -149,7 +149,7 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
     let named = [
         ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
         ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
-        ConfiguredFile::of("broker.cert_file", config.broker.cert_file.as_ref(), false),
+        ConfiguredFile::of("broker.certificate_file", config.broker.certificate_file.as_ref(), false),
         ConfiguredFile::of("broker.key_file", config.broker.key_file.as_ref(), true),
         ConfiguredFile::of("broker.secret_file", config.broker.secret_file.as_ref(), true),
         ConfiguredFile::of("tls.certificate_file", config.tls.certificate_file.as_ref(), false),

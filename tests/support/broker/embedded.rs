@@ -91,7 +91,7 @@ fn keys(dir: &Path, ports: Ports, options: &Options) -> Table {
     }
     if let Some([certificate, key, _]) = &options.tls {
         set("tls_listen", format!("127.0.0.1:{}", ports.tls_service).into());
-        set("cert_file", path(certificate));
+        set("certificate_file", path(certificate));
         set("key_file", path(key));
     }
     for line in &options.conf {
