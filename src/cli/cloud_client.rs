@@ -92,8 +92,8 @@ pub fn error_text(error: &ureq::Error, url: &str) -> String {
 
 pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
     CliError::temporary(format!(
-        "cannot reach the cloud at {cloud}: {reason}; check that `tidegate cloud` is running and that --cloud or \
-         --config is correct"
+        "cannot reach the cloud at {cloud}: {reason}; check that `tidegate standalone` or `tidegate cloud` is \
+         running and that --cloud or --config is correct"
     ))
 }
 

@@ -332,7 +332,8 @@ impl DevicesFileArgs {
         }
         let file = super::standalone_files::given_or_found(self.config.as_deref(), tidegate_config::Mode::Edge);
         let file = file.as_deref();
-        let (config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
+        let (config, warnings) = EdgeConfig::load(file, &service_env(file))
+            .map_err(|e| super::load_error(file, tidegate_config::Mode::Edge, e))?;
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {
             CliError::usage(

@@ -3,12 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{CliError, print_warnings, service_env, standalone_files};
+use super::{CliError, load_error, print_warnings, service_env, standalone_files};
 use tidegate_config::secret::Secret;
 use tidegate_config::{CloudConfig, Mode};
-
-/// Lifetime of the token that a command creates for itself. It covers the longest command, a migration.
-const COMMAND_TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 
 /// Loads the cloud configuration for a command that connects to the broker, be it Pulsar or the embedded one.
 pub fn load_cloud_config(given: Option<&Path>) -> Result<CloudConfig, CliError> {
@@ -17,25 +14,24 @@ pub fn load_cloud_config(given: Option<&Path>) -> Result<CloudConfig, CliError> 
     if let Some(file) = &file {
         env = standalone_files::env_for(file, env);
     }
-    let (mut config, warnings) = CloudConfig::load(file.as_deref(), &env).map_err(CliError::usage)?;
+    let loaded = CloudConfig::load(file.as_deref(), &env);
+    let (mut config, warnings) = loaded.map_err(|e| load_error(file.as_deref(), Mode::Cloud, e))?;
     print_warnings(&warnings);
-    authorize_command(&mut config)?;
+    authorize(&mut config)?;
     Ok(config)
 }
 
-pub fn authorize_command(config: &mut CloudConfig) -> Result<(), CliError> {
-    authorize(config, Some(COMMAND_TOKEN_LIFETIME))
-}
-
 /// Sets `pulsar.token` to a superuser's token, if the embedded broker requires a token and none is configured.
-pub fn authorize(config: &mut CloudConfig, lifetime: Option<Duration>) -> Result<(), CliError> {
+///
+/// The token never expires. It is only kept in memory, and only sent to the broker on this machine.
+pub fn authorize(config: &mut CloudConfig) -> Result<(), CliError> {
     let has_token = config.pulsar.token.is_some() || config.pulsar.token_file.is_some();
     if !config.is_embedded || config.broker.secret_file.is_none() || has_token {
         return Ok(());
     }
     let missing = || CliError::usage("broker.superusers is empty; list a role for Tidegate itself, such as \"admin\"");
     let role = config.broker.superusers.first().ok_or_else(missing)?;
-    config.pulsar.token = Some(Secret::new(token(config, role, lifetime)?));
+    config.pulsar.token = Some(Secret::new(token(config, role, None)?));
     Ok(())
 }
 

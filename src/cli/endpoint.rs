@@ -26,9 +26,9 @@ struct LocalProcess {
 
 impl LocalProcess {
     fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
-        let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| match errors.problems() {
-            [first, ..] => first.to_string(),
-            [] => errors.to_string(),
+        let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| {
+            let first = errors.problems().first().map_or_else(|| errors.to_string(), ToString::to_string);
+            super::load_error(file, mode, first).message
         })?;
         Ok(match loaded {
             LoadedConfig::Edge(local) => {

@@ -320,6 +320,20 @@ fn service_env(config: Option<&Path>) -> Env {
     env
 }
 
+/// Returns `error`, unless `file` is for the other mode. Its errors would then advise removing correct sections.
+fn load_error(file: Option<&Path>, mode: tidegate_config::Mode, error: impl std::fmt::Display) -> CliError {
+    use tidegate_config::Mode;
+    use tidegate_config::mode::{self, LoadedConfig};
+
+    let Some(file) = file.filter(|file| file.is_file()) else { return CliError::usage(error) };
+    let (has, needs) = match (mode::load(file, None, &Env::of_process()), mode) {
+        (Ok(Some((LoadedConfig::Edge(_), _))), Mode::Cloud) => ("a gateway", "cloud.toml"),
+        (Ok(Some((LoadedConfig::Cloud(_), _))), Mode::Edge) => ("the cloud", "edge.toml"),
+        _ => return CliError::usage(error),
+    };
+    CliError::usage(format!("{} configures {has}; this command needs {needs} as --config", file.display()))
+}
+
 /// When run as root, accesses files as the owner of `data_dir` until the guard is dropped.
 fn act_as_service(data_dir: &Path) -> Result<UserGuard, CliError> {
     let dir = data_dir.display();

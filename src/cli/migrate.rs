@@ -44,7 +44,7 @@ const RECORD_BYTES_MAX: u64 = 8 << 20;
 #[derive(Args, Clone, Debug)]
 pub struct MigrateArgs {
     /// Service URL of the Pulsar cluster, pulsar:// or pulsar+ssl://
-    #[arg(long, value_name = "URL", value_parser = |url: &str| Address::parse(url))]
+    #[arg(long, value_name = "URL", value_parser = service_url)]
     to: Address,
     /// URL of its admin API [default: the same host, with http on port 8080 or https on port 8443]
     #[arg(long, value_name = "URL")]
@@ -61,6 +61,11 @@ pub struct MigrateArgs {
     /// Cloud configuration file with pulsar.service = "embedded" [default: that of `tidegate standalone`]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
+}
+
+fn service_url(url: &str) -> Result<Address, String> {
+    let remedy = "pass pulsar://host:6650 or pulsar+ssl://host:6651 with --to, and an http:// URL with --admin";
+    Address::parse(url).map_err(|e| format!("{}; {remedy}", e.to_string().split("; ").next().unwrap_or_default()))
 }
 
 /// The content of [`tidegate_broker::MIGRATED_FILE`].
@@ -261,11 +266,14 @@ impl Record {
 
 impl From<MigrateError> for CliError {
     fn from(e: MigrateError) -> Self {
+        // The target is set by options, not by configuration keys.
+        let options = [("uplink.pulsar", "--to"), ("`admin`", "--admin"), ("pulsar.ca_file", "--ca-file")];
+        let text = options.iter().fold(e.to_string(), |text, (key, option)| text.replace(key, option));
         match &e {
-            MigrateError::OtherData { .. } | MigrateError::TooLarge { .. } => Self::usage(e),
-            MigrateError::Topic(topic) if topic.is_forbidden() => Self::usage(e),
-            MigrateError::Admin(admin) if admin.class() != ErrorClass::Retry => Self::usage(e),
-            _ => Self::temporary(e),
+            MigrateError::OtherData { .. } | MigrateError::TooLarge { .. } => Self::usage(text),
+            MigrateError::Topic(topic) if topic.is_forbidden() => Self::usage(text),
+            MigrateError::Admin(admin) if admin.class() != ErrorClass::Retry => Self::usage(text),
+            _ => Self::temporary(text),
         }
     }
 }

@@ -63,8 +63,8 @@ impl DataDirArgs {
 
     /// Returns the file that `--config` names. Without it and `--data-dir`, a standalone in this directory is meant.
     fn file(&self) -> Option<PathBuf> {
-        let standalone = || standalone_files::find(Mode::Edge).filter(|_| self.data_dir.is_none());
-        self.config.config.clone().or_else(standalone)
+        let given = self.config.config.as_deref();
+        standalone_files::given_or_found(given, Mode::Edge).filter(|_| given.is_some() || self.data_dir.is_none())
     }
 
     /// Loads the gateway's configuration for a status command. Without `--config`, falls back to the installed file
@@ -75,7 +75,8 @@ impl DataDirArgs {
     }
 
     fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
-        let (mut config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
+        let (mut config, warnings) =
+            EdgeConfig::load(file, &service_env(file)).map_err(|e| super::load_error(file, Mode::Edge, e))?;
         print_warnings(&warnings);
         if let Some(dir) = &self.data_dir {
             config.node.data_dir.clone_from(dir);

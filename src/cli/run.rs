@@ -74,7 +74,7 @@ pub fn config_error(errors: ConfigErrors) -> CliError {
 #[cfg(feature = "cloud")]
 pub fn cloud(args: &super::ConfigArgs) -> Result<(), CliError> {
     let mut config = load_and_start_logs(args)?;
-    embedded::authorize(&mut config, None)?;
+    embedded::authorize(&mut config)?;
     super::server::run(&config)
 }
 

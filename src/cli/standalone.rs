@@ -15,7 +15,7 @@ use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavai
 use tidegate_common::sys::service::Service;
 use tidegate_config::cloud::Sink;
 use tidegate_config::log::Log;
-use tidegate_config::{CloudConfig, EdgeConfig, Env, LocalConfig, Mode, local_url};
+use tidegate_config::{CONFIG_DIR, CloudConfig, EdgeConfig, Env, LocalConfig, Mode, local_url};
 use tidegate_edge::app::{ConfigInput, PreparedGateway};
 
 pub const AFTER: &str = "\
@@ -84,14 +84,16 @@ struct Setup {
 impl Setup {
     fn load(args: &StandaloneArgs) -> Result<Self, CliError> {
         let dir = standalone_files::default_data_dir();
-        let edge_file = given_or_created(args.edge_config.as_deref(), &dir, Mode::Edge, || first_edge_toml(&dir))?;
+        let sibling = || standalone_files::sibling(args.cloud_config.as_deref()?, Mode::Edge);
+        let given = args.edge_config.clone().or_else(sibling);
+        let edge_file = given_or_created(given.as_deref(), &dir, Mode::Edge, first_edge_toml)?;
         let (edge, _) = EdgeConfig::load(Some(&edge_file), &Env::of_process()).map_err(config_error)?;
         let dir = &edge.node.data_dir;
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
         let env = Env::of_process().for_standalone_cloud();
         let (mut cloud, mut warnings) = CloudConfig::load(Some(&cloud_file), &env).map_err(config_error)?;
-        embedded::authorize(&mut cloud, None)?;
+        embedded::authorize(&mut cloud)?;
         if let Some(lane) = edge.lanes.iter().find(|lane| cloud.lanes.iter().all(|known| known.name != lane.name)) {
             let (lane, file) = (&lane.name, cloud_file.display());
             return Err(CliError::usage(format!(
@@ -141,35 +143,30 @@ fn given_or_created(
     Ok(file)
 }
 
-fn first_edge_toml(data_dir: &Path) -> String {
+fn first_edge_toml() -> String {
     // The name is written down, because the audit needs it to stay the same when the host is renamed.
     let id = EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.node.id);
     format!(
         "# The gateway of \"tidegate standalone\". Tidegate's config/edge.toml explains every key.\n\
-         # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\n\
-         [node]\nid = \"{id}\"\ndata_dir = {}\n\n\
+         # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\
+         # {CONFIG_DIR} is the directory of this file.\n\n\
+         [node]\nid = \"{id}\"\ndata_dir = \"{CONFIG_DIR}\"\n\n\
          [http]\n#listen = \"127.0.0.1:8800\"\nmax_connections = 4096\n\n\
          [mqtt]\n#listen = \"127.0.0.1:1883\"\nmax_connections = 4096\n\n\
-         [log]\nlevel = \"warn\"\n",
-        toml_path(data_dir)
+         [log]\nlevel = \"warn\"\n"
     )
 }
 
 fn first_cloud_toml(edge: &EdgeConfig) -> String {
-    let [broker, events, cloud] = ["broker", "events", "cloud"].map(|name| toml_path(&edge.node.data_dir.join(name)));
     let lanes: String = edge.lanes.iter().flat_map(|lane| ["[[lane]]\nname = \"", &lane.name, "\"\n\n"]).collect();
     format!(
         "# The broker, storage and console of \"tidegate standalone\". Tidegate's config/cloud.toml explains every key.\n\n\
          [pulsar]\nservice = \"embedded\"\n\n\
-         [broker]\n#listen = \"127.0.0.1:6650\"\ndir = {broker}\n\n\
+         [broker]\n#listen = \"127.0.0.1:6650\"\ndir = \"{CONFIG_DIR}/broker\"\n\n\
          [http]\n#listen = \"127.0.0.1:8900\"\n\n\
-         {lanes}[[sink]]\nkind = \"files\"\ndir = {events}\n\n\
-         [models]\ndir = {cloud}\n"
+         {lanes}[[sink]]\nkind = \"files\"\ndir = \"{CONFIG_DIR}/events\"\n\n\
+         [models]\ndir = \"{CONFIG_DIR}/cloud\"\n"
     )
-}
-
-fn toml_path(path: &Path) -> toml::Value {
-    path.to_string_lossy().as_ref().into()
 }
 
 /// Lists the data directory, and the directories with events that are outside of it.

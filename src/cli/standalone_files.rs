@@ -1,12 +1,16 @@
 //! Finds the configuration files that `tidegate standalone` keeps in its data directory, so that the other commands
-//! work from the same directory without `--config`.
+//! work from the same directory without `--config`, and elsewhere with either file.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::embedded;
+use tidegate_common::sys::files;
 use tidegate_config::edge::Node;
-use tidegate_config::{CloudConfig, ConfigErrors, Env, LocalConfig, Mode};
+use tidegate_config::{CONFIG_DIR, CloudConfig, ConfigErrors, Env, LocalConfig, Mode};
+
+/// How much of `edge.toml` is searched for `node.data_dir`. No configuration file may be larger.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the data directory that applies before any file is read.
 pub fn default_data_dir() -> PathBuf {
@@ -24,28 +28,51 @@ pub fn path(data_dir: &Path, mode: Mode) -> PathBuf {
 /// Returns the standalone's file for `mode`. Another user's file is ignored, because it decides where tokens are sent.
 pub fn find(mode: Mode) -> Option<PathBuf> {
     let file = path(&default_data_dir(), mode);
-    let owner = file.symlink_metadata().ok()?.uid();
-    (owner == rustix::process::geteuid().as_raw()).then_some(file)
+    (owner(&file)? == rustix::process::geteuid().as_raw()).then_some(file)
 }
 
-/// Returns `given`, or else the standalone's file for `mode`.
+fn owner(file: &Path) -> Option<u32> {
+    Some(file.symlink_metadata().ok()?.uid())
+}
+
+/// If `file` is one of a standalone's two files, returns the one for `mode`. Both must have the same owner.
+pub fn sibling(file: &Path, mode: Mode) -> Option<PathBuf> {
+    let dir = file.parent()?;
+    let is_found = |own: PathBuf| own.canonicalize().is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own));
+    let is_own = |of| file == path(dir, of) && (find(of).is_some_and(is_found) || is_data_dir(dir));
+    let wanted = path(dir, mode);
+    ((is_own(Mode::Edge) || is_own(Mode::Cloud)) && owner(&wanted)? == owner(file)?).then_some(wanted)
+}
+
+/// Returns whether the `edge.toml` in `dir` names that directory as its data directory, as a generated one does.
+fn is_data_dir(dir: &Path) -> bool {
+    let file = path(dir, Mode::Edge);
+    let bytes = file.is_file().then(|| files::read_prefix(&file, FILE_BYTES_MAX).ok()).flatten().unwrap_or_default();
+    let keys = String::from_utf8_lossy(&bytes).parse::<toml::Table>().unwrap_or_default();
+    keys.get("node").and_then(|node| node.get("data_dir")?.as_str()) == Some(CONFIG_DIR)
+}
+
+/// Returns the file for `mode`: `given` or its sibling, or else that of the standalone in this directory.
 pub fn given_or_found(given: Option<&Path>, mode: Mode) -> Option<PathBuf> {
-    given.map(Path::to_owned).or_else(|| find(mode))
+    given.map(|file| sibling(file, mode).unwrap_or_else(|| file.to_owned())).or_else(|| find(mode))
+}
+
+/// Loads the cloud configuration of the standalone that `file` belongs to.
+pub fn cloud_of(file: &Path, env: &Env) -> Option<CloudConfig> {
+    Some(CloudConfig::load(Some(&sibling(file, Mode::Cloud)?), &env.clone().for_standalone_cloud()).ok()?.0)
 }
 
 /// Returns the environment with which `tidegate standalone` reads `file`, or `env` itself if the file is not its own.
 pub fn env_for(file: &Path, env: Env) -> Env {
-    let file = file.canonicalize().ok();
-    let is_of = |mode| file.is_some() && find(mode).and_then(|own| own.canonicalize().ok()) == file;
-    if is_of(Mode::Cloud) {
+    if sibling(file, Mode::Cloud).as_deref() == Some(file) {
         return env.for_standalone_cloud();
     }
     let connected = || {
-        let (mut cloud, _) = CloudConfig::load(Some(&find(Mode::Cloud)?), &env.clone().for_standalone_cloud()).ok()?;
-        embedded::authorize_command(&mut cloud).ok()?;
-        gateway_env(file.as_deref()?, env.clone(), &cloud).ok()
+        let mut cloud = cloud_of(file, &env)?;
+        embedded::authorize(&mut cloud).ok()?;
+        gateway_env(file, env.clone(), &cloud).ok()
     };
-    is_of(Mode::Edge).then(connected).flatten().unwrap_or(env)
+    connected().unwrap_or(env)
 }
 
 /// Adds the variables that make the gateway deliver to the broker of `cloud`, unless `file` or `env` names an uplink.

@@ -13,6 +13,9 @@ use tidegate_common::sys::files;
 /// Maximum size of a configuration file. Real files have a few KiB; the limit protects against a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// At the start of a path, this stands for the directory of the configuration file.
+pub const CONFIG_DIR: &str = "$CONFIG_DIR";
+
 /// Maximum number of syntax errors reported, because later ones usually follow from the first.
 const SYNTAX_ERRORS_MAX: usize = 5;
 
@@ -91,6 +94,13 @@ impl Document {
                 Err(wrong(format!("line {line} is not UTF-8; save the file as UTF-8 text")))
             }
         }
+    }
+
+    /// Replaces [`CONFIG_DIR`] at the start of `path`. Returns `None` if it is not there.
+    pub(super) fn expand_config_dir(&self, path: &str) -> Option<String> {
+        let rest = path.strip_prefix(CONFIG_DIR).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        let dir = self.base.name.as_deref()?.rsplit_once('/').map_or(".", |(dir, _)| dir);
+        Some(if dir.is_empty() && rest.is_empty() { "/".to_owned() } else { format!("{dir}{rest}") })
     }
 
     /// Converts a byte offset into a file name, line and column.

@@ -43,6 +43,7 @@ mod value_types;
 
 pub use changes::Changes;
 pub use cloud::CloudConfig;
+pub use document::CONFIG_DIR;
 pub use edge::EdgeConfig;
 pub use env::Env;
 pub use local_config::LocalConfig;

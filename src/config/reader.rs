@@ -381,7 +381,10 @@ impl<'d> TableReader<'_, 'd> {
             }
             return None;
         };
-        spec.kind.parse_toml(value.get_ref()).map_err(|faults| self.report_value_errors(key, value, faults)).ok()
+        let expanded = value.get_ref().as_str().and_then(|text| self.reader.document.expand_config_dir(text));
+        let expanded = expanded.map(|text| DeValue::String(text.into()));
+        let parsed = spec.kind.parse_toml(expanded.as_ref().unwrap_or(value.get_ref()));
+        parsed.map_err(|faults| self.report_value_errors(key, value, faults)).ok()
     }
 
     fn in_table(&mut self, key: &'static str) -> Option<&'d Spanned<DeValue<'d>>> {

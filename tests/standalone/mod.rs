@@ -213,3 +213,56 @@ fn a_busy_port_and_a_second_instance_are_explained() {
     let (code, output) = site.run("standalone");
     assert!(code == 75 && output.contains("is already running with the data in ./tidegate-data"), "{code}: {output}");
 }
+
+#[test]
+fn a_moved_data_directory_keeps_everything_and_either_file_serves_every_command() {
+    let mut site = Site::new();
+    site.start("standalone");
+    site.post(1);
+    site.wait_audited(1);
+    site.stop("-INT");
+    fs::rename(site.path("tidegate-data"), site.path("moved")).unwrap();
+    site.env.push(("TIDEGATE_NODE_DATA_DIR", site.path("moved").display().to_string()));
+    site.start("standalone");
+    site.env.pop();
+    site.post(2);
+    site.wait_audited(2);
+
+    for file in ["moved/edge.toml", "moved/cloud.toml"] {
+        assert!(site.succeed(&format!("outbox status --config {file}")).contains("running"));
+        assert!(site.succeed(&format!("audit --config {file}")).contains("telemetry"));
+        let (_, doctor) = site.run(&format!("doctor --config {file}"));
+        assert!(doctor.contains("running for 0 h") && doctor.contains("subscriptions are set up"), "{doctor}");
+        assert!(!doctor.contains("no uplink is configured"), "{doctor}");
+    }
+    let options = ["--edge-config moved/edge.toml", "--cloud-config moved/cloud.toml"];
+    for (events, options) in (3..).zip([options[0], options[1], &options.join(" ")]) {
+        site.stop("-INT");
+        site.start(&format!("standalone {options}"));
+        site.post(events);
+        site.wait_audited(events.into());
+    }
+    assert_eq!(read_events(&site.path("moved/events")).unwrap().len(), 5);
+    assert!(!site.path("tidegate-data").exists());
+
+    fs::copy(site.path("moved/edge.toml"), site.path("lone.toml")).unwrap();
+    let (code, output) = site.run("audit --config lone.toml");
+    assert!(code == 64 && output.contains("this command needs cloud.toml"), "{code}: {output}");
+}
+
+#[test]
+fn the_doctor_does_not_blame_the_disk_or_its_own_token_and_names_the_command_to_start() {
+    let mut site = Site::new();
+    fs::write(site.path("secret"), [7; 32]).unwrap();
+    site.env.push(("TIDEGATE_BROKER_SECRET_FILE", "secret".into()));
+    let other_program = TcpListener::bind(("127.0.0.1", site.ports[3])).unwrap();
+    assert_eq!(site.run("standalone").0, 75);
+    drop(other_program);
+    let (_, doctor) = site.run("doctor");
+    for wrong in ["cannot write and sync", "the token expires", "Pulsar is running", "is Pulsar running"] {
+        assert!(!doctor.contains(wrong), "{doctor}");
+    }
+    for output in [doctor, site.run("audit").1, site.run("tail").1] {
+        assert!(output.contains("`tidegate standalone`"), "{output}");
+    }
+}

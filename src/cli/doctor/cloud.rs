@@ -32,7 +32,7 @@ const STEPS_MAX: usize = 5;
 pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
-    if let Err(e) = embedded::authorize_command(&mut config) {
+    if let Err(e) = embedded::authorize(&mut config) {
         let finding = Finding::from_error("pulsar", &e, "the embedded broker cannot verify tokens", "");
         checks.push(Check::blocking("pulsar", move || vec![finding]));
     }

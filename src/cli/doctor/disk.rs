@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use super::finding::Finding;
@@ -145,7 +146,7 @@ struct SyncLatency {
     slowest: Duration,
 }
 
-/// Name prefix of the temporary measurement directory. The process ID follows it.
+/// Name prefix of the temporary measurement directory. The process ID and a number follow it.
 pub const BENCH_DIR_PREFIX: &str = "doctor-";
 
 /// Temporary directory for measuring write latency on the data directory's disk. It is removed on drop.
@@ -159,12 +160,15 @@ impl BenchDir {
             let maker = name
                 .to_str()
                 .and_then(|name| name.strip_prefix(BENCH_DIR_PREFIX))
-                .and_then(|pid| pid.parse::<u32>().ok());
+                .and_then(|pid| pid.split('-').next()?.parse::<u32>().ok());
             if maker.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        let bench = Self(existing_dir.join(format!("{BENCH_DIR_PREFIX}{}", std::process::id())));
+        // Several checks can measure the same directory at once.
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
+        let bench = Self(existing_dir.join(format!("{BENCH_DIR_PREFIX}{}-{number}", std::process::id())));
         fs::create_dir(&bench.0)?;
         Ok(bench)
     }
@@ -227,6 +231,14 @@ fn mib(bytes: u64) -> String {
 mod tests {
     use super::super::finding::Level;
     use super::*;
+
+    #[test]
+    fn two_checks_can_measure_one_directory_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = BenchDir::create(dir.path()).unwrap();
+        drop(BenchDir::create(dir.path()).unwrap());
+        assert!(first.0.exists());
+    }
 
     #[test]
     fn a_directory_to_be_is_measured_above_and_nothing_is_left_behind() {

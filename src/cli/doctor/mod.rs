@@ -43,7 +43,7 @@ pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
 exist, it uses the one whose service is enabled; if neither exists, the defaults. The service's variables are read from
 edge.env or cloud.env in the same directory. Some checks require root. In the directory where you started
-\"tidegate standalone\", it checks both of its parts instead.
+\"tidegate standalone\", or with one of its files, it checks both of its parts instead.
 
   sudo tidegate doctor
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
@@ -87,9 +87,13 @@ impl Report {
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
     let (file, mode) = (args.config.config.as_deref(), args.mode.given());
-    let mut report = examine(&Target::resolve(file, mode));
-    if file.is_none() && mode.is_none() && standalone_files::find(Mode::Cloud).is_some() {
-        let cloud = examine(&Target::resolve(None, Some(Mode::Cloud)));
+    let of_standalone =
+        |mode| file.map_or_else(|| standalone_files::find(mode), |file| standalone_files::sibling(file, mode));
+    let has_both = mode.is_none() && of_standalone(Mode::Cloud).is_some();
+    let edge = of_standalone(Mode::Edge).filter(|_| has_both);
+    let mut report = examine(&Target::resolve(edge.as_deref().or(file), mode));
+    if has_both && (edge.is_some() || file.is_none()) {
+        let cloud = examine(&Target::resolve(file, Some(Mode::Cloud)));
         report.heading += &format!(", and {}", cloud.heading);
         let label = |finding: Finding| Finding { what: format!("cloud: {}", finding.what), ..finding };
         report.findings.extend(cloud.findings.into_iter().map(label));
@@ -115,7 +119,8 @@ pub struct Target {
 impl Target {
     /// Uses the `given` file, or else that of a standalone in this directory, or else the installed one.
     pub fn resolve(given: Option<&Path>, mode: Option<Mode>) -> Self {
-        let named = given.map(|file| (file.to_owned(), None));
+        let sibling = |file| standalone_files::sibling(file, mode?);
+        let named = given.map(|file| (sibling(file).unwrap_or_else(|| file.to_owned()), None));
         let standalone = || Some((standalone_files::find(mode.unwrap_or(Mode::Edge))?, None));
         let (file, other) = named.or_else(standalone).or_else(|| installed::find(Path::new("/"), mode)).unzip();
         let mut env = Env::of_process();
@@ -162,10 +167,23 @@ impl Target {
 
 /// Runs all checks for `target`, each with a timeout.
 pub fn examine(target: &Target) -> Report {
-    let report = run_checks(target);
+    let mut report = run_checks(target);
+    let cloud = target.file.as_deref().and_then(|file| standalone_files::cloud_of(file, &target.env));
+    if let Some(cloud) = cloud.filter(|cloud| cloud.is_embedded) {
+        advise_standalone(&mut report.findings, cloud.broker.listen.port());
+    }
     match target.note() {
         Some(note) => Report { heading: format!("{} ({note})", report.heading), ..report },
         None => report,
+    }
+}
+
+/// Replaces the advice to start Pulsar, for findings about a standalone's own broker at `port`.
+fn advise_standalone(findings: &mut [Finding], port: u16) {
+    for finding in findings.iter_mut().filter(|finding| finding.what.contains(&format!(":{port}"))) {
+        if ["Pulsar is running", "is Pulsar running"].iter().any(|advice| finding.remedy.contains(advice)) {
+            finding.remedy = "start `tidegate standalone`, which runs this broker".to_owned();
+        }
     }
 }
 
