@@ -47,7 +47,8 @@ class Broker:
         flags |= {"events": events, "properties": "false", "delay": options.delay, "pending": options.pending}
         before = self.cpu_seconds()
         command = [options.client, *(f"-{name}={value}" for name, value in flags.items())]
-        result = json.loads(subprocess.check_output(command, timeout=WAIT_SECONDS))
+        # Fewer garbage collections leave more of the processor to the brokers.
+        result = json.loads(subprocess.check_output(command, env={"GOGC": "800"} | os.environ, timeout=WAIT_SECONDS))
         return result | {"broker_cpu_us": (self.cpu_seconds() - before) * 1e6 / result["events"]}
 
     def turn(self, size, rate=0):
