@@ -50,7 +50,7 @@ pub struct Broker {
     /// One permit per byte.
     pub publish_memory: Arc<Semaphore>,
     pub receive_memory: Semaphore,
-    /// Each role's share of `receive_memory`. Only whoever signs tokens or certificates can add a role.
+    /// Each role's share of `receive_memory`. The map stays small, because only operators can create roles.
     receive_shares: Mutex<HashMap<String, Arc<Semaphore>>>,
     /// Deleted topics whose files still exist.
     pub trash: Mutex<Vec<Arc<Topic>>>,
@@ -279,7 +279,7 @@ impl Broker {
             changes.extend(topic.delete());
             topics.remove(topic.name.path());
         }
-        // Without the files, only the catalog knows which ledger IDs were used.
+        // Save the next ledger ID, so that the IDs of the deleted files are never reused.
         changes.push(Kind::NextLedger.of("").set(&self.store.next_ledger.load(SeqCst)));
         self.store.catalog.change(changes);
         lock(&self.trash).extend(doomed);

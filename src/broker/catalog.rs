@@ -22,7 +22,7 @@ use tidegate_storage::persisted::{self, JournaledState, PersistentState};
 /// Size in bytes at which nothing new may be created. It is enough for about 100,000 topics with a subscription each.
 const BYTES_MAX: u64 = 32 << 20;
 
-/// A role may add as much to the catalog as it leaves free.
+/// A role may use at most as much of the catalog as remains free.
 const SHARE: FairShare = FairShare(1);
 
 /// Estimated size of the row of a topic, subscription or schema, without its name or the schema itself.
@@ -190,7 +190,7 @@ impl Catalog {
 
     /// Applies `changes` at once. A crash keeps all or none of them, and [`Self::settle`] makes them durable.
     pub fn change(&self, changes: Vec<Change>) {
-        // A journal that rejects the record is rewritten from memory, and `settle` fails until then.
+        // If the append fails, the journal is later rewritten from memory. Until then, `settle` returns an error.
         let _ = self.0.change(|table, _| (table.apply(&changes), vec![changes]));
     }
 

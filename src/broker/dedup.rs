@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::entry::Offset;
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 
-/// Maximum number of producer names that a topic remembers. Beyond it, the tenth that wrote longest ago is forgotten.
+/// Maximum number of producer names that a topic remembers. Beyond it, the least recent 10% are forgotten.
 pub const PRODUCERS_MAX: usize = 30_000;
 
 #[derive(Debug, Default, PartialEq, Eq)]

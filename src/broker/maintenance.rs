@@ -68,7 +68,7 @@ async fn retain(broker: &Broker) {
     }
 }
 
-/// Deletes the oldest segment that may go for space, and returns whether there was one.
+/// Deletes the oldest eligible segment to free disk space, and returns whether there was one.
 async fn reclaim(broker: &Broker) -> bool {
     let topics = broker.topics("").into_iter();
     let mut candidates: Vec<_> = topics.filter_map(|topic| Some((topic.trimmable(Trim::ForSpace)?, topic))).collect();

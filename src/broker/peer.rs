@@ -129,7 +129,7 @@ impl Peer {
     }
 }
 
-/// The way to the client of one producer or consumer.
+/// Identifies a producer or consumer on its client's connection.
 #[derive(Clone)]
 pub struct Link {
     pub peer: Arc<Peer>,

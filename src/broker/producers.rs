@@ -7,7 +7,7 @@ use pulsar::message::proto::{ProducerAccessMode, ServerError};
 
 use crate::refusal::Refusal;
 
-/// An open producer. `L` leads to its client.
+/// An open producer. `L` identifies its connection.
 #[derive(Clone, Debug)]
 pub struct Producer<L> {
     /// A number that no other producer or consumer of this process has.

@@ -18,7 +18,7 @@ use tidegate_common::sys::{files, tasks};
 /// Size at which a segment is full, in bytes. A topic's last segment is read when the topic is first used.
 const SEGMENT_BYTES_MAX: u64 = 32 << 20;
 
-/// Maximum of the disk space that stays free for the catalog, so that acknowledgments are saved on a full disk.
+/// Upper limit of the disk space reserved for the catalog, so that acknowledgments can be saved on a full disk.
 const FREE_BYTES_MAX: u64 = 256 << 20;
 
 pub struct Store {
@@ -135,7 +135,7 @@ impl Space {
     }
 }
 
-/// Converts a size, leaving room for sums.
+/// Converts a size to `i64`, capped so that sums cannot overflow.
 fn signed(bytes: u64) -> i64 {
     bytes.min(1 << 60).cast_signed()
 }

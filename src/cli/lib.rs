@@ -320,7 +320,7 @@ fn service_env(config: Option<&Path>) -> Env {
     env
 }
 
-/// Returns `error`, unless `file` is for the other mode. Its errors would then advise removing correct sections.
+/// Returns `error`, or a clearer one if `file` is an `edge.toml` given as `cloud.toml`, or the reverse.
 fn load_error(file: Option<&Path>, mode: tidegate_config::Mode, error: impl std::fmt::Display) -> CliError {
     use tidegate_config::Mode;
     use tidegate_config::mode::{self, LoadedConfig};

@@ -101,7 +101,7 @@ impl Setup {
                  [[lane]] with name = {lane:?} to that file"
             )));
         }
-        // A process has one span exporter, and the gateway's also starts traces.
+        // A process has only one span exporter. Prefer the gateway's, which also starts new traces.
         cloud.trace.otlp.take_if(|_| edge.trace.otlp.is_some());
         let (file, broker) = (edge_file.clone(), cloud.clone());
         let reload =

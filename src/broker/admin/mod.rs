@@ -29,7 +29,7 @@ use tidegate_common::security::cross_site::{Audience, RequestSource};
 /// Maximum size of a request's head, and of its body, in bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// An error response. Like Pulsar's, it has a `reason` unless the path or the token is wrong altogether.
+/// An error response with an optional `reason`. As in Pulsar, an unknown path or an invalid token gets none.
 pub struct AdminError(StatusCode, Option<String>);
 
 impl AdminError {
@@ -120,7 +120,7 @@ async fn handle(broker: &Broker, client: &Client, request: Request<Incoming>) ->
     };
     let call = Call { broker, method: head.method.as_str(), query: head.uri.query().unwrap_or_default(), body: &body };
     let outcome = route(&call, &parts).await;
-    // Also after "already exists", which may answer the retry of a request that could not be saved.
+    // Sync even after "already exists": an earlier request may have made the change, but failed to save it.
     if call.method != "GET" {
         broker.store.catalog.settle().await?;
     }

@@ -15,7 +15,7 @@ use crate::store::lock;
 use crate::topic::Action;
 use tidegate_pulsar::provision::observe::{Policies, Tenant};
 
-/// The policies that have a path of their own, with their field in a namespace's policies.
+/// Policies that have their own URL path, and the matching field in a namespace's policies.
 const POLICIES: [(&str, &str); 5] = [
     ("deduplication", "deduplicationEnabled"),
     ("retention", "retention_policies"),
@@ -112,7 +112,7 @@ fn save(call: &Call<'_>, name: &str, mut policies: Map<String, Value>) -> Outcom
     Ok(Value::Null)
 }
 
-/// Lists, grants or revokes permissions on the last of `paths`. The list includes those on the other paths.
+/// Lists, grants or revokes permissions on the last of `paths`. A listing also includes the other paths.
 pub(super) fn permissions(call: &Call<'_>, paths: &[&str], role: &[&str]) -> Outcome {
     let catalog = &call.broker.store.catalog;
     let (path, role) = match (call.method, paths.last(), role) {

@@ -215,7 +215,7 @@ fn apply_ack(subscription: &mut Subscription<Link>, log: &Log, ack: &CommandAck)
     }
     for id in ack.message_id.iter().filter(|id| id.ack_set.len() <= ACK_WORDS_MAX) {
         let offset = log.offset(id);
-        // Clients acknowledge the entry before a partly read batch, and before a ledger's first entry that is -1.
+        // For a partly read batch, clients acknowledge the previous entry. At the start of a ledger, its ID is -1.
         let before =
             offset.or_else(|| log.offset(&MessageIdData { entry_id: id.entry_id.wrapping_add(1), ..id.clone() }));
         if let Some(end) = before.filter(|_| is_cumulative) {

@@ -41,7 +41,7 @@ impl Session<'_> {
         }
         let scheme = if self.client.is_tls { "pulsar+ssl://" } else { "pulsar://" };
         let advertised = self.broker.settings.advertise.clone().filter(|url| url.starts_with(scheme));
-        // The broker cannot know under which name the client reached it. Posing as a proxy keeps the client there.
+        // The broker does not know its public address. If it answers as a proxy, the client keeps the address it used.
         response.proxy_through_service_url = Some(advertised.is_none());
         let url = advertised.unwrap_or_else(|| format!("{scheme}{}", self.client.local));
         response.broker_service_url_tls = self.client.is_tls.then(|| url.clone());

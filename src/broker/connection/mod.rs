@@ -41,14 +41,14 @@ const PROTOCOL_VERSION: i32 = 19;
 /// Maximum size of the first frame, which arrives before the client is authenticated.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
 
-/// Size of the unanswered requests at which a connection is not read any more, and the least that each one counts.
+/// Reading pauses when unanswered requests reach this many bytes. Each counts as at least [`REQUEST_BYTES_MIN`].
 const WAITING_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MIN: usize = 1 << 10;
 
 /// Time in which a client must replace its expired token.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval at which a connection that is not being read looks whether its output has been written.
+/// Interval at which a paused connection checks whether it can read again.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
@@ -116,7 +116,7 @@ async fn read(
     let (mut keep_alive, mut requests) = (KeepAlive::new(Instant::now()), FuturesUnordered::new());
     let mut waiting_bytes = 0;
     loop {
-        // Entries alone never fill the output this far. A client that does not read its responses does.
+        // The output only reaches this size if the client does not read its responses.
         let has_capacity =
             |waiting: usize| waiting < WAITING_BYTES_MAX && peer.queued_bytes() < OUTPUT_BYTES_MAX + frame_max;
         let mut needs_bytes = false;

@@ -41,7 +41,7 @@ impl Session<'_> {
         };
         check_length("producer", &name)?;
         let topic = self.authorize(&command.topic, &[Action::Produce])?;
-        // Unlike in Pulsar, because any gateway could otherwise shut all others out of a lane.
+        // Pulsar has no such check. Without it, any gateway could lock all others out of a lane.
         if command.producer_access_mode() != ProducerAccessMode::Shared {
             self.broker.authorize(&self.peer.role, &topic, &[Action::Consume]).map_err(|refusal| {
                 Refusal::new(refusal.code, format!("{}, which exclusive access requires", refusal.message))
@@ -50,7 +50,7 @@ impl Session<'_> {
         let topic = self.broker.open_topic(&self.peer.role, &topic, true).await?;
         let schema_version = self.register_schema(&topic.name, command.schema.as_ref()).await?;
         self.create_initial_subscription(&topic, command.initial_subscription_name()).await?;
-        // If a full disk is why the catalog fails, say that.
+        // If the disk is full, report that instead of the catalog's error.
         topic.settle().await.map_err(|e| self.broker.store.space.check_for_producer(0).err().unwrap_or(e))?;
         let holder = topic.lock().producers.named(&name).map(|producer| producer.link.peer.clone());
         if let Some(holder) = holder.filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {

@@ -23,7 +23,7 @@ use crate::topic::{Action, Topic};
 /// Maximum number of producers, and of consumers, on one connection.
 const SLOTS_MAX: usize = 10_000;
 
-/// The rest of a request that has to wait.
+/// The future that completes a request, if the request has to wait.
 pub type Later<'s> = Option<BoxFuture<'s, ()>>;
 
 pub struct Session<'c> {

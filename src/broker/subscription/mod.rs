@@ -28,7 +28,7 @@ const HANDOVER_TICKS: u8 = 2;
 /// Maximum number of partly acknowledged batches that are remembered. Others are delivered again whole.
 const PARTIAL_BATCHES_MAX: usize = 10_000;
 
-/// The way to a consumer's client.
+/// Sends entries and notifications to a consumer's client.
 pub trait Outlet {
     /// Returns whether the client's connection can take another entry now.
     fn has_room(&self) -> bool;
@@ -238,7 +238,7 @@ impl<L: Outlet> Subscription<L> {
         (self.window, self.is_moving) = (window, true);
     }
 
-    /// Ends pauses, and frees the memory of a subscription that stands still. Call it about twice a second.
+    /// Ends failover pauses, and frees the memory of an idle subscription. Call it about twice a second.
     pub fn tick(&mut self) {
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
         if !std::mem::take(&mut self.is_moving) {

@@ -41,7 +41,7 @@ pub struct Subscriber {
     pub is_durable: bool,
     is_reading: bool,
     linger_ticks: u32,
-    /// The highest key of the consumers that know that the terminated topic has ended.
+    /// Consumers up to this key have been told that the topic is terminated.
     told_end: u64,
 }
 
@@ -121,7 +121,7 @@ impl Topic {
         Some(consumer.link.peer.clone())
     }
 
-    /// Runs `work` on the subscription of the consumer `key`, and then sends the entries that have become possible.
+    /// Runs `work` on the subscription of the consumer `key`, and then sends any entries that are now deliverable.
     pub fn with_consumer<T>(
         self: &Arc<Self>,
         name: &str,
@@ -174,7 +174,7 @@ impl Topic {
         Ok(())
     }
 
-    /// Moves a subscription. Its consumers are closed, because they drop their prefetched entries only then.
+    /// Moves a subscription's cursor. Closes its consumers, so that they discard their prefetched entries.
     pub fn seek(&self, name: &str, offset: Offset) -> Result<(), Refusal> {
         let state = &mut *self.lock_existing()?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;

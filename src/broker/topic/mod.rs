@@ -62,7 +62,7 @@ pub struct Topic {
     loaded: OnceCell<()>,
     /// Held while the topic's files are written or deleted, before `state`.
     files: Mutex<()>,
-    /// Number of catalog changes that clients must not rely on before they are durable, and how many of them are.
+    /// Number of this topic's catalog changes. `settled` counts those that are on disk.
     changes: AtomicU64,
     settled: AtomicU64,
     /// Notified when a producer leaves, for those that wait for exclusive access.
@@ -179,7 +179,7 @@ impl Topic {
         has_consumers || state.producers.iter().next().is_some()
     }
 
-    /// Closes the producers and consumers that `goes` selects. Their clients open them again.
+    /// Closes the producers and consumers that match the predicate. Their clients then reopen them.
     pub fn disconnect(self: &Arc<Self>, goes: impl Fn(&Peer, Action) -> bool) {
         let state = &mut *self.lock();
         self.close_producers(state, |link| goes(&link.peer, Action::Produce));

@@ -155,7 +155,7 @@ impl Topic {
         Ok(Work::Store(send, entry))
     }
 
-    /// Returns the disk space that this topic leaves to others. Lanes are partitioned, and their backlog must not stop
+    /// Returns the disk space that this topic must leave free. Lanes are partitioned, and their backlog must not stop
     /// commands and rollouts, whose topics are not.
     fn spare_bytes(&self) -> u64 {
         if self.name.index() < 0 { 0 } else { self.store.space.segment_bytes() / 2 }

@@ -28,7 +28,7 @@ pub enum Trim {
 }
 
 impl State {
-    /// Returns whether the oldest segment may go. Until the topic is loaded, `true` means that it is worth a look.
+    /// Returns whether the oldest segment may be deleted. For a topic that is not loaded, `true` means "maybe".
     fn may_trim(&self, why: Trim, is_loaded: bool, now_ms: u64) -> bool {
         let Some(oldest) = self.log.segments.first() else { return false };
         let (end, is_last) = (self.log.end_of(0), self.log.segments.len() == 1);
@@ -63,7 +63,7 @@ impl Topic {
         state.may_trim(why, self.loaded.initialized(), now_ms).then_some(oldest.modified_ms)
     }
 
-    /// Deletes the oldest segment if it may go, and returns whether it did.
+    /// Deletes the oldest segment if that is allowed, and returns whether it did.
     pub async fn trim(self: &Arc<Self>, why: Trim) -> Result<bool, Refusal> {
         if self.trimmable(why).is_none() {
             return Ok(false);
@@ -77,7 +77,7 @@ impl Topic {
         let now_ms = self.store.clock.unix_ms_or_zero();
         let holds_snapshot = |state: &State| state.log.segments[0].ledger >= state.log.snapshot_ledger;
         let mut state = self.lock();
-        // A newer segment must carry the deduplication state and the highest ledger ID before this one goes.
+        // First save the deduplication state and the highest ledger ID in a newer segment.
         let needs_snapshot = state.may_trim(why, true, now_ms) && holds_snapshot(&state);
         state.needs_snapshot |= needs_snapshot;
         drop(state);

@@ -60,7 +60,7 @@ pub struct SourceTopics {
     pub left_out: Vec<String>,
 }
 
-/// Its methods block, so they must not be called on a thread of the runtime.
+/// A migration between two brokers. Its methods block, so do not call them from async code.
 pub struct Migration {
     /// The configuration of the cloud, with the source in `[pulsar]`.
     config: CloudConfig,

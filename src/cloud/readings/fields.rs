@@ -16,7 +16,7 @@ pub const FIELDS_MAX: usize = 24;
 /// Maximum number of points per field, which is one for every two pixels of a chart on a phone.
 pub const POINTS_MAX: usize = 180;
 
-/// Longest gap that dropping a point may leave. Without it, a straight line would keep only its newest points.
+/// Maximum time between the remaining points after one is dropped. This keeps the old part of a flat line.
 const GAP_MS_MAX: i64 = 60_000;
 
 /// Maximum length of a field's name, and of its value as text.

@@ -19,7 +19,7 @@ pub const DEVICES_MAX: usize = 500;
 /// Maximum size of the data that is copied and parsed.
 pub const DATA_BYTES_MAX: usize = 16 << 10;
 
-/// Length at which a device's name and an event's attributes are cut. Only other producers than gateways reach it.
+/// Length at which device names and event attributes are truncated. Gateways accept no longer ones.
 const ATTRIBUTE_BYTES_MAX: usize = 1024;
 
 /// Number of devices in one response.
@@ -29,10 +29,10 @@ const PAGE: usize = 10;
 const PARSED_BYTES_PER_SECOND: u64 = 512_000;
 const EVENT_BYTES_MIN: usize = 256;
 
-/// Interval at which a device's events are parsed even without budget, and at which a full store looks for room.
+/// Interval for parsing a device's newest event when the budget is used up, and for evicting silent devices.
 const INTERVAL_MS: u64 = 1000;
 
-/// Silence after which a device makes room in a full store.
+/// Time without events after which a full store may evict a device.
 const SILENT_MS: u64 = 600_000;
 
 /// Difference between an event's time and its arrival that is not worth reporting.
@@ -127,7 +127,7 @@ struct DeviceView {
     device: String,
     node: Option<String>,
     seen_ms: i64,
-    /// The newest event's time minus its arrival, if that time is not believable.
+    /// The newest event's time minus its arrival time, if the device's clock seems to be wrong.
     clock_offset_ms: Option<i64>,
     fields_left_out: bool,
     events_too_large: bool,

@@ -68,7 +68,7 @@ impl MirrorWriter {
         if let Some(producer) = self.producers.get(name) {
             return Ok(*producer);
         }
-        // A request discards the receipts that arrive before its response.
+        // Wait for all receipts first, because a request discards any that arrive before its response.
         self.wait_until_in_flight(0).await?;
         let producer = self.connection.next_id();
         let open = |id| requests::producer(&self.topic, producer, id, name, ProducerAccessMode::Shared);
