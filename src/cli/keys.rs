@@ -215,8 +215,8 @@ fn next_steps(dir: &Path, host: &str, until: &str) -> String {
     format!(
         "Created {dir}/server.pem and {dir}/server.key, signed by {dir}/ca.pem, valid until {until}.
 
-For the embedded broker, set certificate_file and key_file under [broker] in cloud.toml. For the console, set them under
-[tls] there. For a gateway, set in edge.toml (each [section] may appear only once):
+On a server, set certificate_file and key_file in cloud.toml: in the section \"broker\" for the embedded broker, and in
+\"tls\" for the console. On a gateway, set in edge.toml (each [section] may appear only once):
 
 [tls]
 certificate_file = \"{dir}/server.pem\"
