@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-/// `CommandConnected`, with the broker's features.
+/// The response to CONNECT (`CommandConnected`), including the features that the broker supports.
 #[derive(Message)]
 pub struct Connected {
     #[prost(string, required, tag = "1")]
@@ -22,14 +22,14 @@ pub struct Features {
     pub partitions_without_creation: bool,
 }
 
-/// `CommandPartitionedTopicMetadata`.
+/// Asks for a topic's number of partitions. Pulsar calls it `CommandPartitionedTopicMetadata`.
 #[derive(Message)]
 pub struct PartitionsRequest {
     #[prost(string, required, tag = "1")]
     pub topic: String,
     #[prost(uint64, required, tag = "2")]
     pub request_id: u64,
-    /// `false` asks only about a topic that exists.
+    /// If `false`, a missing topic is an error, even if the broker could create it.
     #[prost(bool, optional, tag = "6", default = "true")]
     pub may_create: Option<bool>,
 }

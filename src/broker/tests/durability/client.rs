@@ -52,7 +52,7 @@ impl Client {
         Ok((producer_id, success.last_sequence_id().try_into().ok()))
     }
 
-    /// Sends messages in one piece, without waiting. `producer` chooses the producer for each number.
+    /// Sends messages in one write, without waiting. `producer` chooses the producer for each number.
     pub fn send(&mut self, numbers: Range<u64>, producer: impl Fn(u64) -> u64) {
         let mut out = BytesMut::new();
         for sequence_id in numbers {

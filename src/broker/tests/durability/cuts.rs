@@ -13,16 +13,16 @@ use tidegate_storage::testing::Seeded;
 use tidegate_storage::testing::power_cuts::{self, Disk, Recording};
 
 const TOPICS: [&str; 3] = ["a", "b", "c"];
-/// They take turns: the first one sends the even numbers.
+/// The producers take turns: the first one sends the messages with even numbers.
 const PRODUCERS: [&str; 2] = ["even", "odd"];
-/// Starts of the broker per recording.
+/// Number of times that the broker is started during one recording.
 const STARTS: usize = 12;
 /// Size at which a topic is emptied, so that producers are never refused.
 const TOPIC_BYTES_MAX: u64 = 160 << 10;
 /// The number of the message that is published after the power cut.
 const PROBE: u64 = 1 << 32;
 
-/// What the broker has confirmed about a topic, and the client has not asked to undo.
+/// The state of a topic that must survive a power cut, because the broker has confirmed it.
 #[derive(Clone, Default)]
 struct Promise {
     /// Whether the topic must exist.
@@ -43,7 +43,7 @@ struct History {
     topic: &'static str,
     /// The ID in each message's receipt.
     ids: Vec<Id>,
-    /// Each promise with the moment from which it holds.
+    /// The history of promises, each with the moment from which it must hold.
     promises: Vec<(u64, Promise)>,
 }
 
@@ -88,7 +88,7 @@ impl Workload<'_> {
         self.history.at(u64::MAX)
     }
 
-    /// Call it before a request that weakens the promise, and after a response that strengthens it.
+    /// Records the current promise. Call it before a request that may remove data, and after a confirmation.
     fn note(&mut self, change: impl FnOnce(&mut Promise)) {
         let mut promise = self.promise().clone();
         change(&mut promise);

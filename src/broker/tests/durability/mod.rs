@@ -73,7 +73,7 @@ impl Server {
         self.connect(topic).read_all().into_iter().map(|(number, _)| number).collect()
     }
 
-    /// Stops the broker, and waits until its threads have left the files alone.
+    /// Stops the broker, and waits until its threads no longer use its files.
     fn stop(self) {
         let store = Arc::downgrade(&self.running.broker.store);
         self.runtime.block_on(self.running.stop());

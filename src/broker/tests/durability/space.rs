@@ -155,7 +155,7 @@ fn retention_by_size_deletes_only_acknowledged_messages_beyond_the_limit() {
     publish(&server, 0..1000);
     server.trim(TOPIC, Trim::Expired);
     drain(&server, 0..1000, 1000, true);
-    // The periodic task does it.
+    // The periodic task deletes the segments.
     wait_until("old segments are deleted", || segment_bytes(dir.path()) < MIB + MIB / 3);
     server.trim(TOPIC, Trim::Expired);
     let stored = server.stored(TOPIC);
