@@ -4,6 +4,8 @@
 //! `deploy/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and runs
 //! this benchmark.
 
+#[path = "compare/builds.rs"]
+mod builds;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
@@ -21,7 +23,6 @@ use support::load::Usage;
 use support::process::Tidegate;
 use support::system;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const BATCH: u64 = 1000;
 const SENDERS: u64 = 4;
 
@@ -57,31 +58,20 @@ fn main() {
         std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let broker = Broker::pulsar();
-    system::provision_lanes(Path::new(BINARY), dir.path(), &broker, &["telemetry", "official"], 1);
-    let mut ratios = Vec::new();
-    for pair in 1..=argument("--pairs", 3) {
-        let ours = drain(&dir.path().join(pair.to_string()), &broker, backlog);
-        let theirs = official(&client, &broker, backlog);
-        let (rate, cpu) = (ours.events_per_s / theirs.events_per_s, ours.cpu_us / theirs.cpu_us);
-        println!(
-            "pair {pair}: tidegate {:.0} events/s, official client {:.0} events/s, ratio {rate:.2}",
-            ours.events_per_s, theirs.events_per_s
-        );
-        println!(
-            "CPU an event: tidegate {:.2} us, official client {:.2} us, ratio {cpu:.2}",
-            ours.cpu_us, theirs.cpu_us
-        );
-        ratios.push(rate);
+    system::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);
+    let (mut ours, mut before, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..argument("--pairs", 3) {
+        ours.push(drain(&builds::current(), &broker, backlog));
+        before.extend(builds::before().map(|program| drain(&program, &broker, backlog)));
+        theirs.push(official(&client, &broker, backlog));
     }
-    ratios.sort_by(f64::total_cmp);
-    println!(
-        "drain of {} events of {} B: ratio min {:.2} median {:.2} max {:.2}",
-        backlog.events,
-        backlog.bytes,
-        ratios[0],
-        ratios[ratios.len() / 2],
-        ratios[ratios.len() - 1]
-    );
+    for (name, others) in [("before", before), ("the official Go client", theirs)] {
+        if !others.is_empty() {
+            let what = format!("drain of {} events of {} B against {name}: events/s", backlog.events, backlog.bytes);
+            row(&what, 0, &ours, &others, |result| result.events_per_s);
+            row("the same, CPU per event, µs", 2, &ours, &others, |result| result.cpu_us);
+        }
+    }
     let ours = latency(&broker);
     let theirs = ["1ms", "0"].map(|delay| official_latency(&client, &broker, delay));
     println!(
@@ -93,6 +83,17 @@ fn main() {
     );
 }
 
+/// Prints a Markdown table row with both medians and the median ratio of the pairs.
+fn row(what: &str, decimals: usize, ours: &[DrainResult], others: &[DrainResult], value: fn(&DrainResult) -> f64) {
+    let median = |mut values: Vec<f64>| {
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
+    };
+    let ratio = median(ours.iter().zip(others).map(|(ours, other)| value(ours) / value(other)).collect());
+    let [ours, others] = [ours, others].map(|results| median(results.iter().map(value).collect()));
+    println!("| {what} | {ours:.decimals$} | {others:.decimals$} | {ratio:.2} |");
+}
+
 fn argument(name: &str, default: u64) -> u64 {
     let mut arguments = std::env::args().skip_while(|a| a != name);
     arguments.next();
@@ -100,15 +101,17 @@ fn argument(name: &str, default: u64) -> u64 {
 }
 
 /// Fills an outbox without an uplink, starts the edge again with one, and times until all is confirmed.
-fn drain(dir: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
+fn drain(program: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
+    let temporary = tempfile::tempdir().expect("a temporary directory");
+    let dir = temporary.path();
     let node = format!("[node]\nid = \"bench\"\ndata_dir = {:?}\n{ROOM}", dir.join("data"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &node);
+    let mut edge = Tidegate::start(program, "edge", dir, &node);
     edge.wait_ready(Duration::from_secs(30));
     fill(&edge.url(), backlog);
     assert_eq!(edge.backlog(), Some(backlog.events));
     edge.terminate(Duration::from_secs(30));
     let with_uplink = system::edge_toml_in(&dir.join("data"), "bench", broker) + ROOM;
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &with_uplink);
+    let mut edge = Tidegate::start(program, "edge", dir, &with_uplink);
     edge.wait_ready(Duration::from_secs(30));
     let start = Instant::now();
     edge.wait_drained(Duration::from_secs(300));

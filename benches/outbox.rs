@@ -18,7 +18,6 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
 use tidegate_storage::outbox::Outbox;
-use tidegate_storage::sync_barrier;
 
 const ROUNDS: usize = 5;
 const WRITERS: usize = 256;
@@ -106,7 +105,6 @@ async fn single_writer(dir: &Path) {
     let mut file = File::create(dir.join("raw")).expect("a file can be made");
     let block = vec![7; record::encoded_len(&event(1)) + 100]; // about what sled writes for it
     let (mut ours, mut bare) = (Vec::new(), Vec::new());
-    let syncs = sync_barrier::counts();
     for n in 0..1500 {
         let start = Instant::now();
         writer.append(vec![event(n)]).await.expect("taken");
@@ -115,21 +113,16 @@ async fn single_writer(dir: &Path) {
         file.write_all(&block).and_then(|()| file.sync_data()).expect("the disk takes it");
         bare.push(start.elapsed());
     }
-    let after = sync_barrier::counts();
-    let (calls, nanos) = (after.calls - syncs.calls, after.nanos - syncs.nanos);
     let (ours, bare) = (median(ours), median(bare));
-    println!("one writer, median: {:.0} µs; bare {:.0} µs; ratio {:.2}", ours * 1e6, bare * 1e6, ours / bare);
-    println!(
-        "syncs per commit {:.2}, {:.0} µs each on average",
-        calls as f64 / 1500.0,
-        nanos as f64 / calls as f64 / 1e3
-    );
+    let what = "outbox, one writer, against a bare write and fdatasync: median µs";
+    println!("| {what} | {:.0} | {:.0} | {:.2} |", ours * 1e6, bare * 1e6, ours / bare);
     outbox.close().await;
 }
 
 async fn many_writers(dir: &Path) {
     let outbox = open(&dir.join("many"), Durability::Disk);
     let record_len = record::encoded_len(&event(1));
+    let mut rounds = Vec::new();
     for round in 0..ROUNDS {
         let bare = WRITERS as f64 / raw(dir, WRITERS * record_len, 300);
         let before = outbox.status()[0].last;
@@ -154,7 +147,13 @@ async fn many_writers(dir: &Path) {
             "{WRITERS} writers of {record_len} bytes, round {round}: {ours:.0}/s; bare {bare:.0}/s; ratio {:.2}",
             ours / bare
         );
+        rounds.push((ours / bare, ours, bare));
     }
+    rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let (ratio, ours, bare) = rounds[ROUNDS / 2];
+    println!(
+        "| outbox, {WRITERS} writers, against bare writes of as many events: events/s | {ours:.0} | {bare:.0} | {ratio:.2} |"
+    );
     let status = &outbox.status()[0];
     println!("resident: {} KB", resident_kb());
     println!("bytes on disk / bytes of events: {:.3}", status.disk_bytes as f64 / status.backlog_bytes as f64);
@@ -320,8 +319,8 @@ async fn wear(dir: &Path) {
         config.node.data_dir = dir.join(format!("wear-{wait_ms}-{compress}"));
         config.outbox.commit_wait = Duration::from_millis(wait_ms);
         config.outbox.compress = compress;
-        let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).expect("the outbox opens");
-        let (tasks, syncs) = (Tasks::new(), sync_barrier::counts().calls);
+        let (metrics, tasks) = (Metrics::default(), Tasks::new());
+        let outbox = Outbox::open(&config, &Clock::system(), &metrics).expect("the outbox opens");
         for device in 0..DEVICES {
             let (writer, stop) = (outbox.writer("telemetry").expect("the default lane"), tasks.stopping().clone());
             tasks.spawn("device", async move {
@@ -339,7 +338,9 @@ async fn wear(dir: &Path) {
             });
         }
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let (wear, syncs) = (outbox.wear(), sync_barrier::counts().calls - syncs);
+        let (wear, metrics) = (outbox.wear(), metrics.text().expect("the metrics can be formatted"));
+        let syncs = metrics.lines().find_map(|line| line.strip_prefix("tidegate_outbox_fsyncs_total "));
+        let syncs = syncs.expect("the outbox counts its syncs");
         assert!(tasks.stop(Duration::from_secs(10)).await && tasks.failure().is_none());
         println!(
             "commit_wait {wait_ms} ms, compressed {compress}: {} events, {syncs} syncs, {} bytes written, {:?} times the events'",

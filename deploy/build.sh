@@ -6,13 +6,14 @@ cd "$(dirname "$0")/.."
 
 usage() {
   cat <<'HELP'
-usage: deploy/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--with cross|packages|here] [--dir DIR]
+usage: deploy/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--symbols] [--with cross|packages|here] [--dir DIR]
 
 Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
 the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
 
   --edge         gateway only, without "tidegate cloud" (smaller)
   --inference    include event scoring with models (larger; see docs/inference.md)
+  --symbols      keep the names of functions, for a profiler or deploy/link-order.sh
   --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
   --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
   --with packages
@@ -26,12 +27,13 @@ HELP
 
 fail() { echo "build.sh: $1" >&2; exit "${2:-1}"; }
 
-target='' with='' dir=dist features=()
+target='' with='' dir=dist features=() symbols=()
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
     --edge) features+=(--no-default-features --features edge) ;;
     --inference) features+=(--features inference) ;;
+    --symbols) symbols=(--config profile.release.package.tidegate.strip=false) ;;
     --with) with=${2:-}; shift ;;
     --dir) dir=${2:-}; shift ;;
     aarch64|x86_64|armv7) target=$1 ;;
@@ -49,13 +51,15 @@ esac
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
 # Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
 flags='-C target-feature=+crt-static -C relocation-model=static'
+# Keeps the functions that a gateway runs together, so that less of the program is in memory.
+flags+=' -C link-arg=-Wl,-T,deploy/link-order.ld'
 # Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=s
 # Limits "#[inline]" in code optimized for size, without affecting code optimized for speed.
 small='-C llvm-args=-inlinehint-threshold=100'
 # Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
 export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
-build=(build --locked --release --bin tidegate "${features[@]}")
+build=(build --locked --release --bin tidegate "${features[@]}" "${symbols[@]}")
 linker=cc
 need python3=python3
 

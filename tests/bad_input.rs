@@ -183,6 +183,23 @@ fn ten_thousand_connections_do_not_lock_out_a_device() {
 }
 
 #[test]
+fn http_shares_the_open_file_limit_with_mqtt_only_if_mqtt_has_a_port() {
+    for (mqtt, connections_max) in [("off", 1488), ("127.0.0.1:0", 750)] {
+        let dir = tempfile::tempdir().unwrap();
+        let limited = dir.path().join("limited");
+        // A shell writes the script. If this process did, a concurrent fork could keep it open and make it "busy".
+        let script = format!("#!/bin/sh\nulimit -n 2000 && exec {BINARY:?} \"$@\"");
+        let write = ["-c", "echo \"$1\" >\"$0\" && chmod +x \"$0\"", limited.to_str().unwrap(), &script];
+        assert!(Command::new("sh").args(write).status().unwrap().success());
+        let config = format!("[node]\ndata_dir = {:?}\n[mqtt]\nlisten = {mqtt:?}\n", dir.path().join("data"));
+        let mut edge = Tidegate::start(&limited, "edge", dir.path(), &config);
+        edge.wait_ready(Duration::from_secs(30));
+        let expected = format!("tls=false connections_max={connections_max}");
+        edge.wait_for("to log its connection limit", Duration::from_secs(30), |edge| edge.log().contains(&expected));
+    }
+}
+
+#[test]
 fn a_mistake_in_the_configuration_is_named_with_its_line() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");

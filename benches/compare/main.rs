@@ -7,8 +7,11 @@
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 #![allow(clippy::disallowed_methods)] // devices have a clock of their own
 
+mod builds;
 mod load;
 mod servers;
+mod slow_core;
+mod table;
 #[path = "../../tests/support"]
 #[allow(dead_code)]
 mod support {
@@ -25,7 +28,9 @@ use std::time::{Duration, Instant};
 
 use load::{Load, LoadResult};
 use servers::{Deliveries, Kind, Reader, Server};
+use slow_core::SlowCore;
 use support::broker::Broker;
+use table::Rounds;
 
 /// As in benches/http_ingest.rs.
 const CONNECTIONS: u64 = 64;
@@ -47,10 +52,9 @@ fn main() {
     let broker = Broker::pulsar();
     servers::provision(dir.path(), &broker);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (seconds, rounds, kills) = if quick { (2, 1, 1) } else { (6, 3, 5) };
+    let (seconds, rounds, kills) = if quick { (2, 1, 1) } else { (4, 5, 5) };
     let bench = Bench { dir, broker, runtime, time: Duration::from_secs(seconds), rounds, kills };
-    println!("| HTTP | Tidegate: after fdatasync | Gin: at once | Gin: after the receipt | ratios |");
-    println!("|---|---|---|---|---|");
+    table::header();
     let named: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with("--")).collect();
     let mut failed = false;
     for (name, part) in PARTS {
@@ -66,32 +70,19 @@ fn main() {
 /// A named part of the comparison.
 type Part = (&'static str, fn(&Bench));
 
-const PARTS: [Part; 6] = [
+const PARTS: [Part; 8] = [
     ("killed", Bench::killed),
     ("away", Bench::broker_away),
     ("rates", Bench::rates),
     ("sizes", Bench::sizes),
     ("latencies", Bench::latencies),
     ("connections", Bench::many_connections),
+    ("slow", Bench::slow_core),
+    ("idle", Bench::idle),
 ];
-
-/// Prints one table row, with Tidegate first.
-fn row(what: &str, cells: [f64; 3], decimals: usize) {
-    let [ours, at_once, after_receipt] = cells;
-    println!(
-        "| {what} | {ours:.decimals$} | {at_once:.decimals$} | {after_receipt:.decimals$} | {:.2}, {:.2} |",
-        ours / at_once,
-        ours / after_receipt
-    );
-}
 
 fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 /// Measurements of one load run.
@@ -107,11 +98,11 @@ struct RunStats {
 
 impl Bench {
     fn start(&self, kind: Kind) -> Server {
-        Server::start(kind, self.dir.path(), &self.broker)
+        Server::start(kind, &kind.program(), self.dir.path(), &self.broker)
     }
 
-    fn flood(&self, kind: Kind, bytes: usize) -> RunStats {
-        let mut server = self.start(kind);
+    fn flood(&self, mut server: Server, bytes: usize) -> RunStats {
+        let kind = server.kind;
         let load = Load { connections: CONNECTIONS, time: self.time, rate: None, bytes };
         self.runtime.block_on(load::run(server.address, Load { time: Duration::from_secs(1), ..load }));
         server.settle();
@@ -138,105 +129,113 @@ impl Bench {
         measured
     }
 
-    /// Measures median throughput, alternating the servers so that background load affects all equally.
+    fn in_turns<T>(&self, what: &str, measure: impl FnMut(Kind) -> T) -> Rounds<T> {
+        Rounds::measure(what, &Kind::all(), self.rounds, measure)
+    }
+
     fn rates(&self) {
-        let mut runs = Kind::ALL.map(|_| Vec::new());
-        for round in 1..=self.rounds {
-            eprintln!("-- as many events as {CONNECTIONS} connections get answered, round {round} of {}", self.rounds);
-            for (kind, runs) in Kind::ALL.into_iter().zip(&mut runs) {
-                runs.push(self.flood(kind, 0));
-            }
-        }
-        let of = |value: fn(&RunStats) -> f64| runs.each_ref().map(|runs| median(runs.iter().map(value).collect()));
-        row("events/s answered, 64 connections", of(|m| m.answered_per_s), 0);
-        row("events/s until the broker has the last", of(|m| m.delivered_per_s), 0);
-        row("answer, p50, ms", of(|m| ms(m.p50)), 2);
-        row("answer, p99, ms", of(|m| ms(m.p99)), 2);
-        row("server CPU per event until the broker has it, µs", of(|m| m.cpu_us), 1);
+        let runs = self.in_turns("as many events as 64 connections get answered", |k| self.flood(self.start(k), 0));
+        runs.row("events/s answered, 64 connections", 0, |run| run.answered_per_s);
+        runs.row("events/s until the broker has the last", 0, |run| run.delivered_per_s);
+        runs.row("answer, p50, ms", 2, |run| ms(run.p50));
+        runs.row("answer, p99, ms", 2, |run| ms(run.p99));
+        runs.row("server CPU per event until the broker has it, µs", 1, |run| run.cpu_us);
     }
 
     fn sizes(&self) {
         for bytes in [1_000, 10_000] {
-            eprintln!("-- events of {bytes} bytes");
-            let mb = Kind::ALL.map(|kind| {
-                let measured = self.flood(kind, bytes);
-                [measured.answered_per_s, measured.delivered_per_s].map(|rate| rate * bytes as f64 / 1e6)
-            });
-            row(&format!("MB/s answered, events of {bytes} B"), mb.map(|m| m[0]), 1);
-            row(&format!("MB/s until the broker has the last, {bytes} B"), mb.map(|m| m[1]), 1);
+            let runs = self.in_turns(&format!("events of {bytes} bytes"), |kind| self.flood(self.start(kind), bytes));
+            let mb = bytes as f64 / 1e6;
+            runs.row(&format!("MB/s answered, events of {bytes} B"), 1, |run| run.answered_per_s * mb);
+            runs.row(&format!("MB/s until the broker has the last, {bytes} B"), 1, |run| run.delivered_per_s * mb);
         }
     }
 
     fn latencies(&self) {
-        eprintln!("-- latencies at 1,000 events/s");
-        let load = Load { connections: CONNECTIONS, time: self.time, rate: Some(1000), bytes: 0 };
-        let all = Kind::ALL.map(|kind| {
+        let load = Load { connections: CONNECTIONS, time: self.time / 2, rate: Some(1000), bytes: 0 };
+        let runs = self.in_turns("latencies at 1,000 events/s", |kind| {
             let server = self.start(kind);
             self.runtime.block_on(load::run(server.address, Load { time: Duration::from_secs(1), ..load }));
             let reader = Reader::start(kind, self.dir.path(), &self.broker, &servers::new_subscription());
             let mut done = self.runtime.block_on(load::run(server.address, load));
-            let arrived = reader.finish();
-            let result = [done.mean(), done.percentile(99), arrived.mean].map(ms);
-            eprintln!(
-                "{:18} answer {:.2} ms, p99 {:.2}, at a reader {:.2} ms",
-                kind.name(),
-                result[0],
-                result[1],
-                result[2]
-            );
-            result
+            let [mean, p99, arrived] = [done.mean(), done.percentile(99), reader.finish().mean].map(ms);
+            eprintln!("{:18} answer {mean:.2} ms, p99 {p99:.2}, at a reader {arrived:.2} ms", kind.name());
+            [mean, p99, arrived]
         });
-        row("device → answer, mean at 1,000 events/s, ms", all.map(|a| a[0]), 2);
-        row("device → answer, p99, ms", all.map(|a| a[1]), 2);
-        row("device → broker → a reader there, mean, ms", all.map(|a| a[2]), 2);
+        runs.row("device → answer, mean at 1,000 events/s, ms", 2, |run| run[0]);
+        runs.row("device → answer, p99, ms", 2, |run| run[1]);
+        runs.row("device → broker → a reader there, mean, ms", 2, |run| run[2]);
     }
 
     fn many_connections(&self) {
-        eprintln!("-- {MANY_CONNECTIONS} connections, each posts once a second");
         let load = Load { connections: MANY_CONNECTIONS, time: self.time, rate: Some(MANY_CONNECTIONS), bytes: 0 };
-        let all = Kind::ALL.map(|kind| {
+        let runs = self.in_turns("10,000 connections, each posts once a second", |kind| {
             let server = self.start(kind);
             let mut done = self.runtime.block_on(load::run(server.address, load));
             assert_eq!(done.broken, 0, "{} closed connections", kind.name());
-            let result = [ms(done.mean()), ms(done.percentile(99)), server.usage().rss_mb as f64];
-            eprintln!("{:18} answer {:.2} ms, p99 {:.2}; {} MB", kind.name(), result[0], result[1], result[2]);
-            result
+            let [mean, p99, mb] = [ms(done.mean()), ms(done.percentile(99)), server.memory_mb("VmHWM")];
+            eprintln!("{:18} answer {mean:.2} ms, p99 {p99:.2}; {mb:.0} MB", kind.name());
+            [mean, p99, mb]
         });
-        row("10,000 connections, each posts once a second: answer, mean, ms", all.map(|a| a[0]), 2);
-        row("the same, p99, ms", all.map(|a| a[1]), 2);
-        row("the same, MB resident", all.map(|a| a[2]), 0);
+        runs.row("10,000 connections, each posts once a second: answer, mean, ms", 2, |run| run[0]);
+        runs.row("the same, p99, ms", 2, |run| run[1]);
+        runs.row("the same, most MB resident", 0, |run| run[2]);
+    }
+
+    fn slow_core(&self) {
+        let core = match SlowCore::new() {
+            Ok(core) => core,
+            Err(e) => return println!("| a quarter of one core: left out, because a cgroup needs root ({e}) |"),
+        };
+        let runs = Rounds::measure("a quarter of one core", &Kind::builds(), self.rounds, |kind| {
+            let program = core.confine(&kind.program(), self.dir.path());
+            self.flood(Server::start(kind, &program, self.dir.path(), &self.broker), 0)
+        });
+        runs.row("a quarter of one core: events/s until the broker has the last", 0, |run| run.delivered_per_s);
+    }
+
+    fn idle(&self) {
+        let runs = self.in_turns("idle", |kind| {
+            let server = self.start(kind);
+            std::thread::sleep(Duration::from_secs(1));
+            [server.memory_mb("VmRSS"), server.memory_mb("RssAnon")]
+        });
+        runs.row("idle and connected to the broker: MB resident", 1, |run| run[0]);
+        runs.row("the same without the pages of program files", 1, |run| run[1]);
     }
 
     /// Counts acknowledged events that are lost by kill -9 under load.
     fn killed(&self) {
         eprintln!("-- kill -9 under load, {} times each", self.kills);
-        let cells = Kind::ALL.map(|kind| {
+        let cells = Kind::all().into_iter().map(|kind| {
             let all = (0..self.kills).map(|n| self.kill(kind, Duration::from_millis(700 + 130 * n)));
             all.fold(Fate::default(), Fate::plus)
         });
-        fates(&format!("**lost of the events answered with 202: kill -9 under load, {}×**", self.kills), &cells);
+        fates(&format!("**lost of the events answered with 202: kill -9 under load, {}×**", self.kills), cells);
     }
 
-    /// Counts events lost by kill -9 while the broker is down. All three servers share one outage, because the broker
+    /// Counts events lost by kill -9 while the broker is down. All servers share one outage, because the broker
     /// starts slowly.
     fn broker_away(&self) {
         eprintln!("-- 2 s without a broker, then kill -9");
-        let subscribed = Kind::ALL.map(|kind| {
+        let subscribed = Kind::all().into_iter().map(|kind| {
             let subscription = servers::new_subscription();
             drop(Reader::start(kind, self.dir.path(), &self.broker, &subscription));
             (kind, self.start(kind), subscription)
         });
+        let subscribed: Vec<_> = subscribed.collect();
         self.broker.kill9();
-        let killed = subscribed.map(|(kind, mut server, subscription)| {
+        let killed = subscribed.into_iter().map(|(kind, mut server, subscription)| {
             let done = self.flood_and_kill(&mut server, Duration::from_secs(2));
             (kind, server, subscription, done)
         });
+        let killed: Vec<_> = killed.collect();
         self.broker.restart();
-        let cells = killed.map(|(kind, mut server, subscription, done)| {
+        let cells = killed.into_iter().map(|(kind, mut server, subscription, done)| {
             server.recover();
             Fate::of(kind, &done, &Reader::start(kind, self.dir.path(), &self.broker, &subscription).finish())
         });
-        fates("**the same: kill -9 after 2 s without the broker**", &cells);
+        fates("**the same: kill -9 after 2 s without the broker**", cells);
     }
 
     fn kill(&self, kind: Kind, after: Duration) -> Fate {
@@ -289,10 +288,10 @@ impl Fate {
     }
 }
 
-fn fates(what: &str, fates: &[Fate; 3]) {
+fn fates(what: &str, fates: impl Iterator<Item = Fate>) {
     let cells = fates.map(|f| {
         let double = if f.double == 0 { String::new() } else { format!(", {} came twice", f.double) };
         format!("**{}** of {}{double}", f.lost, f.answered)
     });
-    println!("| {what} | {} | |", cells.join(" | "));
+    println!("| {what} | {} | |", cells.collect::<Vec<_>>().join(" | "));
 }

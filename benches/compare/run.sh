@@ -1,37 +1,47 @@
 #!/usr/bin/env bash
 # Tidegate side by side with others on this machine, in one run. `benches/compare/run.sh --help` tells more.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
-. deploy/need.sh
 
 usage() {
   cat <<'HELP'
-usage: benches/compare/run.sh [--quick] [--debug]
+usage: benches/compare/run.sh [--before PROGRAM] [--quick] [--debug]
 
-Measures, one after the other on one real Pulsar broker, and prints tables of ratios with the machine described:
+Measures the servers in turns on one real Pulsar broker, five rounds each, and prints tables of medians and ratios:
 
   HTTP    against a Gin server with Pulsar's official Go client, which answers before or after the broker has the event:
-          what a kill -9 loses of the answered events, rates, latencies, CPU, MB/s, 10,000 connections
+          acknowledged events lost by kill -9, rates, latencies, CPU, MB/s, 10,000 connections, idle memory,
+          and the rate on a quarter of one core (needs root for a cgroup)
   MQTT    against mosquitto and NATS
   drain   of a backlog against the official Go client
+  outbox  against a bare write and fdatasync
 
-  --quick   two or three minutes instead of ten, for a first look
-  --debug   with a debug build: to try this script; its figures say nothing
+  --before PROGRAM   also measure an earlier build: the result of `cargo build --release` in another checkout
+  --quick            one short round, for a first look: five minutes instead of twenty
+  --debug            with a debug build, to try this script; its figures mean nothing
 
-The first call builds Tidegate and its benches with the release profile, which takes some minutes more. The tables are also
-in .work/compare/result.md, what each part said beside it. Nothing else should run: everything shares the machine's cores.
+The first call builds Tidegate and its benchmarks with the release profile, which takes about fifteen minutes on two cores.
+TIDEGATE_BIN names another program to measure, such as a static one from deploy/build.sh. The tables are also in
+.work/compare/result.md, next to the output of each part. Keep the machine idle, because all parts share its cores.
 HELP
 }
 
 quick='' profile=bench
-for argument; do
-  case $argument in
+while [ $# -gt 0 ]; do
+  case $1 in
+    --before)
+      [ -f "${2:-}" ] && [ -x "$2" ] || { echo "run.sh: --before needs the path of a tidegate program" >&2 && exit 64; }
+      TIDEGATE_BENCH_BEFORE=$(realpath "$2") && export TIDEGATE_BENCH_BEFORE && shift
+      ;;
     --quick) quick=--quick ;;
     --debug) profile=dev ;;
     -h | --help) usage && exit 0 ;;
     *) usage >&2 && exit 64 ;;
   esac
+  shift
 done
+[ -z "${TIDEGATE_BIN:-}" ] || TIDEGATE_BIN=$(realpath -e "$TIDEGATE_BIN")
+cd "$(dirname "$0")/../.."
+. deploy/need.sh
 
 need_rust
 need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go
@@ -52,7 +62,7 @@ say 'building'
 (cd benches/compare/gin && go build -tags nomsgpack -o "$out/bin/compare-gin" .)
 (cd benches/official-client && go build -o "$out/bin/official-client" .)
 export TIDEGATE_BENCH_GIN="$out/bin/compare-gin" TIDEGATE_BENCH_CLIENT="$out/bin/official-client"
-cargo bench --profile $profile --no-run --bench compare --bench mqtt --bench drain
+cargo bench --profile $profile --no-run --bench compare --bench mqtt --bench drain --bench outbox
 bash deploy/pulsar/pulsar.sh fetch
 
 # What is left when a part was cut off: it is in a process group of its own, but for the broker.
@@ -82,15 +92,16 @@ run() {
   part=''
 }
 if [ -n "$quick" ]; then
-  run 180 http compare --quick
+  run 400 http compare --quick
   run 60 mqtt mqtt publish 1 1
   run 120 drain drain --events 200000 --pairs 1
 else
-  run 500 http compare
-  run 140 mqtt mqtt publish 4 3
+  run 1500 http compare
+  run 240 mqtt mqtt publish 3 5
   run 60 mqtt-connections mqtt connections 10000
-  run 240 drain drain --pairs 3
+  run 500 drain drain --pairs 5
 fi
+run 90 outbox outbox single many
 
 machine() {
   awk -F': *' '/^model name/ { print $2; exit }' /proc/cpuinfo
@@ -102,14 +113,7 @@ machine() {
 others() {
   echo '| others | Tidegate | other | ratio |'
   echo '|---|---|---|---|'
-  awk '
-    / after fdatasync: median/ { ours = $NF }
-    /: median .*ratio/ { name = $1; sub(":", "", name); sub(";", "", $3)
-      printf "| MQTT, QoS 1, 256 B, against %s | %s | %s | %s |\n", name, ours, $3, $NF }
-    /not installed/ { print "| MQTT | " $0 " | | |" }' "$out/mqtt.txt"
-  awk '
-    /^pair/ { printf "| drain of a backlog against the official Go client, %s | %s/s | %s/s | %s |\n", $1 " " ($2 + 0), $4, $8, $NF }
-    ' "$out/drain.txt"
+  grep -h '^|' "$out"/{mqtt,drain,outbox}.txt || true
 }
 
 {

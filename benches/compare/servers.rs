@@ -9,13 +9,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::builds;
 use super::support::broker::Broker;
 use super::support::load::Usage;
 use super::support::ports::free_port;
 use super::support::process::Tidegate;
 use super::support::system;
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Startup timeout.
 const READY_MAX: Duration = Duration::from_secs(30);
@@ -25,6 +24,8 @@ const DRAINED_MAX: Duration = Duration::from_secs(120);
 pub enum Kind {
     /// Answers after fdatasync.
     Tidegate,
+    /// An earlier build of Tidegate.
+    Before,
     /// Gin and the official Go client; answers before the broker has the event.
     AtOnce,
     /// Gin and the official Go client; answers after the broker's receipt.
@@ -32,19 +33,37 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Self; 3] = [Self::Tidegate, Self::AtOnce, Self::AfterReceipt];
+    pub fn all() -> Vec<Self> {
+        [Self::builds(), vec![Self::AtOnce, Self::AfterReceipt]].concat()
+    }
+
+    /// Returns Tidegate, and its earlier build if there is one.
+    pub fn builds() -> Vec<Self> {
+        [Self::Tidegate].into_iter().chain(builds::before().map(|_| Self::Before)).collect()
+    }
 
     pub fn name(self) -> &'static str {
         match self {
-            Self::Tidegate => "tidegate",
-            Self::AtOnce => "gin, at once",
-            Self::AfterReceipt => "gin, after receipt",
+            Self::Tidegate => "Tidegate",
+            Self::Before => "Tidegate before",
+            Self::AtOnce => "Gin, at once",
+            Self::AfterReceipt => "Gin, after receipt",
+        }
+    }
+
+    pub fn program(self) -> PathBuf {
+        match self {
+            Self::Tidegate => builds::current(),
+            Self::Before => builds::before().unwrap(),
+            Self::AtOnce | Self::AfterReceipt => {
+                std::env::var_os("TIDEGATE_BENCH_GIN").expect("benches/compare/run.sh sets TIDEGATE_BENCH_GIN").into()
+            }
         }
     }
 
     fn topic(self) -> &'static str {
         match self {
-            Self::Tidegate => "persistent://tidegate/telemetry/telemetry",
+            Self::Tidegate | Self::Before => "persistent://tidegate/telemetry/telemetry",
             _ => "persistent://tidegate/telemetry/gin",
         }
     }
@@ -52,38 +71,41 @@ impl Kind {
 
 /// Makes the topics: same namespace, same policies, one partition each.
 pub fn provision(dir: &Path, broker: &Broker) {
-    system::provision_lanes(Path::new(BINARY), dir, broker, &["telemetry", "gin"], 1);
+    system::provision_lanes(&builds::current(), dir, broker, &["telemetry", "gin"], 1);
 }
 
 pub struct Server {
+    pub kind: Kind,
     process: Process,
     pub address: SocketAddr,
 }
 
 enum Process {
-    Tidegate(Box<Tidegate>),
+    /// The directory holds the gateway's data, and is removed with the server.
+    Tidegate(Box<Tidegate>, #[allow(dead_code)] tempfile::TempDir),
     Gin(Child),
 }
 
 impl Server {
     /// Starts it and waits until it can take events.
-    pub fn start(kind: Kind, dir: &Path, broker: &Broker) -> Self {
-        if kind == Kind::Tidegate {
-            let data = tempfile::tempdir_in(dir).unwrap().keep();
+    pub fn start(kind: Kind, program: &Path, dir: &Path, broker: &Broker) -> Self {
+        if matches!(kind, Kind::Tidegate | Kind::Before) {
+            let data = tempfile::tempdir_in(dir).unwrap();
             // Leave space for events that arrive faster than the broker accepts them.
-            let config = system::edge_toml_in(&data, "bench", broker) + "\n[outbox]\nmax_bytes = \"8GiB\"\n";
-            let mut edge = Tidegate::start(Path::new(BINARY), "edge", &data, &config);
+            let config = system::edge_toml_in(data.path(), "bench", broker) + "\n[outbox]\nmax_bytes = \"8GiB\"\n";
+            let mut edge = Tidegate::start(program, "edge", data.path(), &config);
             edge.wait_ready(READY_MAX);
             edge.wait_for("to reach the broker", READY_MAX, |e| {
                 e.get("/v1/status").is_some_and(|s| s["lanes"][0]["link"]["state"] == "up")
             });
             let address = edge.url().trim_start_matches("http://").parse().unwrap();
-            return Self { process: Process::Tidegate(Box::new(edge)), address };
+            return Self { kind, process: Process::Tidegate(Box::new(edge), data), address };
         }
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let answer = if kind == Kind::AtOnce { "at-once" } else { "after-receipt" };
-        let child = gin(kind, broker).args(["-answer", answer, "-serve", &address.to_string()]).spawn().unwrap();
-        let server = Self { process: Process::Gin(child), address };
+        let child =
+            gin(program, kind, broker).args(["-answer", answer, "-serve", &address.to_string()]).spawn().unwrap();
+        let server = Self { kind, process: Process::Gin(child), address };
         let begun = std::time::Instant::now();
         while std::net::TcpStream::connect(address).is_err() {
             assert!(begun.elapsed() < READY_MAX, "the Gin server does not listen");
@@ -92,24 +114,35 @@ impl Server {
         server
     }
 
-    pub fn usage(&self) -> Usage {
-        Usage::of(match &self.process {
-            Process::Tidegate(edge) => edge.pid().unwrap(),
+    fn pid(&self) -> u32 {
+        match &self.process {
+            Process::Tidegate(edge, _) => edge.pid().unwrap(),
             Process::Gin(child) => child.id(),
-        })
+        }
+    }
+
+    pub fn usage(&self) -> Usage {
+        Usage::of(self.pid())
+    }
+
+    /// Returns a field of `/proc/PID/status`, such as `VmRSS`, in millions of bytes.
+    pub fn memory_mb(&self, field: &str) -> f64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() * 1024.0 / 1e6
     }
 
     /// Waits until the broker has all acknowledged events. The Go client's queue holds at most 1,000 messages.
     pub fn settle(&mut self) {
         match &mut self.process {
-            Process::Tidegate(edge) => edge.wait_drained(DRAINED_MAX),
+            Process::Tidegate(edge, _) => edge.wait_drained(DRAINED_MAX),
             Process::Gin(_) => std::thread::sleep(Duration::from_millis(200)),
         }
     }
 
     pub fn kill9(&mut self) {
         match &mut self.process {
-            Process::Tidegate(edge) => edge.kill9(),
+            Process::Tidegate(edge, _) => edge.kill9(),
             Process::Gin(child) => {
                 let _ = child.kill();
                 let _ = child.wait();
@@ -120,7 +153,7 @@ impl Server {
     /// Restarts Tidegate after [`Server::kill9`] so that it delivers its backlog. The Gin server has nothing to
     /// recover.
     pub fn recover(&mut self) {
-        if let Process::Tidegate(edge) = &mut self.process {
+        if let Process::Tidegate(edge, _) = &mut self.process {
             edge.restart();
             edge.wait_ready(READY_MAX);
             edge.wait_drained(DRAINED_MAX);
@@ -134,9 +167,7 @@ impl Drop for Server {
     }
 }
 
-/// Our Go program, which run.sh builds.
-fn gin(kind: Kind, broker: &Broker) -> Command {
-    let program = std::env::var("TIDEGATE_BENCH_GIN").expect("TIDEGATE_BENCH_GIN: benches/compare/run.sh sets it");
+fn gin(program: &Path, kind: Kind, broker: &Broker) -> Command {
     let mut command = Command::new(program);
     command.args(["-pulsar", &broker.service_url(), "-topic", kind.topic()]);
     command
@@ -168,7 +199,7 @@ impl Reader {
     /// Creates or resumes a subscription. Dropping the reader leaves the subscription where it was created.
     pub fn start(kind: Kind, dir: &Path, broker: &Broker, subscription: &str) -> Self {
         let file = dir.join(format!("{subscription}.tsv"));
-        let mut command = gin(kind, broker);
+        let mut command = gin(&Kind::AtOnce.program(), kind, broker);
         command.args(["-subscription", subscription, "-read"]).arg(&file);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();

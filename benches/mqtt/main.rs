@@ -9,6 +9,8 @@
 
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
+#[path = "../compare/builds.rs"]
+mod builds;
 mod client;
 mod servers;
 
@@ -36,9 +38,9 @@ fn main() {
 }
 
 async fn publish(seconds: u64, rounds: u64) {
-    let mut rates: Vec<(&str, Vec<f64>)> = servers::ALL.iter().map(|name| (*name, Vec::new())).collect();
+    let mut results: Vec<(&str, Vec<[f64; 2]>)> = servers::ALL.iter().map(|name| (*name, Vec::new())).collect();
     for round in 1..=rounds {
-        for (name, rates) in &mut rates {
+        for (name, results) in &mut results {
             let Some(server) = Server::start(name).await else { continue };
             if *name == "nats-sub" {
                 Client::leave_subscription(server.address, "devices/#").await;
@@ -49,20 +51,27 @@ async fn publish(seconds: u64, rounds: u64) {
             let cpu_us = (server.cpu_us() - before) as f64 / acknowledged as f64;
             let rate = acknowledged as f64 / took.as_secs_f64();
             println!("round {round}: {name:10} {rate:9.0}/s  {cpu_us:6.1} us CPU each");
-            rates.push(rate);
+            results.push([rate, cpu_us]);
         }
     }
-    let median = |values: &mut Vec<f64>| {
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied()
+    let medians = |results: &[[f64; 2]]| {
+        [0, 1].map(|column| {
+            let mut values: Vec<_> = results.iter().map(|result| result[column]).collect();
+            values.sort_by(f64::total_cmp);
+            values[values.len() / 2]
+        })
     };
-    let ours = median(&mut rates[0].1).unwrap();
-    println!("tidegate, every PUBACK after fdatasync: median {ours:.0}/s");
-    for (name, rates) in &mut rates[1..] {
-        match median(rates) {
-            Some(theirs) => println!("{name}: median {theirs:.0}/s; ratio {:.2}", ours / theirs),
-            None => println!("{name}: not installed, left out"),
+    let [rate, cpu_us] = medians(&results[0].1);
+    for (name, results) in &results[1..] {
+        if results.is_empty() {
+            println!("| MQTT against {name}: left out, because there is no such program | | | |");
+            continue;
         }
+        let [their_rate, their_cpu_us] = medians(results);
+        let (what, ratios) =
+            (format!("MQTT, QoS 1, 256 B, against {name}"), [rate / their_rate, cpu_us / their_cpu_us]);
+        println!("| {what}: messages/s | {rate:.0} | {their_rate:.0} | {:.2} |", ratios[0]);
+        println!("| the same, CPU per message, µs | {cpu_us:.2} | {their_cpu_us:.2} | {:.2} |", ratios[1]);
     }
 }
 

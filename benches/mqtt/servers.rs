@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-/// Broker names, Tidegate first. `nats-sub` has a persistent subscriber, without which NATS need not store messages.
-pub const ALL: [&str; 4] = ["tidegate", "mosquitto", "nats", "nats-sub"];
+use super::builds;
+
+/// Broker names, Tidegate first. `before` is an earlier build of it. `nats-sub` has a persistent subscriber, without
+/// which NATS need not store messages.
+pub const ALL: [&str; 5] = ["tidegate", "before", "mosquitto", "nats", "nats-sub"];
 
 pub struct Server {
     child: Child,
@@ -24,8 +27,8 @@ impl Server {
         let path = dir.path().display();
         let port = address.port();
         let (binary, config, args) = match name {
-            "tidegate" => (
-                env!("CARGO_BIN_EXE_tidegate"),
+            "tidegate" | "before" => (
+                if name == "before" { builds::before()? } else { builds::current() },
                 format!(
                     "[node]\nid = \"bench\"\ndata_dir = \"{path}/data\"\n[http]\nlisten = \"{}\"\nmax_connections = 64\n[mqtt]\nlisten = \"{address}\"\n\
                      [log]\nlevel = \"warn\"\n",
@@ -34,7 +37,7 @@ impl Server {
                 ["edge", "--config"].as_slice(),
             ),
             "mosquitto" => (
-                "mosquitto",
+                "mosquitto".into(),
                 format!(
                     "listener {port} 127.0.0.1\nallow_anonymous true\npersistence true\npersistence_location {path}/\n\
                      max_queued_messages 0\nlog_type error\n"
@@ -42,7 +45,7 @@ impl Server {
                 ["-c"].as_slice(),
             ),
             _ => (
-                "nats-server",
+                "nats-server".into(),
                 format!(
                     "server_name: bench\nlisten: \"{}\"\nmqtt {{ listen: \"{address}\" }}\n\
                      jetstream {{ store_dir: \"{path}/js\", sync_interval: always }}\n",
@@ -53,12 +56,12 @@ impl Server {
         };
         let file = dir.path().join("config");
         fs::write(&file, config).unwrap();
-        let mut command = Command::new(binary);
+        let mut command = Command::new(&binary);
         command.args(args).arg(&file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = match command.spawn() {
             Ok(child) => child,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return None,
-            Err(e) => panic!("{binary}: {e}"),
+            Err(e) => panic!("{}: {e}", binary.display()),
         };
         let server = Self { child, address, _dir: dir };
         for _ in 0..200 {

@@ -36,7 +36,7 @@ use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
+use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run_with_spare_core, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Trace;
@@ -66,7 +66,7 @@ pub struct ConfigInput {
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     let prepared = PreparedGateway::new(source, logs)?;
-    run(async {
+    run_with_spare_core(async {
         let stop = StopSignals::listen()?;
         let gateway = prepared.start().await?;
         stop.requested(&gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line())).await;
@@ -92,8 +92,9 @@ impl PreparedGateway {
         // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a
         // failure here does not count as a start of a document on trial.
         let local = source.local.config();
-        let http = Listener::bind(&local.http).map_err(unavailable)?.with_other_connections(local.mqtt.max_connections);
+        let http = Listener::bind(&local.http).map_err(unavailable)?;
         let mqtt = mqtt::Listener::bind(&local.mqtt, local.http.max_connections).map_err(unavailable)?;
+        let http = http.with_other_connections(mqtt.connections_requested());
         let plan = StartupPlan::load(&source)?;
         if plan.startup.config.log != local.log {
             logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;

@@ -5,7 +5,12 @@
 use std::time::Duration;
 
 /// Maximum time that a commit waits for more appends.
-const WAIT_MAX: Duration = Duration::from_micros(500);
+const WAIT_MAX: Duration = Duration::from_millis(4);
+
+/// Each expected append may delay the commit by this fraction of a commit's duration.
+///
+/// Callers that arrive more slowly than that make the next group smaller, so a gateway under light load hardly waits.
+const WAIT_DIVISOR: u32 = 16;
 
 /// Limits on how long a group commit waits for more appends before it writes to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,10 +21,11 @@ pub struct Gather {
 }
 
 impl Gather {
-    /// Returns how long the next group commit should wait for more appends, based on the previous commit's size and
-    /// duration. Returns `None` if that commit had only one append.
-    pub fn after(appends: usize, commit: Duration) -> Option<Self> {
-        (appends > 1).then(|| Self { appends, timeout: (commit / 4).min(WAIT_MAX) })
+    /// Returns how long the next group commit should wait, given the number of active `callers` and the duration of
+    /// the previous commit. Returns `None` for a single caller.
+    pub fn after(callers: usize, commit: Duration) -> Option<Self> {
+        let timeout = (commit / WAIT_DIVISOR).saturating_mul(u32::try_from(callers).unwrap_or(u32::MAX));
+        (callers > 1).then(|| Self { appends: callers, timeout: timeout.min(WAIT_MAX) })
     }
 }
 
@@ -30,7 +36,8 @@ mod tests {
     #[test]
     fn only_those_who_came_together_wait_and_not_for_long() {
         assert_eq!(Gather::after(1, Duration::from_millis(1)), None);
-        let wait = |commit_us| Gather::after(9, Duration::from_micros(commit_us)).unwrap().timeout.as_micros();
-        assert_eq!([wait(400), wait(90_000)], [100, 500]);
+        let wait = |callers, commit_us| Gather::after(callers, Duration::from_micros(commit_us)).unwrap().timeout;
+        let waits = [wait(2, 400), wait(4, 400), wait(64, 400), wait(9, 90_000), wait(usize::MAX, 400)];
+        assert_eq!(waits.map(|wait| wait.as_micros()), [50, 100, 1600, 4000, 4000]);
     }
 }

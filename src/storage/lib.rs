@@ -11,4 +11,3 @@ pub mod state;
 pub mod testing;
 
 mod native;
-pub mod sync_barrier;

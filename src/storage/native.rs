@@ -1,28 +1,19 @@
 //! Defines and calls C functions. This is the only file with `unsafe` code, and it contains nothing else.
-//!
-//! sled 0.34.7 calls the C symbol `sync_file_range`, which this file overrides (`sync_barrier` explains why). The
-//! linker prefers the executable's definition to libc's, with both glibc and static musl.
 #![allow(unsafe_code)] // defines and calls C symbols
 
-use super::sync_barrier;
-
-/// Replaces libc's `sync_file_range`, which sled uses as its sync, with `fdatasync`. On failure, returns -1 and sets
-/// `errno`, which sled reports as the error of `flush`.
-// SAFETY: the name and signature match libc's definition, which this one replaces for the whole executable. It calls
-// only async-signal-safe functions and accesses only atomics.
+/// Replaces libc's `sync_file_range`, which only sled calls, with a function that does nothing.
+///
+/// sled 0.34.7 calls it after every write. It waits for the disk, but flushes neither the file's metadata nor the
+/// drive's cache, so the outbox has to call `fdatasync` anyway. Without this replacement, commits are only slower.
+// SAFETY: the name and signature match libc's definition. The linker prefers this one, with glibc and with musl.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
-    fd: libc::c_int,
+    _fd: libc::c_int,
     _offset: libc::off64_t,
     _nbytes: libc::off64_t,
     _flags: libc::c_uint,
 ) -> libc::c_int {
-    sync_barrier::sync(fd)
-}
-
-pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
-    // SAFETY: fdatasync accepts any number and returns EBADF for an fd that is not open.
-    unsafe { libc::fdatasync(fd) }
+    0
 }
 
 /// Sets the user and group with which the calling thread uses files, and returns the earlier ones (setfsuid(2)).
@@ -64,16 +55,12 @@ pub mod faults {
         FAILED.lock().unwrap().take()
     }
 
-    /// Inode of the file for which sled's syncs fail, as on a failing disk; 0 for none.
+    /// Inode of the file whose `fdatasync` fails, as on a failing disk; 0 for none.
     pub static REFUSED_INODE: AtomicU64 = AtomicU64::new(0);
 
-    pub fn is_refused(fd: i32) -> bool {
+    fn is_refused(fd: i32) -> bool {
         let inode = REFUSED_INODE.load(Ordering::Acquire);
-        inode != 0 && has_inode(fd, inode) && {
-            // Sets errno as a failed fdatasync would, because -1 is never a valid fd.
-            super::sync(-1);
-            true
-        }
+        inode != 0 && has_inode(fd, inode)
     }
 
     fn fails(call: &'static str) -> bool {
@@ -201,7 +188,8 @@ pub mod faults {
     // SAFETY: as above.
     #[unsafe(no_mangle)]
     extern "C" fn fdatasync(fd: i32) -> i32 {
-        sync("fdatasync", libc::SYS_fdatasync, fd)
+        // The kernel rejects the descriptor -1 and sets errno.
+        sync("fdatasync", libc::SYS_fdatasync, if is_refused(fd) { -1 } else { fd })
     }
 
     macro_rules! faulted {

@@ -37,7 +37,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("pulsar", move || vec![finding]));
     }
     if config.is_embedded {
-        let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None, barrier: false };
+        let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None };
         checks.push(Check::blocking("disk", move || disk::check(&store)));
     }
     let (listen, token) = (config.http.listen, local_process::cloud_token(&config));
@@ -58,7 +58,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     }));
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
-            let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None, barrier: false };
+            let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None };
             Check::blocking("disk", move || disk::check(&store))
         }
         Sink::Postgres(table) => database(table.clone()),

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use super::finding::Finding;
 use tidegate_common::sys::files::free_bytes;
 use tidegate_common::sys::machine::FileSystem;
-use tidegate_storage::outbox;
 
 const NAME: &str = "disk";
 
@@ -32,8 +31,6 @@ pub struct DiskTarget {
     pub key: &'static str,
     /// The outbox's size limit in bytes, and the configuration key that sets it.
     pub budget: Option<(u64, &'static str)>,
-    /// Whether to also test that the file system supports the outbox's disk sync method.
-    pub barrier: bool,
 }
 
 pub fn check(target: &DiskTarget) -> Vec<Finding> {
@@ -48,7 +45,7 @@ pub fn check(target: &DiskTarget) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(check_file_system(target, &existing_dir));
     findings.push(check_free_space(target, &existing_dir));
-    findings.push(match measure(&existing_dir, target.barrier) {
+    findings.push(match measure(&existing_dir) {
         Ok(speed) => latency_finding(&existing_dir, speed),
         // Without write permission, the other findings are still useful.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
@@ -180,14 +177,11 @@ impl Drop for BenchDir {
     }
 }
 
-fn measure(existing_dir: &Path, barrier: bool) -> io::Result<SyncLatency> {
+fn measure(existing_dir: &Path) -> io::Result<SyncLatency> {
     let bench = BenchDir::create(existing_dir)?;
-    if barrier {
-        outbox::prove_barrier(&bench.0)?;
-    }
     let mut file = File::create(bench.0.join("writes"))?;
-    // Preallocate the file as the outbox does, because growing it on every write is slower. Use a vector, because a
-    // zeroed array would be stored in the binary.
+    // Preallocate the file, because growing it on every write is slower. Use a vector, because a zeroed array would be
+    // stored in the binary.
     file.write_all(&vec![0; WRITES_MAX * WRITE_BYTES])?;
     file.sync_all()?;
     file.rewind()?;
@@ -244,8 +238,7 @@ mod tests {
     fn a_directory_to_be_is_measured_above_and_nothing_is_left_behind() {
         let dir = tempfile::tempdir().unwrap();
         let budget = |max| Some((max, "outbox.max_bytes"));
-        let store =
-            |max| DiskTarget { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max), barrier: true };
+        let store = |max| DiskTarget { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max) };
         let found = check(&store(1 << 20));
         assert!(found.iter().any(|f| f.check == NAME && f.what.contains("syncing 4 KiB takes")), "{found:?}");
         assert!(found.iter().all(|f| f.level < Level::Error), "{found:?}");
@@ -262,7 +255,7 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         for place in [file.clone(), file.join("data")] {
-            let found = check(&DiskTarget { dir: place, key: "node.data_dir", budget: None, barrier: false });
+            let found = check(&DiskTarget { dir: place, key: "node.data_dir", budget: None });
             assert_eq!((found.len(), found[0].level), (1, Level::Error), "{found:?}");
             assert_eq!(found[0].remedy, "correct node.data_dir");
         }
@@ -277,7 +270,7 @@ mod tests {
             File::create(dir.path().join(part).join("db")).unwrap().set_len(HAS).unwrap();
             let max = free_bytes(dir.path()).unwrap() + HAS / 2;
             let budget = Some((max, "outbox.max_bytes"));
-            let store = DiskTarget { dir: dir.path().to_owned(), key: "node.data_dir", budget, barrier: false };
+            let store = DiskTarget { dir: dir.path().to_owned(), key: "node.data_dir", budget };
             assert_eq!(check_free_space(&store, dir.path()).level, level, "{part}");
         }
     }

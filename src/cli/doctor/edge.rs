@@ -55,7 +55,6 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
         dir: data.clone(),
         key: "node.data_dir",
         budget: Some((config.outbox.max_bytes, "outbox.max_bytes")),
-        barrier: true,
     };
     checks.push(Check::blocking("disk", move || disk::check(&store)));
     let files = files(&config);

@@ -109,8 +109,10 @@ fn text(name: &str, value: &str) -> Result<(), String> {
     if value.len() > ATTRIBUTE_BYTES_MAX {
         return Err(format!("attribute {name:?} has {} bytes, the limit is {ATTRIBUTE_BYTES_MAX}", value.len()));
     }
+    // Unlike `all`, `fold` has no early exit, so the compiler can check many bytes at once.
+    let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     // CloudEvents 1.0 §"Type System": no control characters in strings.
-    if value.chars().any(char::is_control) {
+    if !is_printable_ascii && value.chars().any(char::is_control) {
         return Err(format!("attribute {name:?} contains a control character"));
     }
     Ok(())

@@ -26,7 +26,7 @@ pub fn bits() -> u64 {
 
 /// Returns a UUIDv7 (RFC 9562 §5.7), which sorts by time and is unique without coordination.
 pub fn uuid_v7() -> String {
-    Uuid::now_v7().to_string()
+    Uuid::now_v7().hyphenated().encode_lower(&mut Uuid::encode_buffer()).to_owned()
 }
 
 #[cfg(test)]

@@ -97,14 +97,10 @@ impl Tasks {
     }
 
     /// Registers `work` with this group and all its ancestors, so that stopping a parent also waits for its children.
-    fn track(&self, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
-        let mut tracked = self.0.tracker.track_future(work).boxed();
-        let mut ancestor = self.0.parent.as_ref();
-        while let Some(group) = ancestor {
-            tracked = group.0.tracker.track_future(tracked).boxed();
-            ancestor = group.0.parent.as_ref();
-        }
-        tracked
+    fn track<F: Future<Output = ()>>(&self, work: F) -> impl Future<Output = ()> + use<F> {
+        let groups = std::iter::successors(Some(self), |group| group.0.parent.as_ref());
+        let tokens: Vec<_> = groups.map(|group| group.0.tracker.token()).collect();
+        work.map(|()| drop(tokens))
     }
 
     /// Tells all tasks to stop and waits up to `timeout` for them. Returns `false` if some are still running.

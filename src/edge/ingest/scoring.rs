@@ -57,7 +57,7 @@ impl Scoring {
         if !events.iter().any(|event| self.needs_score(&event.ty)) {
             return events;
         }
-        self.finish(self.inference.submit(events)).await
+        Box::pin(self.finish(self.inference.submit(events))).await
     }
 
     /// Scores the events in `to_score`, each given with its index in `batch`, and returns the updated batch.

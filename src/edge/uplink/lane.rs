@@ -30,6 +30,14 @@ use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, Stored
 /// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
 
+/// Pause after a read that has caught up with a busy outbox. Each batch costs gateway and broker much more than an
+/// event does, so the next one should be large. A backlog is read without pauses.
+const LINGER: Duration = Duration::from_millis(10);
+
+/// Number of events in one read from which the outbox counts as busy. Below about 3,000 events per second, events are
+/// sent immediately.
+const LINGER_EVENTS: usize = 32;
+
 /// Minimum interval between updates of the outbox cursor, which records how far Pulsar has confirmed events.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
@@ -292,8 +300,12 @@ async fn feed(
                 Err(error) => break error,
             };
             next = events.last().map_or(next, |e| e.seq + 1);
+            let lingers = events.len() >= LINGER_EVENTS && next > reader.last_durable();
             if chunks.send(events).await.is_err() {
                 break std::future::pending().await;
+            }
+            if lingers {
+                sleep(LINGER).await;
             }
         }
     };

@@ -207,6 +207,9 @@ impl<'a> Packer<'a> {
             self.close();
         }
         if self.count == 0 {
+            // Assume that the commit's remaining events have the same size, to avoid growing the buffer step by step.
+            let remaining = self.group.span().1.saturating_sub(seq) as usize + 1;
+            self.open.reserve(HEADER_LEN + self.capacity.min(bytes.saturating_mul(remaining)));
             self.open.resize(HEADER_LEN, 0);
             (self.span.0, self.accepted_ms) = (seq, accepted_ms);
         }

@@ -1,7 +1,5 @@
 //! Implements group commit: one thread per lane writes all queued appends with a single flush, then replies to their
 //! senders.
-//!
-//! There is only one thread, because concurrent flushes slow each other down in sled.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,6 +29,10 @@ const QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Maximum size of a group commit, in bytes. It limits how long the first append in the group waits.
 const GROUP_BYTES_MAX: usize = 1 << 20;
+
+/// Queued bytes at which a commit stops waiting for more senders. A larger one would save little, because copying
+/// then costs more than syncing.
+const GATHER_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
 const IDLE_MAX: Duration = Duration::from_secs(1);
@@ -103,11 +105,18 @@ struct QueueState {
     waiting: VecDeque<AppendRequest>,
     bytes: usize,
     closed: bool,
-    /// Queue length at which the commit thread is woken. Waking it for every append would cost more than the append
-    /// itself.
-    wake_at: usize,
+    /// Number of appends and of bytes at which the commit thread is woken. Waking it for every append would cost more
+    /// than the append itself.
+    wake_at: (usize, usize),
     /// Whether the queued appends should be committed without waiting for more.
     flush_requested: bool,
+}
+
+impl QueueState {
+    fn has_enough(&self) -> bool {
+        let (appends, bytes) = self.wake_at;
+        self.waiting.len() >= appends || self.bytes >= bytes
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,12 +141,12 @@ impl Queue {
         if full && !state.waiting.is_empty() {
             return Err((QueueError::Busy, append));
         }
-        let had = state.bytes;
+        let had_enough = state.has_enough();
         state.bytes += bytes;
         state.waiting.push_back(append);
-        let enough = state.waiting.len() == state.wake_at || (had < GROUP_BYTES_MAX && state.bytes >= GROUP_BYTES_MAX);
+        let wakes = !had_enough && state.has_enough();
         drop(state);
-        if enough {
+        if wakes {
             self.changed.notify_one();
         }
         Ok(())
@@ -170,11 +179,13 @@ impl Queue {
     /// Waits for the appends of the next commit. Returns an empty list after [`IDLE_MAX`] without any, and `None` once
     /// the queue is closed and empty.
     pub(super) fn take(&self, gather: Option<Gather>) -> Option<Vec<AppendRequest>> {
-        let mut state = self.wait(self.lock(), 1, IDLE_MAX);
+        let mut state = self.lock();
+        if let Some(Gather { appends, timeout }) = gather.filter(|_| self.wait.is_zero()) {
+            state = self.wait(state, (appends, GATHER_BYTES_MAX), timeout);
+        }
+        state = self.wait(state, (1, GROUP_BYTES_MAX), IDLE_MAX);
         if !self.wait.is_zero() && !state.waiting.is_empty() {
-            state = self.wait(state, QUEUE_APPENDS_MAX, self.wait);
-        } else if let Some(Gather { appends, timeout }) = gather {
-            state = self.wait(state, appends, timeout);
+            state = self.wait(state, (QUEUE_APPENDS_MAX, GROUP_BYTES_MAX), self.wait);
         }
         if state.waiting.is_empty() && state.closed {
             return None;
@@ -195,13 +206,11 @@ impl Queue {
     fn wait<'a>(
         &self,
         mut state: MutexGuard<'a, QueueState>,
-        appends: usize,
+        wake_at: (usize, usize),
         timeout: Duration,
     ) -> MutexGuard<'a, QueueState> {
-        state.wake_at = appends;
-        let few = |s: &mut QueueState| {
-            s.waiting.len() < appends && s.bytes < GROUP_BYTES_MAX && !s.closed && !s.flush_requested
-        };
+        state.wake_at = wake_at;
+        let few = |s: &mut QueueState| !s.has_enough() && !s.closed && !s.flush_requested;
         self.changed.wait_timeout_while(state, timeout, few).unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -233,14 +242,16 @@ pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
         let _piece = work.start();
         let appends = group.len();
         let start = Instant::now();
-        let turn = catch_unwind(AssertUnwindSafe(|| match group.is_empty() {
-            true => committer.segments.idle(),
-            false => committer.commit(group),
-        }));
-        if let Err(panic) = turn {
+        let replies = catch_unwind(AssertUnwindSafe(|| committer.commit(group))).unwrap_or_else(|panic| {
             committer.segments.abandon_commit(panic.as_ref());
+            Vec::new()
+        });
+        // Include the senders that arrived during the commit, or two halves would take turns forever. Count before
+        // replying, or a fast sender would count twice.
+        gather = Gather::after(appends + lane.queue.lock().waiting.len(), start.elapsed());
+        for PlannedReply { append, receipt } in replies {
+            let _ = append.reply.send(Ok(receipt)); // the caller may have dropped its future
         }
-        gather = Gather::after(appends, start.elapsed());
     }
     committer.segments.seal();
 }
@@ -259,14 +270,19 @@ struct PlannedReply {
 }
 
 impl Committer {
-    fn commit(&mut self, group: Vec<AppendRequest>) {
+    /// Stores `group`, and returns the receipts to send. Sends rejections itself. An empty group runs the idle checks.
+    fn commit(&mut self, group: Vec<AppendRequest>) -> Vec<PlannedReply> {
+        if group.is_empty() {
+            self.segments.idle();
+            return Vec::new();
+        }
         let start = Instant::now();
         let now_ms = signed_millis(self.started.elapsed());
         self.window.expire(now_ms);
         let first = self.lane.state().last + 1;
         let mut next = first;
         let mut fresh: HashMap<Fingerprint, Seq> = HashMap::new();
-        let mut new: Vec<(usize, usize)> = Vec::new(); // (index of the append, index of its event)
+        let mut new: Vec<(usize, usize)> = Vec::with_capacity(group.len()); // (index of the append, index of its event)
         let mut planned: Vec<PlannedReply> = Vec::with_capacity(group.len());
         for append in group {
             if append.position.as_ref().is_some_and(PipelinePosition::is_refused) {
@@ -305,12 +321,13 @@ impl Committer {
                 self.lane.metrics.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
                 self.lane.metrics.commit_seconds.observe(start.elapsed().as_secs_f64());
                 self.lane.metrics.group_size.observe(planned.len() as f64);
-                for PlannedReply { append, receipt: answer } in planned {
-                    self.lane.metrics.repeated.inc_by(answer.repeated);
-                    let _ = append.reply.send(Ok(answer)); // the caller may have dropped its future
-                }
+                self.lane.metrics.repeated.inc_by(planned.iter().map(|reply| reply.receipt.repeated).sum());
+                planned
             }
-            Err(error) => planned.into_iter().for_each(|p| self.send_rejection(p.append, error.clone())),
+            Err(error) => {
+                planned.into_iter().for_each(|p| self.send_rejection(p.append, error.clone()));
+                Vec::new()
+            }
         }
     }
 
@@ -437,6 +454,24 @@ mod tests {
         push(&queue, 1).unwrap();
         assert_eq!(queue.take(None).map(|group| group.len()), Some(1));
         assert!(begun.elapsed() >= Duration::from_millis(50));
+    }
+
+    #[test]
+    fn a_commit_waits_for_the_expected_senders_unless_it_is_large() {
+        let (queue, begun) = (Queue::default(), Instant::now());
+        let gather = Some(Gather { appends: 3, timeout: Duration::from_secs(20) });
+        for (sizes, expected) in [(&[1, 1, 1][..], 3), (&[1, GATHER_BYTES_MAX], 2)] {
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    for bytes in sizes {
+                        std::thread::sleep(Duration::from_millis(20));
+                        push(&queue, *bytes).unwrap();
+                    }
+                });
+                assert_eq!(queue.take(gather).map(|group| group.len()), Some(expected));
+            });
+        }
+        assert!(begun.elapsed() < Duration::from_secs(20), "a commit waited for its timeout");
     }
 
     #[test]

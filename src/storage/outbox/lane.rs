@@ -56,9 +56,6 @@ pub struct Settings {
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
-    /// Whether a self-test has shown that sled's flush really calls `fdatasync`. If not, the test runs when the first
-    /// segment is created.
-    pub barrier_verified: Arc<AtomicBool>,
     /// Maximum size of an event record, in bytes.
     pub record_bytes_max: u64,
     /// Size at which a segment is full, in bytes.

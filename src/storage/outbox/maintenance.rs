@@ -91,7 +91,6 @@ pub fn run(
         if let Some(lane) = lanes.first() {
             metrics.room.set(lane.budget.free_ratio());
         }
-        metrics.count_fsyncs();
         wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
         drop(piece);
         if signal.wait(TICK) {

@@ -10,7 +10,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use super::LaneStatus;
 use super::loss_log::LossReason;
-use crate::sync_barrier;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Label {
@@ -54,7 +53,7 @@ tidegate_common::metrics! {
         pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped", "Dead letters deleted to make space for newer ones";
         pub disk_written_bytes: Counter = "disk_written_bytes",
             "Bytes written by all programs to the outbox's disk since the gateway started";
-        fsyncs: Counter = "outbox_fsyncs", "Syncs requested by sled, across all lanes";
+        pub fsyncs: Counter = "outbox_fsyncs", "Syncs of stored events, across all lanes";
     }
 }
 
@@ -65,11 +64,6 @@ impl OutboxMetrics {
             drop(self.discarded.get_or_create(&DiscardLabels { lane: name.to_owned(), reason: reason.code() }));
         }
         self.of(Label { lane: name.to_owned() })
-    }
-
-    /// Updates the fsync metric from the process-wide count of syncs that sled requested.
-    pub fn count_fsyncs(&self) {
-        self.fsyncs.inc_by(sync_barrier::counts().calls.saturating_sub(self.fsyncs.get()));
     }
 }
 

@@ -49,6 +49,7 @@ mod recovery;
 mod redelivery;
 mod segment;
 mod segment_writer;
+mod sled_threads;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -58,14 +59,12 @@ mod wear;
 mod writer;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::sync_barrier;
 use dead_letters::{DeadLetterDir, DeadLetters};
 use dedup_window::Fingerprints;
 use disk_budget::DiskBudget;
@@ -218,7 +217,6 @@ struct Inner {
     lanes: Lanes,
     threads: Mutex<Vec<JoinHandle<()>>>,
     recovered_ids: Mutex<RecoveredIds>,
-    barrier: sync_barrier::SyncModeGuard,
     lock: DirLock,
 }
 
@@ -230,7 +228,6 @@ struct OutboxContext {
     dir: PathBuf,
     identity: Identity,
     durable: bool,
-    barrier_verified: Arc<AtomicBool>,
     record_bytes_max: u64,
     window: Duration,
     fingerprints: Fingerprints,
@@ -254,8 +251,6 @@ impl Outbox {
         let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(&dir));
         made.map_err(|e| dir_error("create", &dir, &e))?;
         let lock = lock(data)?;
-        let barrier = if durable { sync_barrier::SyncModeGuard::strict() } else { sync_barrier::SyncModeGuard::lax() };
-        let barrier_verified = Arc::new(AtomicBool::new(!durable || verify_barrier(&dir)?));
         let codec = Codec::new(&config.outbox)?;
         let letters = DeadLetterDir::of(data, codec.clone());
         let mut identity = Identity::open(&dir)?;
@@ -266,7 +261,6 @@ impl Outbox {
         let context = OutboxContext {
             identity,
             durable,
-            barrier_verified,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
             window: config.outbox.dedup_window,
             fingerprints: Fingerprints::default(),
@@ -296,7 +290,7 @@ impl Outbox {
         let mut opened = opened;
         let last = opened.iter_mut().flat_map(|opened| std::mem::take(&mut opened.last));
         let recovered_ids = Mutex::new(RecoveredIds::new(context.fingerprints.clone(), last));
-        let outbox = Inner { context, lanes, threads: Mutex::default(), recovered_ids, barrier, lock };
+        let outbox = Inner { context, lanes, threads: Mutex::default(), recovered_ids, lock };
         // Set the retention before the first maintenance pass can remove confirmed segments.
         opened.iter().for_each(|opened| opened.lane.state().redelivery.set_retention(config.uplink.resend_window()));
         let started = opened
@@ -426,7 +420,6 @@ impl OutboxContext {
             tag: self.identity.tag(name),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
-            barrier_verified: self.barrier_verified.clone(),
             record_bytes_max: self.record_bytes_max,
             segment_bytes_max: store_share.clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1),
             window: self.window,
@@ -495,27 +488,7 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.stop();
-        tracing::debug!(lock = ?self.lock, barrier = ?self.barrier, "outbox closed");
-    }
-}
-
-/// Verifies that sled's flushes in `dir` go through the sync barrier and thus reach the disk. Removes its test files
-/// afterward.
-pub fn prove_barrier(dir: &Path) -> std::io::Result<()> {
-    let _strict = sync_barrier::SyncModeGuard::strict();
-    segment::prove_barrier(dir)
-}
-
-/// Verifies the sync barrier. Returns `false` if the disk is too full for the test; the outbox then opens anyway,
-/// because delivery frees space.
-fn verify_barrier(dir: &Path) -> Result<bool, OpenError> {
-    match segment::prove_barrier(dir) {
-        Ok(()) => Ok(true),
-        Err(e) if files::is_full(&e) => {
-            tracing::error!(reason = %e, "the disk is full; stored events are still delivered, but new ones are rejected");
-            Ok(false)
-        }
-        Err(e) => Err(OpenError(e.to_string())),
+        tracing::debug!(lock = ?self.lock, "outbox closed");
     }
 }
 

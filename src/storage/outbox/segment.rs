@@ -14,9 +14,8 @@ use std::path::{Path, PathBuf};
 
 use super::Seq;
 use super::block::EncodedBlock;
-use super::block_index;
 use super::wear::PAGE_BYTES;
-use crate::sync_barrier;
+use super::{block_index, sled_threads};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
@@ -53,6 +52,7 @@ impl Db {
         catch_panic(|| {
             let db = Self(Some(config.open().map_err(io_error)?));
             db.flush()?;
+            sled_threads::park_surplus(db.get()?);
             Ok(db)
         })
     }
@@ -97,6 +97,8 @@ pub struct ActiveSegment {
     bytes: u64,
     first: Seq,
     file: File,
+    /// Length of `file` after the last flush.
+    file_bytes: u64,
 }
 
 /// Returns the directory name of the segment whose first sequence number is `first`.
@@ -135,8 +137,8 @@ impl PreparedSegment {
         if durable {
             files::sync_dir(lane_dir)?;
         }
-        let file = File::open(dir.join(block_index::FILE))?;
-        Ok(ActiveSegment { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file })
+        let file = File::options().write(true).open(dir.join(block_index::FILE))?;
+        Ok(ActiveSegment { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file, file_bytes: 0 })
     }
 
     pub fn disk_bytes(&self) -> u64 {
@@ -169,7 +171,7 @@ impl ActiveSegment {
         self.bytes > bytes_max / 2 || self.trees > TREES_MAX / 2
     }
 
-    /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`].
+    /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`] and [`ActiveSegment::sync`].
     pub fn insert(&mut self, block: &EncodedBlock) -> io::Result<()> {
         if self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX {
             self.tree = Some(self.db.get()?.open_tree(block.key()).map_err(io_error)?);
@@ -184,13 +186,28 @@ impl ActiveSegment {
         Ok(())
     }
 
-    /// Blocks until all inserted blocks are on disk.
-    pub fn flush(&self) -> io::Result<()> {
-        self.db.flush()
+    /// Writes the inserted blocks to the file.
+    ///
+    /// After a small commit, the file is extended to a whole page. Further commits into that page then leave the size
+    /// unchanged, so their sync need not write the file system's metadata.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.db.flush()?;
+        let before = std::mem::replace(&mut self.file_bytes, self.file.metadata()?.len());
+        let padded = self.file_bytes.next_multiple_of(PAGE_BYTES);
+        if padded > self.file_bytes && self.file_bytes < before + PAGE_BYTES {
+            self.file.set_len(padded)?;
+            self.file_bytes = padded;
+        }
+        Ok(())
+    }
+
+    /// Blocks until the flushed blocks are on disk. sled's own flush does not guarantee that (see `crate::native`).
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()
     }
 
     pub fn disk_bytes(&self) -> u64 {
-        self.file.metadata().map_or(self.bytes, |m| m.len()) + OVERHEAD_BYTES
+        self.file_bytes + OVERHEAD_BYTES
     }
 }
 
@@ -228,37 +245,6 @@ pub fn clear(dir: &Path) -> bool {
         tracing::warn!(dir = %dir.display(), error = %e, "cannot remove an unused outbox directory; the next startup will retry");
     }
     gone.is_ok()
-}
-
-/// Runs a test flush to verify that sled calls our `sync_file_range` override, without which events would not survive a
-/// power cut.
-pub fn prove_barrier(dir: &Path) -> io::Result<()> {
-    let path = dir.join("self-test");
-    let before = sync_barrier::counts();
-    let flushed = PreparedSegment::create(&path, false).and_then(|spare| {
-        catch_panic(move || {
-            spare.db.get()?.insert("barrier", "reached").map_err(io_error)?;
-            spare.db.flush()?;
-            Ok(spare)
-        })
-    });
-    let after = sync_barrier::counts();
-    match flushed {
-        Ok(spare) => spare.discard(),
-        Err(e) => {
-            let _ = fs::remove_dir_all(&path);
-            let message = format!("cannot write and sync in {}: {e}; events cannot be stored there", path.display());
-            return Err(io::Error::new(e.kind(), message));
-        }
-    }
-    if after.calls == before.calls {
-        return Err(io::Error::other(
-            "sled's flush does not reach this program's sync barrier (the build does not override sync_file_range), \
-             so events would not survive a power cut; use another build, or accept the risk with outbox.durability = \
-             \"os\"",
-        ));
-    }
-    Ok(())
 }
 
 /// Runs `work` and converts a panic into an error, because sled panics on failed assertions.

@@ -10,7 +10,6 @@ use std::any::Any;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -146,11 +145,8 @@ impl SegmentWriter {
         let mut started = true; // whether `filled` needs a new entry
         for block in blocks {
             if self.active.as_ref().is_none_or(|a| a.is_full_for(block, self.lane.settings.segment_bytes_max)) {
+                self.flush(filled.last_mut())?;
                 if let Some(full) = self.active.take() {
-                    full.flush()?;
-                    if let Some(entry) = filled.last_mut() {
-                        entry.disk = full.disk_bytes();
-                    }
                     self.lane.retire(full);
                     self.open_next(block.head.first)?;
                 } else {
@@ -169,13 +165,20 @@ impl SegmentWriter {
                 entry.payload += block.payload.len() as u64;
             }
         }
-        if let Some(active) = &self.active {
-            active.flush()?;
-            if let Some(entry) = filled.last_mut() {
-                entry.disk = active.disk_bytes();
-            }
-        }
+        self.flush(filled.last_mut())?;
         Ok(filled)
+    }
+
+    /// Completes `write`, the commit's part in the active segment, if there is one. Syncs it if the lane is durable.
+    fn flush(&mut self, write: Option<&mut SegmentWrite>) -> io::Result<()> {
+        let Some((active, write)) = self.active.as_mut().zip(write) else { return Ok(()) };
+        active.flush()?;
+        write.disk = active.disk_bytes();
+        if self.lane.settings.durable {
+            active.sync()?;
+            self.lane.metrics.fsyncs.inc();
+        }
+        Ok(())
     }
 
     /// Opens a segment when none is active, which happens at startup and after a failure.
@@ -187,10 +190,6 @@ impl SegmentWriter {
 
     fn open_next(&mut self, first: Seq) -> io::Result<()> {
         let settings = &self.lane.settings;
-        if !settings.barrier_verified.load(Ordering::Acquire) {
-            segment::prove_barrier(&settings.dir)?;
-            settings.barrier_verified.store(true, Ordering::Release);
-        }
         reserve(&self.lane, first + EVENTS_MAX)?;
         self.lane.mark_used()?;
         // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
@@ -237,8 +236,9 @@ impl SegmentWriter {
                 segment.newest = Instant::now();
                 // The commit's reservation covers the segment's growth; release_reservation() returns the rest.
                 let grown = entry.disk.saturating_sub(segment.disk);
-                // A partly filled last page is written again by the next commit.
-                let pages = entry.disk.div_ceil(PAGE_BYTES) - segment.disk.min(entry.disk) / PAGE_BYTES;
+                // The file's last page is written again, because the previous commit has rarely filled it.
+                let last_page = segment.disk.min(entry.disk).saturating_sub(1) / PAGE_BYTES;
+                let pages = entry.disk.div_ceil(PAGE_BYTES) - last_page;
                 self.lane.metrics.written_bytes.inc_by(pages * PAGE_BYTES);
                 segment.disk += grown;
                 let covered = grown.min(self.reserved);

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used)] // test support code
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use prometheus_client::metrics::counter::Counter;
 use tempfile::TempDir;
@@ -49,7 +48,6 @@ impl HungLane {
             tag: 1,
             codec: Arc::default(),
             durable: false,
-            barrier_verified: Arc::new(AtomicBool::new(true)),
             record_bytes_max: config.outbox.max_event,
             segment_bytes_max: 1 << 20,
             window: config.outbox.dedup_window,

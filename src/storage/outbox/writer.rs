@@ -48,24 +48,20 @@ impl OutboxWriter {
     ///
     /// Dropping the future does not cancel the append, so the events may still be stored.
     pub async fn append(&self, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
-        self.put(None, events).await
-    }
-
-    /// Appends events like [`OutboxWriter::append`], with trace spans that start at the given instant.
-    pub async fn append_since(&self, started: Instant, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
-        self.put(Some(started), events).await
-    }
-
-    async fn put(&self, started: Option<Instant>, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         if events.is_empty() {
             return Ok(AppendReceipt { accepted: 0, repeated: 0, first: 0, last: 0 });
         }
+        self.submit(events, None)?.await
+    }
+
+    /// Queues `events`, which must not be empty, as [`OutboxWriter::append`] does. Their trace spans begin at `started`
+    /// if it is given.
+    pub fn submit(&self, events: Vec<Event>, started: Option<Instant>) -> Result<PendingAppend, AppendError> {
         let mut batch = self.batch();
         batch.started = started;
         batch.records.reserve_exact(events.iter().map(record::encoded_len).sum());
-        events.iter().try_for_each(|event| batch.push(event))?;
-        drop(events);
-        batch.submit()?.await
+        events.into_iter().try_for_each(|event| batch.push(&event))?;
+        batch.submit()
     }
 
     pub fn batch(&self) -> Batch {

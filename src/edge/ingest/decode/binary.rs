@@ -17,18 +17,19 @@ pub struct Attributes(PartialEvent);
 impl Attributes {
     /// Reads the `ce-*` headers. Returns `None` if the request has none.
     pub fn from_headers(headers: &HeaderMap, content_type: Option<&str>) -> Result<Option<Self>, Rejection> {
+        if !headers.keys().any(|name| name.as_str().starts_with("ce-")) {
+            return Ok(None);
+        }
         let mut draft = PartialEvent::default();
-        let mut any = false;
         for (name, value) in headers {
             let Some(attribute) = name.as_str().strip_prefix("ce-") else { continue };
-            any = true;
             set_from_header(&mut draft, attribute, value)
                 .map_err(|reason| Rejection::new(RejectionKind::InvalidEvent, reason))?;
         }
         if let Some(content_type) = content_type {
             draft.datacontenttype = Some(content_type.to_owned());
         }
-        Ok(any.then_some(Self(draft)))
+        Ok(Some(Self(draft)))
     }
 
     /// Reads attributes from the user properties of an MQTT 5.0 message (MQTT binding 1.0.2 §3.1.3).

@@ -19,6 +19,8 @@ mod json;
 mod media;
 mod structured;
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use tidegate_common::event::data::{Data, classify};
@@ -143,7 +145,9 @@ impl Context {
             Rejection::new(RejectionKind::InvalidEvent, "attribute \"type\" is missing; CloudEvents 1.0 requires it")
         })?;
         let source = draft.source.or_else(|| self.source.clone()).unwrap_or_else(|| match &subject {
-            Some(subject) => format!("/devices/{}", percent_encoding::utf8_percent_encode(subject, SEGMENT)),
+            Some(subject) => {
+                ["/devices/", &Cow::from(percent_encoding::utf8_percent_encode(subject, SEGMENT))].concat()
+            }
             None => format!("/nodes/{}", self.node),
         });
         let event = Event {
@@ -241,14 +245,14 @@ pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded
             let events = structured::batch(context, body)?;
             return Ok(Decoded { events, positions: ItemPositions::Indexes });
         }
-        Format::Plain(datacontenttype) => plain(&datacontenttype, context, &json::trim(body))?,
+        Format::Plain(datacontenttype) => plain(datacontenttype, context, &json::trim(body))?,
         Format::Structured => structured::one(context, body)?,
         Format::Binary(attributes) => attributes.event(context, body)?,
     };
     Ok(Decoded { events: vec![event], positions: ItemPositions::Single })
 }
 
-fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event, Rejection> {
+fn plain(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Event, Rejection> {
     if json::peek(body)?.has_specversion {
         return Err(Rejection::new(
             RejectionKind::UnsupportedMediaType,
@@ -257,7 +261,7 @@ fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event
         ));
     }
     let data = body.clone();
-    let draft = PartialEvent { datacontenttype: Some(datacontenttype.to_owned()), data, ..PartialEvent::default() };
+    let draft = PartialEvent { datacontenttype: Some(datacontenttype), data, ..PartialEvent::default() };
     context.finish(draft, Some(TYPE_DEFAULT))
 }
 

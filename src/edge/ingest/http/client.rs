@@ -115,15 +115,23 @@ impl ClientAuth {
     }
 
     async fn identify(&self, source: RequestSource<'_>) -> Result<Identity, Rejection> {
-        let (authenticator, headers) = (&self.authenticator, source.headers);
-        let mut values = headers.get_all(AUTHORIZATION).iter();
+        let mut values = source.headers.get_all(AUTHORIZATION).iter();
         let authorization = values.next();
         if values.next().is_some() {
             return Err(Rejection::new(RejectionKind::BadRequest, "more than one Authorization header; send one"));
         }
-        if let Some(identity) = self.cached_identity(authorization) {
-            return Ok(identity);
+        match self.cached_identity(authorization) {
+            Some(identity) => Ok(identity),
+            None => Box::pin(self.log_in(source, authorization)).await,
         }
+    }
+
+    async fn log_in(
+        &self,
+        source: RequestSource<'_>,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<Identity, Rejection> {
+        let authenticator = &self.authenticator;
         let credential = Credential::parse(authorization);
         let presented = PresentedCredentials {
             peer: self.peer,

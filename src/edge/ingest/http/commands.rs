@@ -218,7 +218,7 @@ async fn read_small_body(
     body: &mut Incoming,
     bytes_max: u64,
 ) -> Result<Bytes, Rejection> {
-    let mut lease = shared.budget.reserve_for(&who.sender());
+    let mut lease = shared.budget.reserve_for(who.sender());
     let bounds = Bounds { max_bytes: bytes_max, timeout: shared.gateway.http.current().body_timeout };
     let body = read_body(body, bounds, &mut lease).await?;
     // A device's result counts as an event. Operators are exempt, so that they get through when devices have used up

@@ -74,7 +74,8 @@ impl Server {
     ) -> impl Future<Output = ()> + Send + 'static {
         match tls {
             None => future::Either::Left(self.serve(Stream::Left(stream), self.client(peer), peer)),
-            Some(tls) => future::Either::Right(self.clone().serve_tls(stream, peer, tls)),
+            // Boxed, so that the TLS state does not enlarge the future of a plain connection.
+            Some(tls) => future::Either::Right(Box::pin(self.clone().serve_tls(stream, peer, tls))),
         }
     }
 
@@ -89,10 +90,9 @@ impl Server {
             () = stopping.cancelled() => return,
         };
         match accepted {
-            // Boxed, so that the TLS state does not enlarge the future of a plain connection.
             Ok((stream, certificate)) => {
                 let stream = Stream::Right(Box::new(stream));
-                Box::pin(self.serve(stream, self.client(peer).over_tls(certificate), peer)).await;
+                self.serve(stream, self.client(peer).over_tls(certificate), peer).await;
             }
             Err(reason) => {
                 self.shared.counters.tls_failed.inc();
@@ -109,8 +109,8 @@ impl Server {
     ) -> impl Future<Output = ()> + Send + use<> + 'static {
         let unread = Arc::new(AtomicBool::new(false));
         let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
-        let (shared, pages) = (self.shared.clone(), self.pages.clone());
-        let caller = Arc::new(caller);
+        let shared = &self.shared;
+        let client = Arc::new(Client { shared: shared.clone(), pages: self.pages.clone(), caller, unread });
         shared.counters.connections.inc();
         let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
@@ -121,15 +121,11 @@ impl Server {
         // connection and lose the request (RFC 9112 §9.5).
         let timeout = self.shared.gateway.http.current().header_timeout;
         http.header_read_timeout(timeout + timeout / 4);
-        let connection = http.serve_connection(
-            io,
-            service_fn(move |request| {
-                handle_request(shared.clone(), caller.clone(), pages.clone(), unread.clone(), request)
-            }),
-        );
+        // Boxed, because the future below would otherwise hold two copies of it.
+        let mut connection =
+            Box::pin(http.serve_connection(io, service_fn(move |request| client.clone().respond(request))));
         async move {
             let _open = open;
-            let mut connection = std::pin::pin!(connection);
             let ended = tokio::select! {
                 biased;
                 ended = connection.as_mut() => ended,
@@ -152,48 +148,58 @@ impl Server {
     }
 }
 
-async fn handle_request(
+/// What the requests of one connection share.
+struct Client {
     shared: Arc<ServerState>,
-    caller: Arc<ClientAuth>,
     pages: admin::AdminRoutes,
+    caller: ClientAuth,
+    /// Tells the [`StallGuard`] that part of a request body is unread.
     unread: Arc<AtomicBool>,
-    request: Request<Incoming>,
-) -> Result<HttpResponse, Infallible> {
-    // Event POSTs bypass warp, but not for speed: `benches/http_ingest.rs` shows that warp's routing costs nothing
-    // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
-    // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
-    let (mut response, body_left) = if Target::matches(&request) {
-        let (response, body_left) = events::post(&shared, &caller, request).await;
-        (response.map(Either::Left), body_left)
-    } else if commands::Target::parse(request.uri().path()).is_some() {
-        match caller.authenticate(request.method(), request.headers()).await {
-            Ok(identity) => commands::serve(&shared, &identity, request).await,
-            Err(rejection) => {
-                shared.counters.count_rejection(&rejection, &caller);
-                (problem::respond(&rejection).map(Either::Left), !request.body().is_end_stream())
-            }
+}
+
+impl Client {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
+        // Event POSTs bypass warp, but not for speed: `benches/http_ingest.rs` shows that warp's routing costs nothing
+        // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
+        // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
+        let (mut response, body_left) = if Target::matches(&request) {
+            let (response, body_left) = events::post(&self.shared, &self.caller, request).await;
+            (response.map(Either::Left), body_left)
+        } else {
+            // Boxed, because hyper keeps space for this future in every connection and copies it for every request.
+            Box::pin(self.respond_to_other(request)).await
+        };
+        if body_left {
+            self.unread.store(true, Ordering::Relaxed);
+            close(&mut response);
         }
-    } else if dapr::is_dapr_path(request.uri().path()) {
-        dapr::serve(&shared, &caller, request).await
-    } else {
-        let has_body = !request.body().is_end_stream();
-        match authorize_admin(&caller, &request).await {
-            Ok(()) => {
-                let Ok(response) = pages.call(request).await;
-                (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body)
-            }
-            Err(rejection) => {
-                shared.counters.count_rejection(&rejection, &caller);
-                (problem::respond(&rejection).map(Either::Left), has_body)
-            }
-        }
-    };
-    if body_left {
-        unread.store(true, Ordering::Relaxed);
-        close(&mut response);
+        self.shared.counters.count_response(response.status());
+        Ok(response)
     }
-    shared.counters.count_response(response.status());
-    Ok(response)
+
+    /// Handles any request but an event POST. The returned flag is `true` if part of the body was left unread.
+    async fn respond_to_other(&self, request: Request<Incoming>) -> (HttpResponse, bool) {
+        let Self { shared, caller, pages, .. } = self;
+        let has_body = !request.body().is_end_stream();
+        let rejection = if commands::Target::parse(request.uri().path()).is_some() {
+            match caller.authenticate(request.method(), request.headers()).await {
+                Ok(identity) => return commands::serve(shared, &identity, request).await,
+                Err(rejection) => rejection,
+            }
+        } else if dapr::is_dapr_path(request.uri().path()) {
+            return dapr::serve(shared, caller, request).await;
+        } else {
+            match authorize_admin(caller, &request).await {
+                Ok(()) => {
+                    let Ok(response) = pages.call(request).await;
+                    return (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body);
+                }
+                Err(rejection) => rejection,
+            }
+        };
+        shared.counters.count_rejection(&rejection, caller);
+        (problem::respond(&rejection).map(Either::Left), has_body)
+    }
 }
 
 /// Paths that reveal internal state and are limited to operators and local clients, such as a supervisor or a metrics

@@ -1,13 +1,15 @@
 //! Handles event POSTs, the hot path: decodes the body, appends the events as one batch, and responds with the outbox's
 //! receipt.
 
+use std::num::NonZeroU64;
 use std::time::Instant;
 
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
+use serde::Serialize;
 
 use super::ServerState;
 use super::body::{Bounds, memory_full, read_body};
@@ -23,7 +25,8 @@ use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::{trace, url};
 use tidegate_common::event::trace::TraceContext;
 use tidegate_common::event::{Event, Timestamp, record};
-use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter};
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter, PendingAppend};
 
 /// Largest body, in bytes, that is decoded on the async thread instead of a blocking one.
 ///
@@ -76,13 +79,14 @@ pub(super) struct LaneReceipt {
 /// Handles a POST of events. The returned flag is `true` if part of the body was left unread.
 pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (FullResponse, bool) {
     let started = Instant::now();
-    let (head, mut body) = request.into_parts();
-    let is_influx = Target::parse(head.uri.path()) == Some(Target::Influx);
-    let job = read_request(shared, caller, &head, &mut body, is_influx).await;
-    // `is_end_stream` is never true for a chunked body, so also check whether the request was read completely.
-    let body_left = job.is_err() && !body.is_end_stream();
-    let stored = match job {
-        Ok(work) => store(shared, work, started).await,
+    let is_influx = Target::parse(request.uri().path()) == Some(Target::Influx);
+    let uri = tracing::enabled!(tracing::Level::DEBUG).then(|| request.uri().clone());
+    // Boxed, so that a request frees nearly all of its memory before it waits for the disk. The next request then finds
+    // that memory in the CPU's cache.
+    let (submitted, body_left) = Box::pin(submit_request(shared, caller, request, (is_influx, started))).await;
+    let stored = match submitted {
+        Ok(Some(submitted)) => submitted.stored(shared).await.map(Some),
+        Ok(None) => Ok(None),
         Err(rejection) => Err(rejection),
     };
     let response = match stored {
@@ -95,12 +99,27 @@ pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<In
             if info.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
                 shared.gateway.authenticator.count_denied(info.slug);
             }
-            tracing::debug!(path = head.uri.path(), status = rejection.kind.info().status, %rejection, "rejected a request");
+            tracing::debug!(path = uri.as_ref().map(Uri::path), status = rejection.kind.info().status, %rejection, "rejected a request");
             if is_influx { influx::respond(&rejection) } else { problem::respond(&rejection) }
         }
     };
     shared.counters.duration.observe(started.elapsed().as_secs_f64());
     (response, body_left)
+}
+
+/// Reads a request and queues its events for the disk. The returned flag is `true` if part of the body was left unread.
+async fn submit_request(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    request: Request<Incoming>,
+    (is_influx, started): (bool, Instant),
+) -> (Result<Option<SubmittedEvents>, Rejection>, bool) {
+    let (head, mut body) = request.into_parts();
+    match read_request(shared, caller, &head, &mut body, is_influx).await {
+        Ok(work) => (submit_body(shared, work, started).await, false),
+        // `is_end_stream` is never true for a chunked body, so it only counts if reading has failed.
+        Err(rejection) => (Err(rejection), !body.is_end_stream()),
+    }
 }
 
 /// Authenticates the client and validates the headers, then reads the body.
@@ -117,22 +136,26 @@ async fn read_request(
     let mut format =
         if is_influx { Format::Influx(InfluxOptions::default()) } else { Format::from_headers(&head.headers)? };
     let context = context(shared, &identity, head, &mut format)?;
-    let mut lease = shared.budget.reserve_for(&identity.sender());
+    let mut lease = shared.budget.reserve_for(identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
     let trace = trace::from_headers(&head.headers);
     Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
 }
 
-/// Decodes the body and appends its events to the outbox. Returns `None` for an empty batch.
-async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> Result<Option<LaneReceipt>, Rejection> {
+/// Decodes the body and queues its events for the disk. Returns `None` for an empty batch.
+async fn submit_body(
+    shared: &ServerState,
+    mut work: DecodeJob,
+    started: Instant,
+) -> Result<Option<SubmittedEvents>, Rejection> {
     let (identity, request_trace) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
     let (decoded, lease) =
-        if work.is_light() { work.run() } else { run_blocking(shared, &identity, move || work.run()).await }?;
+        if work.is_light() { work.run() } else { Box::pin(run_blocking(shared, &identity, move || work.run())).await }?;
     if decoded.events.is_empty() {
         return admit(shared, &identity, 0, 0).map(|()| None);
     }
-    append_events(shared, &identity, (decoded, request_trace), lease, None).await.map(Some)
+    submit_events(shared, &identity, (decoded, request_trace), lease, None).await.map(Some)
 }
 
 pub(super) struct RequestTrace {
@@ -141,16 +164,16 @@ pub(super) struct RequestTrace {
     pub trace: Option<TraceContext>,
 }
 
-/// Validates the events, scores them with any configured model and writes them to the outbox. `lane` overrides the
+/// Validates the events, scores them with any configured model and queues them for the disk. `lane` overrides the
 /// default routing by event type.
-pub(super) async fn append_events(
+pub(super) async fn submit_events(
     shared: &ServerState,
     identity: &Identity,
     (decoded, request_trace): (Decoded, RequestTrace),
     mut lease: MemoryReservation,
     lane: Option<&str>,
-) -> Result<LaneReceipt, Rejection> {
-    let writer = check(shared, identity, &decoded, lane)?.sent_by(&identity.sender());
+) -> Result<SubmittedEvents, Rejection> {
+    let writer = check(shared, identity, &decoded, lane)?.sent_by(identity.sender());
     let Decoded { mut events, positions } = decoded;
     events.iter_mut().for_each(|event| trace::attach(request_trace.trace.as_ref(), event, writer.record_bytes_max()));
     let activity = shared.gateway.router.device_activity();
@@ -161,25 +184,40 @@ pub(super) async fn append_events(
         let attributes: usize = events.iter().map(|e| record::encoded_len(e) + EVENT_BYTES).sum::<usize>() - data_bytes;
         lease.grow(attributes).map_err(memory_full)?;
     }
-    let local = shared.gateway.local.as_ref().map(|local| (local, local.messages(&events)));
-    if let Some((local, messages)) = &local
-        && !messages.is_empty()
-    {
+    let local = shared.gateway.local.as_ref();
+    let messages = local.map_or_else(Vec::new, |local| local.messages(&events));
+    if let Some(local) = local.filter(|_| !messages.is_empty()) {
         local.wait_for_capacity().await;
     }
     let events = shared.gateway.scoring.score(events).await;
-    let durable = match tokio::time::timeout(COMMIT_TIMEOUT, writer.append_since(request_trace.started, events)).await {
-        Ok(result) => result.map_err(|e| outbox_rejection(e, &positions))?,
-        Err(_) => return Err(disk_slow(writer.lane())),
-    };
-    if let Some((local, messages)) = local.filter(|_| durable.repeated < durable.accepted) {
-        local.publish(messages);
+    let append = writer.submit(events, Some(request_trace.started)).map_err(|e| outbox_rejection(e, &positions))?;
+    Ok(SubmittedEvents { append, writer, messages, data_bytes, _lease: lease })
+}
+
+/// The events of a request while they wait for the disk.
+pub(super) struct SubmittedEvents {
+    append: PendingAppend,
+    writer: OutboxWriter,
+    /// Copies for local MQTT subscribers.
+    messages: Vec<AppMessage>,
+    data_bytes: usize,
+    _lease: MemoryReservation,
+}
+
+impl SubmittedEvents {
+    /// Waits until the events are on disk, then counts them and publishes them locally.
+    pub(super) async fn stored(self, shared: &ServerState) -> Result<LaneReceipt, Rejection> {
+        let committed = tokio::time::timeout(COMMIT_TIMEOUT, self.append).await;
+        let durable = committed.map_err(|_| disk_slow(self.writer.lane()))??;
+        if let Some(local) = shared.gateway.local.as_ref().filter(|_| durable.repeated < durable.accepted) {
+            local.publish(self.messages);
+        }
+        let counters = &shared.counters;
+        counters.accepted_events.inc_by(durable.accepted);
+        counters.accepted_bytes.inc_by(self.data_bytes as u64);
+        counters.repeated_events.inc_by(durable.repeated);
+        Ok(LaneReceipt { durable, writer: self.writer })
     }
-    let counters = &shared.counters;
-    counters.accepted_events.inc_by(durable.accepted);
-    counters.accepted_bytes.inc_by(data_bytes as u64);
-    counters.repeated_events.inc_by(durable.repeated);
-    Ok(LaneReceipt { durable, writer })
 }
 
 fn outbox_rejection(e: AppendError, positions: &ItemPositions) -> Rejection {
@@ -379,7 +417,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
     let closed = || Rejection::new(RejectionKind::Internal, "internal error while decoding the body; please report it");
-    let permit = shared.decode_permits.acquire(&identity.sender()).await.map_err(|_| closed())?;
+    let permit = shared.decode_permits.acquire(identity.sender()).await.map_err(|_| closed())?;
     let done = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         work()
@@ -387,12 +425,22 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     done.await.unwrap_or_else(|_| Err(closed()))
 }
 
+/// The body of a response with status 202.
+#[derive(Serialize)]
+struct Accepted<'a> {
+    accepted: u64,
+    lane: &'a str,
+    first: u64,
+    last: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repeated: Option<NonZeroU64>,
+}
+
 fn accepted(receipt: &LaneReceipt) -> FullResponse {
     let AppendReceipt { accepted, repeated, first, last } = receipt.durable;
-    // Lane names contain only lowercase letters, digits and '-', so they need no JSON escaping.
-    let lane = receipt.writer.lane();
-    let repeated = if repeated == 0 { String::new() } else { format!(",\"repeated\":{repeated}") };
-    let body = format!("{{\"accepted\":{accepted},\"lane\":\"{lane}\",\"first\":{first},\"last\":{last}{repeated}}}\n");
+    let (lane, repeated) = (receipt.writer.lane(), NonZeroU64::new(repeated));
+    let mut body = problem::to_json(&Accepted { accepted, lane, first, last, repeated });
+    body.push(b'\n');
     problem::json_response(StatusCode::ACCEPTED, body)
 }
 

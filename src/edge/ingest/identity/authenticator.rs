@@ -483,6 +483,7 @@ impl Authenticator {
         let mut inner = Inner {
             name: Arc::from(""),
             peer: presented.peer,
+            address: std::sync::OnceLock::new(),
             permissions: open_rights(),
             topics: shared.topics.clone(),
             operator: policy.everyone_is_operator() || matches!(who, Principal::LocalOperator),

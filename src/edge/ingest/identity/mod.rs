@@ -35,10 +35,9 @@ mod revocation;
 pub mod secrets;
 mod user_name;
 
-use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -196,6 +195,8 @@ pub struct Identity(Arc<Inner>);
 struct Inner {
     name: Arc<str>,
     peer: IpAddr,
+    /// The text by which an anonymous client counts as a sender.
+    address: OnceLock<String>,
     permissions: Arc<Permissions>,
     /// The MQTT topics reserved for commands, configurations and models, to which ordinary publish permissions do not
     /// apply.
@@ -230,10 +231,10 @@ impl Identity {
 
     /// Returns the key by which resources are shared fairly among senders: the device's name, or the IP address of an
     /// anonymous client.
-    pub fn sender(&self) -> Cow<'_, str> {
+    pub fn sender(&self) -> &str {
         match self.name() {
-            "" => login_throttle::source(self.0.peer).to_string().into(),
-            name => name.into(),
+            "" => self.0.address.get_or_init(|| login_throttle::source(self.0.peer).to_string()),
+            name => name,
         }
     }
 

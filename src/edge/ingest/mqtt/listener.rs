@@ -41,6 +41,11 @@ impl Listener {
         Ok(Self { sockets, connections_requested: mqtt.max_connections, other_connections })
     }
 
+    /// Returns `mqtt.max_connections`, or 0 if MQTT has no port.
+    pub fn connections_requested(&self) -> usize {
+        if self.sockets.is_empty() { 0 } else { self.connections_requested }
+    }
+
     /// Returns the bound addresses, including the ports that the OS chose where port 0 was configured.
     pub fn local_addrs(&self) -> impl Iterator<Item = (TransportKind, SocketAddr)> {
         self.sockets.iter().map(|(kind, socket)| (*kind, socket.local_addr()))

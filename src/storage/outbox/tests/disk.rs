@@ -254,3 +254,21 @@ async fn a_refused_sync_is_never_acknowledged_and_its_store_never_written_again(
     assert_eq!(live, again);
     assert_eq!((again.len(), &again[19].1[..], &again[20].1[..]), (21, &b"good 20"[..], &b"after"[..]));
 }
+
+#[tokio::test]
+async fn a_commit_syncs_once_if_the_outbox_is_durable_and_small_ones_grow_the_file_by_whole_pages() {
+    for (durability, syncs) in [(Durability::Disk, 20), (Durability::Os, 0)] {
+        let (_dir, mut config) = config(&["a"]);
+        config.outbox.durability = durability;
+        let outbox = open(&config);
+        let writer = outbox.writer("a").unwrap();
+        for _ in 0..20 {
+            writer.append(vec![ours(vec![7; 300])]).await.unwrap();
+            let file = stores(&config, "a").remove(0).join(block_index::FILE);
+            assert_eq!(fs::metadata(file).unwrap().len() % 4096, 0);
+        }
+        assert_eq!(writer.lane.metrics.fsyncs.get(), syncs);
+        assert!(outbox.wear().written_bytes >= 20 * 4096, "each commit writes a page, even if the file does not grow");
+        assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 1).await.len(), 20);
+    }
+}

@@ -249,7 +249,7 @@ impl DaprCall<'_> {
             return Err(Rejection::new(RejectionKind::UnsupportedEncoding, detail));
         }
         let http = self.shared.gateway.http.current();
-        let mut lease = self.shared.budget.reserve_for(&self.who.sender());
+        let mut lease = self.shared.budget.reserve_for(self.who.sender());
         let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
         let body = read_body(self.body, bounds, &mut lease).await?;
         *self.body_read = true;

@@ -11,7 +11,7 @@ use crate::ingest::dapr::envelope;
 use crate::ingest::dapr::metadata::Metadata;
 use crate::ingest::dapr::requests::{Entry, entries};
 use crate::ingest::decode::{Decoded, ItemPositions};
-use crate::ingest::http::events::{RequestTrace, append_events};
+use crate::ingest::http::events::{RequestTrace, submit_events};
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem::FullResponse;
 use crate::ingest::mapping::Sender;
@@ -92,7 +92,7 @@ pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Res
     // Keep the body's memory reserved until all of its events are on disk.
     let _lease = lease;
     for (lane, ids, events) in lanes {
-        let lease = call.shared.budget.reserve_for(&call.who.sender());
+        let lease = call.shared.budget.reserve_for(call.who.sender());
         if let Err(refusal) = store(call, events, lease, Some(&lane)).await {
             failed.extend(ids.iter().map(|id| FailedEntry::new(id, &refusal)));
             first.get_or_insert(refusal);
@@ -141,7 +141,9 @@ async fn store(
 ) -> Result<(), Rejection> {
     let positions = if events.len() > 1 { ItemPositions::Indexes } else { ItemPositions::Single };
     let request_trace = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
-    append_events(call.shared, &call.who, (Decoded { events, positions }, request_trace), lease, lane).await.map(drop)
+    let decoded = Decoded { events, positions };
+    let submitted = submit_events(call.shared, &call.who, (decoded, request_trace), lease, lane).await?;
+    submitted.stored(call.shared).await.map(drop)
 }
 
 fn not_an_event(refusal: Rejection) -> DaprError {

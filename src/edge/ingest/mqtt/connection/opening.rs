@@ -127,7 +127,7 @@ async fn handshake(
     let PendingConnection { stream, decoder, input, .. } = pending;
     let origin = shared.forwarder.origin(identity.name(), &client).with_user_hash(user_hash);
     let mut connection = Box::new(Connection {
-        unacked_reservation: shared.inbound.reserve_for(&identity.sender()),
+        unacked_reservation: shared.inbound.reserve_for(identity.sender()),
         origin: origin.authorized_by(&shared.authenticator, &identity, version),
         handle,
         stream,

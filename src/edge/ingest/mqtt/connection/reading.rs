@@ -187,7 +187,7 @@ impl Connection {
             smaller.extend_from_slice(&self.input);
             self.input = smaller;
         }
-        let mut lease = self.shared.inbound.reserve_for(&self.identity.sender());
+        let mut lease = self.shared.inbound.reserve_for(self.identity.sender());
         let granted = lease.grow(self.input.capacity()).is_ok();
         self.input_reservation = Some(lease);
         granted
@@ -255,7 +255,7 @@ impl Connection {
             // A client that merely yielded the lock resumes immediately, so it needs no reservation.
             let waits = work.until > now || self.journal_capacity.is_some();
             if waits && work.reservation.is_none() && work.bytes > INPUT_FREE_BYTES {
-                let mut lease = self.shared.inbound.reserve_for(&self.identity.sender());
+                let mut lease = self.shared.inbound.reserve_for(self.identity.sender());
                 if lease.grow(work.bytes).is_err() {
                     refusals::report(Limit::MqttMemory, &self.identity);
                     return self
@@ -416,7 +416,7 @@ impl Connection {
                     // The message was admitted as one event, before it was decoded.
                     self.identity.charge(events.len().saturating_sub(1));
                     let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
-                        batches.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
+                        batches.push(AppendBatch::new(writer.sent_by(self.identity.sender()).batch()));
                         batches.len() - 1
                     });
                     let load = &mut batches[at];

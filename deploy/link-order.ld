@@ -1,0 +1,3 @@
+SECTIONS { .text.gateway : { *(
+.text.unlikely.*
+) } } INSERT BEFORE .text;
