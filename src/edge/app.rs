@@ -36,7 +36,7 @@ use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run_with_spare_core, setup, unavailable};
+use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Trace;
@@ -66,7 +66,7 @@ pub struct ConfigInput {
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     let prepared = PreparedGateway::new(source, logs)?;
-    run_with_spare_core(async {
+    run(async {
         let stop = StopSignals::listen()?;
         let gateway = prepared.start().await?;
         stop.requested(&gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line())).await;

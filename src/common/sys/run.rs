@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::sd_notify;
@@ -42,23 +41,7 @@ pub fn unavailable(e: impl std::fmt::Display) -> AppError {
 /// Threads that are still blocked on a hung disk are then abandoned. Simply dropping the runtime would wait for them
 /// forever.
 pub fn run(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppError> {
-    run_on(Builder::new_multi_thread(), work)
-}
-
-/// Like [`run`], but leaves one core to the threads that write to disk. `TOKIO_WORKER_THREADS` overrides that.
-///
-/// On two cores, a second worker adds 5% to 20% to the CPU time of an HTTP event, because workers wake each other.
-pub fn run_with_spare_core(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppError> {
-    let mut runtime = Builder::new_multi_thread();
-    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        runtime.worker_threads((cores - 1).max(1));
-    }
-    run_on(runtime, work)
-}
-
-fn run_on(mut runtime: Builder, work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppError> {
-    let runtime = runtime
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|e| AppError::Unavailable(format!("cannot start the async runtime: {e}")))?;

@@ -450,7 +450,11 @@ impl Inner {
         let RecoveredLane { lane, window, .. } = opened;
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
-        self.lanes.write().unwrap_or_else(PoisonError::into_inner).push(lane);
+        let mut lanes = self.lanes.write().unwrap_or_else(PoisonError::into_inner);
+        lanes.push(lane);
+        if lanes.len() > 1 {
+            sled_threads::release_surplus();
+        }
         Ok(())
     }
 

@@ -1,7 +1,7 @@
-//! Reduces sled's pool of I/O threads to one.
+//! Reduces sled's pool of I/O threads to one, as long as the outbox has a single lane.
 //!
-//! sled 0.34.7 starts seven threads and wakes all of them for every write. It has no setting for that. One thread is
-//! enough here, because it only copies to the page cache: the committers sync their files themselves.
+//! sled 0.34.7 starts seven threads and wakes all of them for every write. It has no setting for that. One lane needs
+//! only one thread. Several lanes get all seven, so that a blocked write in one lane does not hold up the others.
 
 use std::pin::pin;
 use std::sync::{Arc, Once};
@@ -10,22 +10,27 @@ use std::task::{Context, Wake, Waker};
 /// sled's `DESIRED_WAITING_THREADS`, minus the thread that keeps working.
 const SURPLUS_THREADS: usize = 6;
 
-/// A waker that never returns. sled calls it on the I/O thread that finishes a task.
-struct ParkForever;
+static RELEASED: Once = Once::new();
 
-impl Wake for ParkForever {
+/// A waker that blocks until [`release_surplus`]. sled calls it on the I/O thread that finishes a task.
+struct Park;
+
+impl Wake for Park {
     fn wake(self: Arc<Self>) {
-        loop {
-            std::thread::park();
-        }
+        RELEASED.wait();
     }
 }
 
-/// Parks the surplus threads for the rest of the process. Only the first call has an effect, and `db` is not changed.
+/// Returns the surplus threads to sled for the rest of the process.
+pub fn release_surplus() {
+    RELEASED.call_once(|| ());
+}
+
+/// Parks the surplus threads, unless they have been released. Only the first call has an effect. `db` is not changed.
 pub fn park_surplus(db: &sled::Db) {
     static PARKED: Once = Once::new();
     PARKED.call_once(|| {
-        let waker = Waker::from(Arc::new(ParkForever));
+        let waker = Waker::from(Arc::new(Park));
         // A transaction blocks all flushes, so that none can finish before it has the waker.
         let _aborted = db.transaction(|_| {
             for _ in 0..SURPLUS_THREADS {
@@ -54,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "runs in its own process, because the outboxes of other tests can make sled start more threads"]
+    #[ignore = "runs in its own process, because the outboxes of other tests release the threads"]
     fn child() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
@@ -68,11 +73,12 @@ mod tests {
         };
         // The threads may still be on their way to sleep in the first rounds.
         assert!((0..100).any(|round| woken_by_writes(round) == 1), "{:?}", sleeps());
-        assert_eq!(sleeps().len(), SURPLUS_THREADS + 1);
+        release_surplus();
+        assert!((100..200).any(|round| woken_by_writes(round) == SURPLUS_THREADS + 1), "{:?}", sleeps());
     }
 
     #[test]
-    fn writes_wake_only_one_thread() {
+    fn writes_wake_one_thread_until_the_others_are_released() {
         let arguments = ["--exact", "outbox::sled_threads::tests::child", "--ignored"];
         let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");
