@@ -229,10 +229,11 @@ impl Bench {
             let done = self.flood_and_kill(&mut server, Duration::from_secs(2));
             (kind, server, subscription, done)
         });
-        let killed: Vec<_> = killed.collect();
+        let mut killed: Vec<_> = killed.collect();
         self.broker.restart();
-        let cells = killed.into_iter().map(|(kind, mut server, subscription, done)| {
-            server.recover();
+        // All deliver before any is counted: two builds share a topic, and the first reader marks its end.
+        killed.iter_mut().for_each(|(_, server, ..)| server.recover());
+        let cells = killed.into_iter().map(|(kind, _server, subscription, done)| {
             Fate::of(kind, &done, &Reader::start(kind, self.dir.path(), &self.broker, &subscription).finish())
         });
         fates("**the same: kill -9 after 2 s without the broker**", cells);
