@@ -184,7 +184,7 @@ fn ten_thousand_connections_do_not_lock_out_a_device() {
 
 #[test]
 fn http_shares_the_open_file_limit_with_mqtt_only_if_mqtt_has_a_port() {
-    for (mqtt, connections_max) in [("off", 1488), ("127.0.0.1:0", 750)] {
+    for (mqtt, connections_max) in [("off", 1488), ("127.0.0.1:0", 744)] {
         let dir = tempfile::tempdir().unwrap();
         let limited = dir.path().join("limited");
         // A shell writes the script. If this process did, a concurrent fork could keep it open and make it "busy".
