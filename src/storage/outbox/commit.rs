@@ -270,7 +270,9 @@ struct PlannedReply {
 }
 
 impl Committer {
-    /// Stores `group`, and returns the receipts to send. Sends rejections itself. An empty group runs the idle checks.
+    /// Stores `group` and returns the receipts for the caller to send. Rejected appends are answered here.
+    ///
+    /// If `group` is empty, only checks whether a lane that rejects events can accept them again.
     fn commit(&mut self, group: Vec<AppendRequest>) -> Vec<PlannedReply> {
         if group.is_empty() {
             self.segments.idle();
