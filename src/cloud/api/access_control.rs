@@ -225,7 +225,9 @@ impl AccessControl {
     /// client with a stale token cannot use up the requests of the operators behind the same proxy.
     fn check_rate_limit(&self, request: &Request) -> Result<(), Problem> {
         let now = self.0.started.elapsed();
-        let at = self.0.hashes.hash_one((login_throttle::source(request.peer.from), self.was_valid(request))) % BUCKETS;
+        // The three buckets of an address are neighbors. Hashed separately, two of them could be the same.
+        let first = self.0.hashes.hash_one(login_throttle::source(request.peer.from)) % BUCKETS;
+        let at = (first + self.was_valid(request).map_or(2, u64::from)) % BUCKETS;
         let mut all = self.0.requests.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(bucket) = all.get_mut(at as usize) else { return Ok(()) };
         bucket.refill(now);
