@@ -15,7 +15,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::error::LaneError;
@@ -40,6 +40,10 @@ pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval for sending pings, checking timeouts and updating the status.
 const TICK: Duration = Duration::from_millis(250);
+
+/// Interval at which a lane that has used up its rate limit asks the scheduler again. Waiting for the next [`TICK`]
+/// instead would send a quarter of a second's data in one burst.
+const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Number of bytes to encode before yielding to the task that writes to the sockets.
 ///
@@ -259,6 +263,7 @@ impl<'a> DeliverySession<'a> {
                     Ok(())
                 }
                 () = std::future::ready(()), if more => Ok(()),
+                () = sleep(GRANT_POLL_INTERVAL), if self.grant.bytes == 0 => Ok(()),
             };
             if let Err(error) = outcome {
                 return error.into();
@@ -276,6 +281,7 @@ impl<'a> DeliverySession<'a> {
             self.update_grant();
         }
         let (mut encoded, mut more, mut is_limited) = (0, false, false);
+        let now_ms = self.lane.clock.unix_ms();
         while !self.blocked && !self.stopping && self.probe.is_none() && self.dead_letter_writes.is_empty() {
             let Some(stored) = self.queue.pop() else { break };
             is_limited = self.on_wire(encoded) >= self.grant.bytes || encoded >= self.grant.events;
@@ -284,7 +290,7 @@ impl<'a> DeliverySession<'a> {
                 self.queue.requeue(stored);
                 break;
             }
-            match self.send_event(&stored)? {
+            match self.send_event(&stored, now_ms)? {
                 SendOutcome::Sent(bytes) => encoded += bytes,
                 SendOutcome::NoCapacity => {
                     self.queue.requeue(stored);
@@ -327,13 +333,13 @@ impl<'a> DeliverySession<'a> {
     }
 
     /// Encodes one event and queues it for sending, unless the in-flight limits require it to wait.
-    fn send_event(&mut self, stored: &StoredEvent) -> Result<SendOutcome, LaneError> {
+    fn send_event(&mut self, stored: &StoredEvent, now_ms: i64) -> Result<SendOutcome, LaneError> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {
             Ok((event, _)) => event,
             Err(e) => return Ok(SendOutcome::Undecodable(e.to_string())),
         };
-        let late_by = self.lane.clock.unix_ms().saturating_sub(stored.accepted_ms);
+        let late_by = now_ms.saturating_sub(stored.accepted_ms);
         let late = seq <= self.backlog_end || late_by > LATE_AFTER.as_millis() as i64;
         self.late = late;
         let span = spans::uplink(&event);

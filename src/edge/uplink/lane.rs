@@ -517,6 +517,30 @@ mod tests {
         });
     }
 
+    /// The clock is paused, so it advances only by the pauses of `feed`.
+    #[tokio::test(start_paused = true)]
+    async fn reading_pauses_only_after_catching_up_with_many_events() {
+        for (events, pause) in [(LINGER_EVENTS - 1, Duration::ZERO), (LINGER_EVENTS, LINGER), (10_000, LINGER)] {
+            let (_dir, config) = testing::config(&["a"]);
+            let outbox = testing::open(&config);
+            let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
+            writer.append((0..events).map(|n| sample(&n.to_string())).collect()).await.unwrap();
+            let (chunks, mut read) = mpsc::channel::<Vec<StoredEvent>>(1);
+            let (_confirmed, through) = watch::channel(0);
+            let begun = tokio::time::Instant::now();
+            let receiving = async {
+                while read.recv().await.unwrap().last().unwrap().seq < events as u64 {}
+                assert_eq!(begun.elapsed(), Duration::ZERO, "a backlog of {events}");
+                writer.append(vec![sample("next")]).await.unwrap();
+                read.recv().await.unwrap();
+            };
+            tokio::select! {
+                error = feed(&mut reader, 1, chunks, through) => panic!("{error}"),
+                () = receiving => assert_eq!(begun.elapsed(), pause, "after {events}"),
+            }
+        }
+    }
+
     #[tokio::test]
     async fn the_last_minute_is_repeated_also_when_the_lost_cluster_was_taken_out_and_one_is_left() {
         let (_dir, config) = testing::config(&["a"]);

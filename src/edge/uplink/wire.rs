@@ -8,10 +8,13 @@
 //! ```
 //! Sizes are big-endian. Field numbers are from PulsarApi.proto.
 
+use std::cell::RefCell;
+
 use bytes::{BufMut, BytesMut};
 use prost::Message as _;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use pulsar::message::proto::{CommandSend, CompressionType};
+use zstd::bulk::Compressor;
 
 use super::ascii;
 use tidegate_common::event::{EventRef, trace};
@@ -22,6 +25,11 @@ use tidegate_pulsar::wire::frame::{Sender, message};
 /// zstd compression level. Higher levels are slower and do not make batches of sensor readings smaller
 /// (benches/compression.py).
 const ZSTD_LEVEL: i32 = 1;
+
+thread_local! {
+    /// Reused, because allocating and clearing zstd's workspace takes longer than compressing a small batch.
+    static ZSTD: RefCell<Compressor<'static>> = RefCell::new(Compressor::new(ZSTD_LEVEL).unwrap_or_default());
+}
 
 /// An event with the delivery metadata needed to encode it for Pulsar.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +98,7 @@ fn compress(entries: &[u8], how: Compression) -> Option<(CompressionType, Vec<u8
         Compression::None => return None,
         // Pulsar expects a raw LZ4 block, with the uncompressed size in the metadata.
         Compression::Lz4 => (CompressionType::Lz4, lz4::block::compress(entries, None, false)),
-        Compression::Zstd => (CompressionType::Zstd, zstd::bulk::compress(entries, ZSTD_LEVEL)),
+        Compression::Zstd => (CompressionType::Zstd, ZSTD.with_borrow_mut(|zstd| zstd.compress(entries))),
     };
     // Errors can be ignored: both libraries fail only on a too small buffer, and they size the buffer themselves.
     bytes.ok().filter(|b| b.len() < entries.len()).map(|b| (kind, b))

@@ -11,7 +11,7 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zstd::bulk::{Compressor, Decompressor};
@@ -40,8 +40,8 @@ const LEVEL: i32 = 1;
 pub struct Codec {
     keys: Option<Arc<Keys>>,
     compress: bool,
-    compressor: Mutex<Compressor<'static>>,
-    decompressor: Mutex<Decompressor<'static>>,
+    compressor: LazyLock<Mutex<Compressor<'static>>>,
+    decompressor: LazyLock<Mutex<Decompressor<'static>>>,
 }
 
 impl Clone for Codec {
@@ -87,8 +87,8 @@ impl Codec {
 
     fn of(keys: Option<Arc<Keys>>, compress: bool) -> Self {
         // Cannot fail, because LEVEL is a valid zstd level.
-        let compressor = Mutex::new(Compressor::new(LEVEL).unwrap_or_default());
-        Self { keys, compress, compressor, decompressor: Mutex::default() }
+        let compressor = || Mutex::new(Compressor::new(LEVEL).unwrap_or_default());
+        Self { keys, compress, compressor: LazyLock::new(compressor), decompressor: LazyLock::default() }
     }
 
     pub fn is_plain(&self) -> bool {

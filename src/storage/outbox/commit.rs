@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::block::{self, Group};
@@ -37,15 +38,18 @@ const GATHER_BYTES_MAX: usize = 128 << 10;
 /// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
+/// One value for each event of an append. Most appends have a single event, which needs no allocation.
+pub type PerEvent<T> = SmallVec<[T; 1]>;
+
 /// A batch of encoded events that is queued for the thread that writes a lane to disk.
 #[derive(Debug)]
 pub struct AppendRequest {
     /// The encoded event records, concatenated.
     pub records: Vec<u8>,
     /// End offset of each record in `records`.
-    pub ends: Vec<usize>,
+    pub ends: PerEvent<usize>,
     /// The fingerprint of each event that has an ID from its sender, for deduplication.
-    pub fingerprints: Vec<Option<Fingerprint>>,
+    pub fingerprints: PerEvent<Option<Fingerprint>>,
     /// The sender of the events, or `None` for the gateway itself.
     pub sender: Option<Arc<str>>,
     /// The append's position in a pipelined series, if any. Rejecting one append also rejects the rest of the series.
@@ -131,15 +135,15 @@ impl Queue {
     }
 
     /// Queues an append, or returns it with the error. An empty queue accepts an append of any size.
-    pub fn push(&self, append: AppendRequest) -> Result<(), (QueueError, AppendRequest)> {
+    pub fn push(&self, append: AppendRequest) -> Result<(), (QueueError, Box<AppendRequest>)> {
         let mut state = self.lock();
         if state.closed {
-            return Err((QueueError::Closed, append));
+            return Err((QueueError::Closed, Box::new(append)));
         }
         let bytes = append.records.len();
         let full = state.waiting.len() >= QUEUE_APPENDS_MAX || state.bytes.saturating_add(bytes) > QUEUE_BYTES_MAX;
         if full && !state.waiting.is_empty() {
-            return Err((QueueError::Busy, append));
+            return Err((QueueError::Busy, Box::new(append)));
         }
         let had_enough = state.has_enough();
         state.bytes += bytes;
@@ -398,8 +402,8 @@ mod tests {
     fn append(bytes: usize) -> AppendRequest {
         AppendRequest {
             records: vec![0; bytes],
-            ends: vec![bytes],
-            fingerprints: vec![None],
+            ends: [bytes].into(),
+            fingerprints: [None].into(),
             sender: None,
             position: None,
             reply: oneshot::channel().0,

@@ -48,6 +48,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::outbox::testing;
 
     /// Returns how often each of sled's threads has gone to sleep, by thread name.
     fn sleeps() -> HashMap<String, String> {
@@ -64,6 +65,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
         park_surplus(&db);
+        let (_dir, one_lane) = testing::config(&["a"]);
+        let _outbox = testing::open(&one_lane);
         let woken_by_writes = |round: u8| {
             let before = sleeps();
             for key in 0..100_u8 {
@@ -73,12 +76,13 @@ mod tests {
         };
         // The threads may still be on their way to sleep in the first rounds.
         assert!((0..100).any(|round| woken_by_writes(round) == 1), "{:?}", sleeps());
-        release_surplus();
+        let (_dir, two_lanes) = testing::config(&["a", "b"]);
+        let _outbox = testing::open(&two_lanes);
         assert!((100..200).any(|round| woken_by_writes(round) == SURPLUS_THREADS + 1), "{:?}", sleeps());
     }
 
     #[test]
-    fn writes_wake_one_thread_until_the_others_are_released() {
+    fn writes_wake_one_thread_until_an_outbox_has_a_second_lane() {
         let arguments = ["--exact", "outbox::sled_threads::tests::child", "--ignored"];
         let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::commit::{AppendRequest, PipelinePosition, QueueError};
+use super::commit::{AppendRequest, PerEvent, PipelinePosition, QueueError};
 use super::dedup_window::{Fingerprint, Fingerprints, Sender};
 use super::lane::OutboxLane;
 use super::{AppendError, AppendReceipt};
@@ -68,8 +68,8 @@ impl OutboxWriter {
         Batch {
             writer: self.clone(),
             records: Vec::new(),
-            ends: Vec::new(),
-            fingerprints: Vec::new(),
+            ends: PerEvent::new(),
+            fingerprints: PerEvent::new(),
             spans: Vec::new(),
             started: None,
         }
@@ -90,8 +90,8 @@ impl OutboxWriter {
 pub struct Batch {
     writer: OutboxWriter,
     records: Vec<u8>,
-    ends: Vec<usize>,
-    fingerprints: Vec<Option<Fingerprint>>,
+    ends: PerEvent<usize>,
+    fingerprints: PerEvent<Option<Fingerprint>>,
     /// Tracing spans of the events in this batch. They end when the commit completes.
     spans: Vec<Span>,
     /// Start time for the events' tracing spans, or `None` to start each span when its event is added.

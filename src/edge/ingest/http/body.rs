@@ -1,8 +1,10 @@
 //! Reads a request body within the size limit, the memory budget and the timeout.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::poll_immediate;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
@@ -29,7 +31,12 @@ where
     if body.size_hint().lower() > bounds.max_bytes {
         return Err(too_large(bounds.max_bytes));
     }
-    match tokio::time::timeout(bounds.timeout, read(body, bounds.max_bytes, lease)).await {
+    let mut reading = pin!(read(body, bounds.max_bytes, lease));
+    // Most bodies arrive together with the head, and need no timer.
+    if let Some(result) = poll_immediate(&mut reading).await {
+        return result;
+    }
+    match tokio::time::timeout(bounds.timeout, reading).await {
         Ok(result) => result,
         Err(_) => Err(Rejection::new(
             RejectionKind::BodyTimeout,

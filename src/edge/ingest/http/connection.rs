@@ -14,7 +14,7 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either;
@@ -25,6 +25,7 @@ use super::dapr;
 use super::events::{self, Target};
 use super::problem::{self, HttpResponse, ResponseBody};
 use super::stall_guard::StallGuard;
+use super::timer::ConnectionTimer;
 use super::{ServerState, admin};
 use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::rejection::Rejection;
@@ -57,8 +58,7 @@ pub struct Server {
 impl Server {
     pub fn new(shared: Arc<ServerState>) -> Self {
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new())
-            .max_buf_size(BUFFER_BYTES_MAX)
+        http.max_buf_size(BUFFER_BYTES_MAX)
             // A client may close its write half after the request and still expect the response.
             .half_close(true);
         let pages = admin::routes(&shared);
@@ -110,7 +110,8 @@ impl Server {
         let unread = Arc::new(AtomicBool::new(false));
         let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
         let shared = &self.shared;
-        let client = Arc::new(Client { shared: shared.clone(), pages: self.pages.clone(), caller, unread });
+        let (pages, timer) = (self.pages.clone(), ConnectionTimer::default());
+        let client = Arc::new(Client { shared: shared.clone(), pages, caller, timer: timer.clone(), unread });
         shared.counters.connections.inc();
         let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
@@ -120,7 +121,7 @@ impl Server {
         // longer than configured: otherwise a client that sends at exactly that interval would write into a closing
         // connection and lose the request (RFC 9112 §9.5).
         let timeout = self.shared.gateway.http.current().header_timeout;
-        http.header_read_timeout(timeout + timeout / 4);
+        http.timer(timer).header_read_timeout(timeout + timeout / 4);
         // Boxed, because the future below would otherwise hold two copies of it.
         let mut connection =
             Box::pin(http.serve_connection(io, service_fn(move |request| client.clone().respond(request))));
@@ -153,6 +154,7 @@ struct Client {
     shared: Arc<ServerState>,
     pages: admin::AdminRoutes,
     caller: ClientAuth,
+    timer: ConnectionTimer,
     /// Tells the [`StallGuard`] that part of a request body is unread.
     unread: Arc<AtomicBool>,
 }
@@ -163,7 +165,7 @@ impl Client {
         // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
         // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
         let (mut response, body_left) = if Target::matches(&request) {
-            let (response, body_left) = events::post(&self.shared, &self.caller, request).await;
+            let (response, body_left) = events::post(&self.shared, &self.caller, &self.timer, request).await;
             (response.map(Either::Left), body_left)
         } else {
             // Boxed, because hyper keeps space for this future in every connection and copies it for every request.

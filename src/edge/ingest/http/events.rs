@@ -19,6 +19,7 @@ use super::inflate::{self, Encoding};
 use super::influx;
 use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse};
+use super::timer::ConnectionTimer;
 use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -77,7 +78,12 @@ pub(super) struct LaneReceipt {
 }
 
 /// Handles a POST of events. The returned flag is `true` if part of the body was left unread.
-pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (FullResponse, bool) {
+pub async fn post(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    timer: &ConnectionTimer,
+    request: Request<Incoming>,
+) -> (FullResponse, bool) {
     let started = Instant::now();
     let is_influx = Target::parse(request.uri().path()) == Some(Target::Influx);
     let uri = tracing::enabled!(tracing::Level::DEBUG).then(|| request.uri().clone());
@@ -85,7 +91,7 @@ pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<In
     // that memory in the CPU's cache.
     let (submitted, body_left) = Box::pin(submit_request(shared, caller, request, (is_influx, started))).await;
     let stored = match submitted {
-        Ok(Some(submitted)) => submitted.stored(shared).await.map(Some),
+        Ok(Some(submitted)) => submitted.stored(shared, timer).await.map(Some),
         Ok(None) => Ok(None),
         Err(rejection) => Err(rejection),
     };
@@ -135,7 +141,7 @@ async fn read_request(
     let encoding = Encoding::from_headers(&head.headers)?;
     let mut format =
         if is_influx { Format::Influx(InfluxOptions::default()) } else { Format::from_headers(&head.headers)? };
-    let context = context(shared, &identity, head, &mut format)?;
+    let context = context(shared, &identity, head, &mut format, http.max_batch)?;
     let mut lease = shared.budget.reserve_for(identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
@@ -173,7 +179,7 @@ pub(super) async fn submit_events(
     mut lease: MemoryReservation,
     lane: Option<&str>,
 ) -> Result<SubmittedEvents, Rejection> {
-    let writer = check(shared, identity, &decoded, lane)?.sent_by(identity.sender());
+    let writer = check(shared, identity, &decoded, lane)?;
     let Decoded { mut events, positions } = decoded;
     events.iter_mut().for_each(|event| trace::attach(request_trace.trace.as_ref(), event, writer.record_bytes_max()));
     let activity = shared.gateway.router.device_activity();
@@ -206,9 +212,9 @@ pub(super) struct SubmittedEvents {
 
 impl SubmittedEvents {
     /// Waits until the events are on disk, then counts them and publishes them locally.
-    pub(super) async fn stored(self, shared: &ServerState) -> Result<LaneReceipt, Rejection> {
-        let committed = tokio::time::timeout(COMMIT_TIMEOUT, self.append).await;
-        let durable = committed.map_err(|_| disk_slow(self.writer.lane()))??;
+    pub(super) async fn stored(self, shared: &ServerState, timer: &ConnectionTimer) -> Result<LaneReceipt, Rejection> {
+        let committed = timer.timeout(COMMIT_TIMEOUT, self.append).await;
+        let durable = committed.ok_or_else(|| disk_slow(self.writer.lane()))??;
         if let Some(local) = shared.gateway.local.as_ref().filter(|_| durable.repeated < durable.accepted) {
             local.publish(self.messages);
         }
@@ -259,8 +265,8 @@ fn authorize_subject(shared: &ServerState, identity: &Identity, subject: &str) -
     Err(client::wrong_subject(identity, subject))
 }
 
-/// Returns the lane of the events, after checking that they all share it, have permitted subjects and fit
-/// `outbox.max_event`.
+/// Returns the sender's writer for the lane of the events, after checking that they all share it, have permitted
+/// subjects and fit `outbox.max_event`.
 fn check(
     shared: &ServerState,
     identity: &Identity,
@@ -287,7 +293,7 @@ fn check(
             return Err(mixed(event, first.lane(), writer.lane()).at(decoded.positions.get(i)));
         }
     }
-    lane.cloned().ok_or_else(decode::no_event)
+    lane.map(|writer| writer.sent_by(identity.sender())).ok_or_else(decode::no_event)
 }
 
 /// Returns the error for a request whose events belong to different lanes. Requests are stored atomically, which is
@@ -303,7 +309,13 @@ fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
     )
 }
 
-fn context(shared: &ServerState, identity: &Identity, head: &Parts, format: &mut Format) -> Result<Context, Rejection> {
+fn context(
+    shared: &ServerState,
+    identity: &Identity,
+    head: &Parts,
+    format: &mut Format,
+    max_events: usize,
+) -> Result<Context, Rejection> {
     let device = match Target::parse(head.uri.path()) {
         Some(Target::Device(encoded)) => Some(
             percent_decode_str(encoded)
@@ -325,7 +337,7 @@ fn context(shared: &ServerState, identity: &Identity, head: &Parts, format: &mut
         source: None,
         ty: None,
         now: Timestamp::from_unix_ms(shared.gateway.clock.unix_ms()),
-        max_events: shared.gateway.http.current().max_batch,
+        max_events,
         input: Input::Http,
     };
     for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {

@@ -28,6 +28,7 @@ mod metrics;
 mod openapi;
 mod problem;
 mod stall_guard;
+mod timer;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, RwLock};

@@ -25,6 +25,9 @@ const LINGER_MAX: Duration = Duration::from_secs(5);
 /// before it reads the response.
 const LINGER_BYTES_MAX: usize = 256 << 20;
 
+/// Largest response, in bytes, whose parts are copied together before writing. `send` costs Linux less than `writev`.
+const JOINED_BYTES_MAX: usize = 256;
+
 /// Wraps a plain or TLS stream with a write timeout and a lingering close.
 pub struct StallGuard<S> {
     stream: S,
@@ -73,6 +76,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let mut joined = [0; JOINED_BYTES_MAX];
+        let mut free = &mut joined[..];
+        if bufs.iter().all(|buf| io::Write::write_all(&mut free, buf).is_ok()) {
+            let length = JOINED_BYTES_MAX - free.len();
+            return self.poll_write(cx, &joined[..length]);
+        }
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.bounded(cx, result)
     }
@@ -142,6 +151,19 @@ mod tests {
         };
         let (written, ()) = tokio::join!(guarded.write_all(&[0; 5]), reader);
         written.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_parts_of_a_response_arrive_in_order_whatever_its_size() {
+        use tokio::io::AsyncReadExt;
+        for length in [1, JOINED_BYTES_MAX - 4, JOINED_BYTES_MAX - 3, 1000] {
+            let (ours, mut theirs) = duplex(2000);
+            let (body, mut received) = (vec![7; length], Vec::new());
+            let parts = [io::IoSlice::new(b"head"), io::IoSlice::new(&body)];
+            let written = StallGuard::new(ours, Arc::default()).write_vectored(&parts).await.unwrap();
+            theirs.read_to_end(&mut received).await.unwrap();
+            assert_eq!((written, received), (4 + length, [b"head", &body[..]].concat()));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -362,8 +362,8 @@ async fn a_panic_of_the_committer_is_an_answer_and_not_the_end() {
     let (reply, answered) = oneshot::channel();
     let unfit = AppendRequest {
         records: Vec::new(),
-        ends: vec![5],
-        fingerprints: vec![None],
+        ends: [5].into(),
+        fingerprints: [None].into(),
         sender: None,
         position: None,
         reply,

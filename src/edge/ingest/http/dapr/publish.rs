@@ -14,6 +14,7 @@ use crate::ingest::decode::{Decoded, ItemPositions};
 use crate::ingest::http::events::{RequestTrace, submit_events};
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem::FullResponse;
+use crate::ingest::http::timer::ConnectionTimer;
 use crate::ingest::mapping::Sender;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::trace;
@@ -143,7 +144,7 @@ async fn store(
     let request_trace = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
     let decoded = Decoded { events, positions };
     let submitted = submit_events(call.shared, &call.who, (decoded, request_trace), lease, lane).await?;
-    submitted.stored(call.shared).await.map(drop)
+    submitted.stored(call.shared, &ConnectionTimer::default()).await.map(drop)
 }
 
 fn not_an_event(refusal: Rejection) -> DaprError {
