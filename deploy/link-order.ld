@@ -776,7 +776,6 @@ SECTIONS { .text.gateway : {
 .text._ZN16tidegate_storage6outbox5Inner15spawn_committer17h*
 .text._ZN16tidegate_storage6outbox5Inner4lane17h*
 .text._ZN16tidegate_storage6outbox5Inner5lanes17h*
-.text._ZN16tidegate_storage6outbox5codec5Codec2of17h*
 .text._ZN16tidegate_storage6outbox5codec5Codec3new17h*
 .text._ZN16tidegate_storage6outbox5usage12SegmentUsage7restore17h*
 .text._ZN16tidegate_storage6outbox6Outbox12set_policies17h*
@@ -1547,7 +1546,6 @@ SECTIONS { .text.gateway : {
 .text._ZN4warp5route5Route4path17h*
 .text._ZN4warp6filter2or9PathIndex10reset_path17h*
 .text._ZN4warp7filters4path7segment17h*
-.text._ZN4zstd4bulk10compressor10Compressor15with_dictionary17h*
 .text._ZN50_$LT$u64$u20$as$u20$tracing_core..field..Value$GT$6record17h*
 .text._ZN51_$LT$bool$u20$as$u20$tracing_core..field..Value$GT$6record17h*
 .text._ZN52_$LT$$RF$T$u20$as$u20$tracing_core..field..Value$GT$6record17h*
@@ -2028,10 +2026,6 @@ SECTIONS { .text.gateway : {
 .text._ZN9once_cell3imp17OnceCell$LT$T$GT$10initialize28_$u7b$$u7b$closure$u7d$$u7d$17h*
 .text._ZN9once_cell3imp18initialize_or_wait17h*
 .text._ZN9rand_core12seedable_rng11SeedableRng12try_from_rng17h*
-.text._ZN9zstd_safe4CCtx13set_parameter17h*
-.text._ZN9zstd_safe4CCtx15load_dictionary17h*
-.text._ZN9zstd_safe4CCtx6create17h*
-.text._ZN9zstd_safe4DCtx6create17h*
 )
 *(.text.unlikely.*)
 *(.text._ZN9crc32fast*)
@@ -2392,11 +2386,10 @@ SECTIONS { .text.gateway : {
 .text._ZN4sled9pagecache9PageCache4link17h*
 .text._ZN4zmij10to_decimal17h*
 .text._ZN4zmij21Pow10SignificandTable13get_unchecked17h*
+.text._ZN4zstd4bulk10compressor10Compressor15with_dictionary17h*
 .text._ZN4zstd4bulk10compressor10Compressor8compress17h*
-.text._ZN4zstd4bulk8compress17h*
 .text._ZN55_$LT$sled..node..Node$u20$as$u20$core..clone..Clone$GT$5clone17h*
 .text._ZN5alloc11collections9vec_deque21VecDeque$LT$T$C$A$GT$10retain_mut17h*
-.text._ZN5alloc11collections9vec_deque21VecDeque$LT$T$C$A$GT$14push_front_mut17h*
 .text._ZN5alloc7raw_vec20RawVecInner$LT$A$GT$16shrink_unchecked17h*
 .text._ZN5bytes5bytes12shared_clone17h*
 .text._ZN5bytes5bytes17shallow_clone_vec17h*
@@ -2451,6 +2444,8 @@ SECTIONS { .text.gateway : {
 .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6insert17h*
 .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$7get_mut17h*
 .text._ZN9hashbrown3raw21RawTable$LT$T$C$A$GT$4find17h*
-.text._ZN9zstd_safe4CCtx5drain17h*
+.text._ZN9zstd_safe4CCtx13set_parameter17h*
+.text._ZN9zstd_safe4CCtx15load_dictionary17h*
+.text._ZN9zstd_safe4CCtx6create17h*
 )
 } } INSERT BEFORE .text;
