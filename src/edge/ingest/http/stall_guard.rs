@@ -25,7 +25,7 @@ const LINGER_MAX: Duration = Duration::from_secs(5);
 /// before it reads the response.
 const LINGER_BYTES_MAX: usize = 256 << 20;
 
-/// Largest response, in bytes, whose parts are copied together before writing. `send` costs Linux less than `writev`.
+/// Responses up to this many bytes are copied into one buffer before writing, because `send` is cheaper than `writev`.
 const JOINED_BYTES_MAX: usize = 256;
 
 /// Wraps a plain or TLS stream with a write timeout and a lingering close.

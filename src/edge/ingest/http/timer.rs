@@ -1,8 +1,8 @@
-//! One timer for all timeouts of an HTTP connection.
+//! Implements the header timeout and the commit timeout of an HTTP connection with a single tokio timer.
 //!
-//! Each request needs a timeout for its head and one for its commit. Starting and canceling a tokio timer takes a lock
-//! that all threads share. This timer stays registered instead, and is moved only if it would fire too late or has
-//! fired too early.
+//! Every request needs both timeouts. Starting or canceling a tokio timer takes a lock that all threads share, so this
+//! timer stays registered between requests. It is reset only if the current deadline is earlier than its own, or if it
+//! expires before the current deadline.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
