@@ -75,12 +75,13 @@ impl SentEvents {
         assert_eq!(audit["totals"]["duplicates_removed"], self.duplicates, "{audit:#}");
         assert_eq!(audit["totals"]["order_violations"], 0, "{audit:#}");
         for stream in audit["streams"].as_array().unwrap() {
-            let name = ["node", "incarnation", "lane"].map(|part| stream[part].as_str().unwrap()).join(".");
+            let run = &stream["runs"][0];
+            let name = [&stream["node"], &run["run"], &stream["lane"]].map(|part| part.as_str().unwrap()).join(".");
             let seqs = &self.events[&name];
             let last = *seqs.last().unwrap();
             let gaps: Vec<[u64; 2]> = (1..last).filter(|seq| !seqs.contains(seq)).map(|seq| [seq, seq]).collect();
             assert_eq!(stream["missing"], gaps.len(), "{stream:#}");
-            assert_eq!(stream["missing_ranges"], serde_json::json!(gaps[..gaps.len().min(16)]), "{stream:#}");
+            assert_eq!(run["missing_ranges"], serde_json::json!(gaps[..gaps.len().min(16)]), "{stream:#}");
             assert_eq!((&stream["first"], &stream["last"]), (&seqs[0].into(), &last.into()), "{stream:#}");
         }
     }

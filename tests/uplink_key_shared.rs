@@ -13,13 +13,15 @@ use crate::support::process::Tidegate;
 use crate::support::python::python;
 
 const PATIENCE: Duration = Duration::from_secs(120);
-const DEVICES: u64 = 40;
-const BACKLOG: u64 = 4000;
-const AFTER_RESTART: u64 = 400;
+/// All devices of a gateway go to one worker, so it takes several gateways to use several workers.
+const GATEWAYS: u64 = 8;
+const DEVICES: u64 = 5;
+const BACKLOG: u64 = 500;
+const AFTER_RESTART: u64 = 50;
 
-fn post(gateway: &Tidegate, numbers: std::ops::Range<u64>) {
+fn post(gateway: &Tidegate, node: u64, numbers: std::ops::Range<u64>) {
     let event = |n: u64| {
-        let subject = format!("dev-{}", n % DEVICES);
+        let subject = format!("dev-{node}-{}", n % DEVICES);
         json!({"specversion": "1.0", "id": n.to_string(), "source": "urn:test", "type": "reading", "subject": subject})
     };
     for part in numbers.map(event).collect::<Vec<_>>().chunks(200) {
@@ -34,28 +36,33 @@ fn key_shared_workers_get_each_device_at_one_worker_and_in_order() {
     broker.create_namespace("workers/telemetry");
     broker.create_partitioned_topic("workers/telemetry/telemetry", 4);
     let dir = tempfile::tempdir().unwrap();
-    let start = |uplink: &str| {
-        let config = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n{uplink}", dir.path().join("data"));
+    let start = |node: u64, uplink: &str| {
+        let data = dir.path().join(format!("data-{node}"));
+        let config = format!("[node]\nid = \"press-{node}\"\ndata_dir = {data:?}\n{uplink}");
         let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
         gateway.wait_ready(PATIENCE);
         gateway
     };
-    post(&start(""), 0..BACKLOG);
+    (0..GATEWAYS).for_each(|node| post(&start(node, ""), node, 0..BACKLOG));
 
     let mut workers = Command::new(python())
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/workers.py"))
         .args([&broker.service_url(), "persistent://workers/telemetry/telemetry"])
-        .arg((BACKLOG + AFTER_RESTART).to_string())
+        .arg((GATEWAYS * (BACKLOG + AFTER_RESTART)).to_string())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(workers.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("ready"));
     let uplink = format!("[uplink]\npulsar = [{:?}]\ntenant = \"workers\"\nbatch_events = 50\n", broker.service_url());
-    start(&uplink).wait_drained(PATIENCE);
-    // The first gateway was killed, so this one may also resend single events.
-    let gateway = start(&uplink);
-    post(&gateway, BACKLOG..BACKLOG + AFTER_RESTART);
+    let deliver = |node| {
+        start(node, &uplink).wait_drained(PATIENCE);
+        // The first process was killed, so this one may also resend single events.
+        let gateway = start(node, &uplink);
+        post(&gateway, node, BACKLOG..BACKLOG + AFTER_RESTART);
+        gateway
+    };
+    let _running: Vec<Tidegate> = (0..GATEWAYS).map(deliver).collect();
 
     let mut devices: BTreeMap<String, (BTreeSet<String>, u64)> = BTreeMap::new();
     let (mut spread, mut overtaken) = (BTreeMap::<String, u64>::new(), 0);
@@ -71,7 +78,10 @@ fn key_shared_workers_get_each_device_at_one_worker_and_in_order() {
     }
     assert!(workers.wait().unwrap().success());
     println!("events per worker: {spread:?}");
-    assert_eq!((spread.values().sum::<u64>(), devices.len() as u64), (BACKLOG + AFTER_RESTART, DEVICES));
+    assert_eq!(
+        (spread.values().sum::<u64>(), devices.len() as u64),
+        (GATEWAYS * (BACKLOG + AFTER_RESTART), GATEWAYS * DEVICES)
+    );
     let scattered = devices.values().filter(|(seen_by, _)| seen_by.len() > 1).count();
     assert_eq!((scattered, overtaken), (0, 0), "devices at several workers, and events behind a later one");
     assert!(spread.len() > 1, "one worker got everything");

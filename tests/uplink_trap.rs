@@ -10,6 +10,7 @@ use pulsar::message::proto::{BaseCommand, CommandConnect, CommandLookupTopic, Co
 use tidegate_common::event::record;
 use tidegate_config::edge::Compression;
 use tidegate_pulsar::wire::frame::{self, Sender};
+use tidegate_uplink::SequenceIds;
 use tidegate_uplink::wire::{self, OutgoingEvent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -22,13 +23,15 @@ struct Raw {
     tg_stream: String,
     /// `last_sequence_id` when it was opened.
     last: i64,
+    /// Sequence IDs as a gateway makes them. Without them, the IDs are the sequence numbers.
+    ids: Option<SequenceIds>,
 }
 
 impl Raw {
     async fn open(broker: &Broker, topic: &str, tg_stream: &str, name: &str) -> Self {
         let stream = TcpStream::connect(broker.service_url().trim_start_matches("pulsar://")).await.unwrap();
         let (name, tg_stream) = (name.to_owned(), tg_stream.to_owned());
-        let mut raw = Self { stream, input: BytesMut::new(), name, tg_stream, last: -1 };
+        let mut raw = Self { stream, input: BytesMut::new(), name, tg_stream, last: -1, ids: None };
         let connect =
             CommandConnect { client_version: "t".into(), protocol_version: Some(19), ..CommandConnect::default() };
         raw.ask(BaseCommand { r#type: Type::Connect as i32, connect: Some(connect), ..BaseCommand::default() }).await;
@@ -77,12 +80,13 @@ impl Raw {
             let (event, _) = record::decode(&stored).unwrap();
             wire::batch_entry(
                 &mut entries,
-                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, event, traceparent: None },
+                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, run_start: None, event, traceparent: None },
             );
         }
-        let range = (lowest, highest, (highest - lowest + 1) as usize);
+        let id = |seq| self.ids.as_ref().map_or(seq, |ids| ids.id(seq));
+        let range = (id(lowest), id(highest), (highest - lowest + 1) as usize);
         wire::batch(&mut out, &sender, "n/0/0", range, &entries, Compression::None);
-        self.receipt(out, lowest).await
+        self.receipt(out, range.0).await
     }
 
     async fn receipt(&mut self, out: BytesMut, seq: u64) -> (u64, u64) {
@@ -134,9 +138,12 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
     let mut edge = Edge::start(config.clone());
     edge.append(20, 3, 50).await;
     // The broker has 1 to 10 from an earlier run that crashed before it moved its cursor.
-    let stream = format!("test-node.{}.telemetry", edge.outbox.incarnation());
+    let ids = SequenceIds::new(edge.outbox.reader("telemetry").unwrap().runs(), 20);
+    let stream = format!("test-node.{}.telemetry", ids.runs().current().id);
     let partition = "persistent://rule/telemetry/telemetry-partition-0";
-    let mut raw = Raw::open(&broker, partition, &stream, &format!("{stream}@standalone")).await;
+    let mut raw =
+        Raw::open(&broker, partition, &stream, &ids.name(edge.outbox.incarnation(), "telemetry", "standalone")).await;
+    raw.ids = Some(ids);
     assert_ne!(raw.batch(1, 10).await, DROPPED);
     drop(raw);
     config.uplink.pulsar = vec![broker.service_url()];

@@ -89,11 +89,12 @@ async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_gateway_with_the_same_identity_is_fenced_until_the_first_is_gone() {
+async fn gateway_whose_producer_name_stays_busy_takes_another() {
     let broker = Broker::shared();
     broker.create_namespace("twin/telemetry");
     broker.create_partitioned_topic("twin/telemetry/telemetry", 2);
-    let config = config(&broker.service_url(), "twin");
+    let mut config = config(&broker.service_url(), "twin");
+    config.uplink.busy_timeout = std::time::Duration::from_secs(3);
     let mut first = Edge::start(config.clone());
     first.append(10, 3, 100).await;
     delivers(&first).await;
@@ -102,13 +103,11 @@ async fn a_second_gateway_with_the_same_identity_is_fenced_until_the_first_is_go
     second.disconnect().await;
     second.connect(&config);
     says(&second, "another process uses this gateway's identity").await;
-    let told = |twin: &Option<String>| {
-        twin.as_deref().is_some_and(|text| text.contains("duplicate identity: another gateway"))
-    };
-    eventually("the first is told as well", WITHIN, || first.link().duplicate_identity, told).await;
-    assert!(first.metrics.text().unwrap().contains("tidegate_uplink_duplicate_identity{lane=\"telemetry\"} 1\n"));
+    eventually("the second delivers too", WITHIN, || second.link().state, |s| *s == LinkState::Up).await;
+    assert!(second.link().duplicate_identity.unwrap().contains("give one of them another node.id"));
+    assert!(second.metrics.text().unwrap().contains("tidegate_uplink_duplicate_identity{lane=\"telemetry\"} 1\n"));
+    assert_eq!((first.link().state, first.counter("connects")), (LinkState::Up, 1));
     first.disconnect().await;
-    eventually("the second takes over", WITHIN, || second.link().state, |s| *s == LinkState::Up).await;
     second.disconnect().await;
 }
 

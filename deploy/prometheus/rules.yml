@@ -188,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: another gateway is using the same identity"
-          description: A disk was cloned or restored from a backup. Pulsar rejects the newer gateway, whose events stay on its disk until it gets its own identity.
+          description: A disk was cloned. Both gateways deliver, but they share one name. Give one of them another node.id.
       - alert: TidegateStrangers
         expr: >-
           sum by (instance) (increase(tidegate_identity_refused_total{reason=~"no-credential|bad-credential|credential-not-taken|locked-out"}[10m]))

@@ -511,7 +511,7 @@ tests:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
               summary: "press-7: another gateway is using the same identity"
-              description: A disk was cloned or restored from a backup. Pulsar rejects the newer gateway, whose events stay on its disk until it gets its own identity.
+              description: A disk was cloned. Both gateways deliver, but they share one name. Give one of them another node.id.
       - {alertname: TidegateCopiedDisk, eval_time: 60m, exp_alerts: []}
   - name: a bridge that receives messages that can never be stored, and one that does not
     interval: 1m

@@ -116,7 +116,7 @@ impl Peer {
     /// Pings the client, and closes its connection if it stays silent.
     ///
     /// A client that reconnects after a broken link thereby gets its producer name or subscription back, as with Pulsar
-    /// 3.0 and later. A gateway takes frequent pings as the sign of a duplicate identity.
+    /// 3.0 and later.
     pub async fn close_if_dead(&self) {
         let (pong, reads) = (self.pong.notified(), self.reads.load(SeqCst));
         self.send(Type::Ping, &CommandPing {});

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// Maximum number of intervals per set, which take about 10 MB. Beyond this limit, the lowest intervals are discarded
 /// (see [`Outcome::Forgotten`]).
 ///
-/// A set gets this large only if one partition is read 250,000 gaps ahead of another.
+/// A set gets this large only if a gateway has thinned half a million events in one run.
 pub const INTERVALS_MAX: usize = 1 << 18;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,23 +114,24 @@ impl Intervals {
         self.iter().next().map_or(0, |(start, _)| start)
     }
 
-    /// Counts the numbers in `first..=last` that are missing from the set, ignoring the low range that was discarded to
-    /// save memory.
-    pub fn absent(&self, first: u64, last: u64) -> u64 {
+    /// Counts the numbers in `first..=last` that are missing from a set whose numbers begin at `start`.
+    ///
+    /// In the low range that was discarded to save memory, only their total is known. They count as its lowest numbers.
+    pub fn absent(&self, start: u64, first: u64, last: u64) -> u64 {
+        let above = || self.iter().map(|(start, end)| end - start + 1).sum::<u64>();
+        let forgotten = match first <= self.floor {
+            true => (self.floor + 1).saturating_sub(start).saturating_sub(self.count.saturating_sub(above())),
+            false => 0,
+        };
+        let below = (start + forgotten).min(last.saturating_add(1)).saturating_sub(first).min(forgotten);
         let first = first.max(self.floor + 1);
         if first > last {
-            return 0;
+            return below;
         }
         let before = self.lower.range(..first).next_back().map_or(first, |(&start, _)| start);
         let near = self.lower.range(before..=last).map(|(&start, &end)| (start, end)).chain(self.top);
         let there: u64 = near.map(|(start, end)| (end.min(last) + 1).saturating_sub(start.max(first))).sum();
-        last - first + 1 - there
-    }
-
-    /// Counts the missing numbers in the low range that was discarded to save memory.
-    pub fn absent_below_floor(&self) -> u64 {
-        let above: u64 = self.iter().map(|(start, end)| end - start + 1).sum();
-        self.floor.saturating_sub(self.count.saturating_sub(above))
+        below + (last - first + 1 - there)
     }
 
     /// Returns the upper end of the low intervals that were discarded to save memory, or 0 if none were.
@@ -147,13 +148,12 @@ impl Intervals {
         self.lower.iter().map(|(&s, &e)| (s, e)).chain(self.top)
     }
 
-    /// Returns the ranges of numbers missing from the set, in ascending order, from [`Self::floor`] up to the highest
-    /// number.
-    pub fn gaps(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let mut next = self.floor + 1;
-        self.iter().filter_map(move |(start, end)| {
-            let gap = (start > next).then(|| (next, start - 1));
-            next = end.saturating_add(1);
+    /// Returns the ranges of numbers in `first..=last` that are missing from the set, above [`Self::floor`].
+    pub fn gaps(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let mut next = first.max(self.floor + 1);
+        self.iter().chain([(u64::MAX, u64::MAX)]).filter_map(move |(start, end)| {
+            let gap = (start > next && next <= last).then(|| (next, last.min(start - 1)));
+            next = next.max(end.saturating_add(1));
             gap
         })
     }
@@ -203,12 +203,11 @@ mod tests {
                 let expected = if model.insert(n) { Outcome::New } else { Outcome::Known };
                 prop_assert_eq!(set.insert(n), expected, "{}", n);
                 prop_assert_eq!(set.count(), model.len() as u64);
-                prop_assert_eq!(set.gaps().collect::<Vec<_>>(), naive_gaps(&model));
+                prop_assert_eq!(set.gaps(1, set.highest()).collect::<Vec<_>>(), naive_gaps(&model));
                 for (first, last) in [(1, n), (n, 70), (n / 2 + 1, n + 3)] {
                     let absent = (first..=last).filter(|n| !model.contains(n)).count() as u64;
-                    prop_assert_eq!(set.absent(first, last), absent);
+                    prop_assert_eq!(set.absent(1, first, last), absent);
                 }
-                prop_assert_eq!(set.absent_below_floor(), 0);
                 prop_assert_eq!(set.lowest(), *model.first().unwrap_or(&0));
                 prop_assert_eq!(set.interval_count(), naive_gaps(&model).len() + usize::from(set.lowest() == 1));
             }
@@ -225,11 +224,11 @@ mod tests {
         }
         set.shrink_to(2);
         assert_eq!((set.floor(), set.interval_count(), set.count()), (30, 2, 5));
-        assert_eq!((set.absent_below_floor(), set.absent(1, 60)), (27, 28));
+        assert_eq!((set.absent(1, 1, set.floor()), set.absent(1, 1, 60)), (27, 27 + 28));
         assert_eq!(set.insert(7), Outcome::Forgotten);
         assert_eq!(set.insert(30), Outcome::Forgotten);
         assert_eq!(set.insert(31), Outcome::New);
-        assert_eq!(set.gaps().collect::<Vec<_>>(), [(32, 39), (41, 49)]);
+        assert_eq!(set.gaps(1, 50).collect::<Vec<_>>(), [(32, 39), (41, 49)]);
     }
 
     #[test]
@@ -249,8 +248,8 @@ mod tests {
         assert_eq!(set.insert(u64::MAX), Outcome::Known);
         assert_eq!(set.insert(u64::MAX - 1), Outcome::New);
         assert_eq!(set.insert(1), Outcome::New);
-        assert_eq!(set.absent(1, u64::MAX - 2), u64::MAX - 3);
-        assert_eq!(set.gaps().collect::<Vec<_>>(), [(2, u64::MAX - 2)]);
+        assert_eq!(set.absent(1, 1, u64::MAX - 2), u64::MAX - 3);
+        assert_eq!(set.gaps(1, u64::MAX - 1).collect::<Vec<_>>(), [(2, u64::MAX - 2)]);
     }
 
     #[test]

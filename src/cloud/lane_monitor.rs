@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
-use super::audit::{LaneAudit, STREAMS_MAX, Summary};
-use super::losses::Loss;
+use super::audit::{LaneAudit, Order, STREAMS_MAX, Summary};
 use super::sinks::bucket;
 use tidegate_common::sys::clock::Clock;
+use tidegate_fleet::report::LaneProgress;
 
 /// Shared health and audit status of the task that stores one lane's events in one sink. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -17,8 +17,8 @@ pub struct LaneMonitor {
     name: Arc<str>,
     sink: Arc<str>,
     clock: Clock,
-    /// Wakes the task that writes to the sink when a gateway reports that it has lost events.
-    losses_reported: Arc<Notify>,
+    /// Wakes the task that writes to the sink for a report or an order.
+    reported: Arc<Notify>,
     inner: Arc<Mutex<Inner>>,
 }
 
@@ -34,12 +34,56 @@ struct Inner {
     /// Whether this process is on standby because another process is writing the lane's events to the sink.
     is_standby: bool,
     streams: BTreeMap<Box<str>, Summary>,
-    /// Gateways' reports of lost events, by stream name, that are waiting to be added to the sink's checkpoint.
-    reported: BTreeMap<Box<str>, Vec<Loss>>,
-    /// Reports of lost events that are part of the next checkpoint commit. They are kept in case the commit fails.
-    uncommitted: BTreeMap<Box<str>, Vec<Loss>>,
+    /// Gateways' reports that wait to be added to the sink's checkpoint.
+    reports: ReportQueue,
+    /// Reports that are part of the next commit. They are kept in case the commit fails.
+    uncommitted: ReportQueue,
+    orders: Vec<(Order, NodePattern, OrderReply)>,
+    /// The results of the orders that are part of the next commit.
+    obeyed: Vec<(OrderReply, (u64, u64))>,
     without_stream: u64,
     missing: u64,
+}
+
+/// Receives the result of [`LaneAudit::obey`] once it is committed.
+type OrderReply = oneshot::Sender<(u64, u64)>;
+
+/// A gateway's name, or a prefix of names followed by `*`.
+#[derive(Clone, Debug)]
+pub struct NodePattern(pub String);
+
+impl NodePattern {
+    pub fn matches(&self, node: &str) -> bool {
+        self.0.strip_suffix('*').map_or(self.0 == node, |prefix| node.starts_with(prefix))
+    }
+}
+
+/// Reports in the order of their arrival. Those of one run are merged, so a sink that is down costs little memory.
+#[derive(Debug, Default)]
+struct ReportQueue {
+    /// The arrival number and the report, by the gateway's name and its newest run.
+    reports: BTreeMap<(Box<str>, Box<str>), (u64, LaneProgress)>,
+    arrivals: u64,
+}
+
+impl ReportQueue {
+    fn push(&mut self, node: &str, mut progress: LaneProgress) {
+        let key = (node.into(), progress.runs.last().map_or("", |run| &run.id).into());
+        if let Some((_, earlier)) = self.reports.remove(&key) {
+            progress.complete_from(earlier);
+        }
+        // A report that is dropped here is repeated within an hour.
+        if self.reports.len() < 2 * STREAMS_MAX {
+            self.arrivals += 1;
+            self.reports.insert(key, (self.arrivals, progress));
+        }
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = (Box<str>, LaneProgress)> + use<> {
+        let mut reports: Vec<_> = std::mem::take(&mut self.reports).into_iter().collect();
+        reports.sort_by_key(|(_, (arrival, _))| *arrival);
+        reports.into_iter().map(|((node, _), (_, progress))| (node, progress))
+    }
 }
 
 /// A current or past failure of one of a lane's components.
@@ -72,7 +116,7 @@ pub struct LaneStatus {
 
 impl LaneMonitor {
     pub fn new(lane: &str, sink: &str, clock: Clock) -> Self {
-        Self { name: lane.into(), sink: sink.into(), clock, losses_reported: Arc::default(), inner: Arc::default() }
+        Self { name: lane.into(), sink: sink.into(), clock, reported: Arc::default(), inner: Arc::default() }
     }
 
     /// Returns a new, independent monitor with the same lane and sink names. Its status does not appear in the API.
@@ -137,44 +181,62 @@ impl LaneMonitor {
         }
     }
 
-    /// Queues a gateway's cumulative loss report for `stream` and wakes the lane writer.
-    pub fn report(&self, stream: &str, losses: Vec<Loss>) {
-        let mut inner = self.lock();
-        if inner.reported.len() < STREAMS_MAX {
-            inner.reported.insert(stream.into(), losses);
-            self.losses_reported.notify_one();
+    /// Queues a report of the gateway `node` and wakes the lane writer.
+    pub fn report(&self, node: &str, progress: LaneProgress) {
+        self.lock().reports.push(node, progress);
+        self.reported.notify_one();
+    }
+
+    /// Queues an operator's order. The receiver fails if the commit does, and dropping it withdraws the order.
+    pub fn order(&self, order: Order, nodes: NodePattern) -> oneshot::Receiver<(u64, u64)> {
+        let ((reply, result), mut inner) = (oneshot::channel(), self.lock());
+        inner.orders.retain(|(.., reply)| !reply.is_closed());
+        inner.orders.push((order, nodes, reply));
+        self.reported.notify_one();
+        result
+    }
+
+    pub async fn wait_for_report(&self) {
+        self.reported.notified().await;
+    }
+
+    /// Applies the queued reports and orders to `audit`. Returns `true` if a report changed it.
+    pub fn apply_reports(&self, audit: &mut LaneAudit) -> bool {
+        let (reports, orders) = {
+            let mut inner = self.lock();
+            (inner.reports.take(), std::mem::take(&mut inner.orders))
+        };
+        let mut is_changed = false;
+        for (node, progress) in reports {
+            is_changed |= audit.report(&node, &progress);
+            self.lock().uncommitted.push(&node, progress);
         }
+        for (order, nodes, reply) in orders.into_iter().filter(|(.., reply)| !reply.is_closed()) {
+            let result = audit.obey(order, |node| nodes.matches(node));
+            self.lock().obeyed.push((reply, result));
+        }
+        is_changed
     }
 
-    pub async fn wait_for_loss_report(&self) {
-        self.losses_reported.notified().await;
+    pub fn has_uncommitted_orders(&self) -> bool {
+        !self.lock().obeyed.is_empty()
     }
 
-    /// Adds the gateways' queued reports of lost events to `audit`. Returns `true` if any report contained new losses.
-    pub fn apply_loss_reports(&self, audit: &mut LaneAudit) -> bool {
-        let (mut reported, now) = (std::mem::take(&mut self.lock().reported), self.clock.unix_ms());
-        reported.retain(|stream, losses| audit.report(stream, losses.clone(), now));
-        let has_new_losses = !reported.is_empty();
-        self.lock().uncommitted.extend(reported);
-        has_new_losses
-    }
-
-    /// Discards the reports of lost events that the sink has now stored. Call this after each successful checkpoint
-    /// commit.
+    /// Discards the reports that the sink has now stored, and answers the orders. Call this after each commit.
     pub fn committed(&self) {
-        self.lock().uncommitted.clear();
+        let mut inner = self.lock();
+        inner.uncommitted = ReportQueue::default();
+        inner.obeyed.drain(..).for_each(|(reply, result)| _ = reply.send(result));
     }
 
-    /// Requeues uncommitted reports of lost events when the writer restarts after a failure. Otherwise they would be
-    /// missing for up to an hour, until the gateways repeat them.
+    /// Requeues uncommitted reports when the writer restarts after a failure. Otherwise they would be missing for up to
+    /// an hour, until the gateways repeat them.
     pub fn requeue_uncommitted(&self) {
         let mut inner = self.lock();
-        for (stream, losses) in std::mem::take(&mut inner.uncommitted) {
-            inner.reported.entry(stream).or_insert(losses);
-        }
-        if !inner.reported.is_empty() {
-            self.losses_reported.notify_one();
-        }
+        let (older, newer) = (inner.uncommitted.take(), inner.reports.take());
+        older.chain(newer).for_each(|(node, progress)| inner.reports.push(&node, progress));
+        inner.obeyed.clear();
+        self.reported.notify_one();
     }
 
     /// Updates the audit counters that the API serves after a commit, and returns the lane's total number of missing

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tidegate_pulsar::names::RunStart;
 use tidegate_pulsar::wire::Payload;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -83,6 +84,8 @@ pub struct LaneWriter {
     stored: u64,
     dirty_since: Option<Instant>,
     pending_commit: Option<PendingCommit>,
+    /// Whether another process has written a newer checkpoint.
+    is_overtaken: bool,
     /// Tracing spans of the sampled events since the last commit, with each event's sequence number.
     spans: Vec<(Option<u64>, Span)>,
     monitor: LaneMonitor,
@@ -133,6 +136,7 @@ impl LaneWriter {
             stored: 0,
             dirty_since: None,
             pending_commit: None,
+            is_overtaken: false,
             spans: Vec::new(),
             monitor,
             metrics,
@@ -172,6 +176,7 @@ impl LaneWriter {
                 WriterInput::Due => self.commit()?,
                 WriterInput::Idle => {
                     if let Some(theirs) = self.sink.check()? {
+                        self.is_overtaken = true;
                         let missing = self.monitor.update_streams(theirs.audit.summaries(), theirs.without_stream);
                         self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
                     }
@@ -181,11 +186,7 @@ impl LaneWriter {
                         self.monitor.clear_problem(self.monitor.sink());
                     }
                 }
-                WriterInput::Reported => {
-                    if self.monitor.apply_loss_reports(&mut self.checkpoint.audit) {
-                        self.dirty_since.get_or_insert_with(Instant::now);
-                    }
-                }
+                WriterInput::Reported => self.handle_reports()?,
                 WriterInput::End => {
                     if self.dirty_since.is_some() {
                         self.commit()?;
@@ -228,7 +229,7 @@ impl LaneWriter {
             tokio::select! {
                 chunk = chunks.recv() => chunk.map_or(WriterInput::End, WriterInput::Chunk),
                 () = is_due => WriterInput::Due,
-                () = self.monitor.wait_for_loss_report() => WriterInput::Reported,
+                () = self.monitor.wait_for_report() => WriterInput::Reported,
                 () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => WriterInput::Idle,
             }
         }))
@@ -241,6 +242,22 @@ impl LaneWriter {
     fn due(&self) -> Option<Instant> {
         let commit = self.dirty_since.map(|since| since + self.commit_after);
         commit.into_iter().chain(self.sink.due()).min()
+    }
+
+    fn handle_reports(&mut self) -> Result<(), SinkError> {
+        let is_changed = self.monitor.apply_reports(&mut self.checkpoint.audit);
+        if self.monitor.has_uncommitted_orders() {
+            return self.commit();
+        }
+        // Without a lock, only the process that receives events may commit. Otherwise it would overtake that one.
+        if is_changed && (self.sink.is_locked() || !self.partitions.is_empty()) {
+            self.dirty_since.get_or_insert_with(Instant::now);
+        } else if is_changed && !self.is_overtaken {
+            let changed = self.checkpoint.audit.changed().map(|(name, summary, _)| (name, summary));
+            let missing = self.monitor.update_streams(changed, self.checkpoint.without_stream);
+            self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+        }
+        Ok(())
     }
 
     fn handle_chunk(&mut self, chunk: MessageChunk) -> Result<(), SinkError> {
@@ -288,6 +305,9 @@ impl LaneWriter {
                 // Clamp the producer's publish time to a range that every sink can store.
                 let published = i64::try_from(payload.metadata.publish_time).unwrap_or(i64::MAX);
                 let at_ms = Timestamp::from_unix_ms(published).unix_ms();
+                if let Some(start) = attributes.run_start.and_then(RunStart::parse) {
+                    self.checkpoint.audit.start(stream, start);
+                }
                 match self.checkpoint.audit.observe(stream, seq, EventArrival { partition, at_ms, is_redelivery }) {
                     Verdict::New => {}
                     // Detect the redelivery by its position, as for events without a stream.
@@ -338,7 +358,7 @@ impl LaneWriter {
     fn commit(&mut self) -> Result<(), SinkError> {
         self.end_commit()?;
         let at = Instant::now();
-        self.monitor.apply_loss_reports(&mut self.checkpoint.audit);
+        self.monitor.apply_reports(&mut self.checkpoint.audit);
         let committed = self.sink.commit(&self.checkpoint)?;
         let mut entries = Vec::new();
         for partition in self.partitions.values_mut() {
@@ -374,9 +394,9 @@ impl LaneWriter {
     /// Finishes a commit that is now durable: lets the consumers acknowledge its messages to Pulsar, and updates the
     /// status and metrics.
     fn publish_commit(&self, begun: PendingCommit, committed: CommitStats) {
-        self.monitor.committed();
         let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));
         let missing = self.monitor.update_streams(streams, begun.without_stream);
+        self.monitor.committed();
         for (acks, entry, entries) in begun.entries {
             acks.send_replace(Some(entry));
             self.metrics.acknowledged.inc_by(entries);

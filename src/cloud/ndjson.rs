@@ -33,6 +33,8 @@ pub struct Attributes<'a> {
     pub stream: Option<&'a str>,
     /// Sequence number from the `tg_seq` property, not yet parsed.
     pub seq: Option<&'a str>,
+    /// The `tg_run_start` property, not yet parsed.
+    pub run_start: Option<&'a str>,
     pub late: bool,
     pub id: Option<&'a str>,
     pub source: Option<&'a str>,
@@ -58,6 +60,7 @@ impl<'a> Attributes<'a> {
             match property.key.as_str() {
                 names::STREAM => found.stream = value,
                 names::SEQ => found.seq = value,
+                names::RUN_START => found.run_start = value,
                 names::LATE => found.late = property.value == "1",
                 names::ID => found.id = value,
                 names::SOURCE => found.source = value,
@@ -165,7 +168,7 @@ impl<'a> Attributes<'a> {
     fn write_extensions(&self, out: &mut Vec<u8>, payload: &Payload, notes: &[(&'static str, String)]) {
         let known =
             [names::ID, names::SOURCE, names::TYPE, names::SUBJECT, names::TIME, names::DATASCHEMA, names::SPECVERSION];
-        let ours = [names::STREAM, names::SEQ, names::LATE, names::CONTENT_TYPE];
+        let ours = [names::STREAM, names::SEQ, names::RUN_START, names::LATE, names::CONTENT_TYPE];
         let all = payload.metadata.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()));
         let extensions = all.clone().filter(|(name, _)| !known.contains(name));
         let extensions = extensions.filter_map(|(name, value)| Some((name.strip_prefix(names::CE_PREFIX)?, value)));

@@ -323,6 +323,10 @@ section! {
         /// reconnects.
         receipt_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_secs(1), Duration::from_secs(600)));
+        /// How long the gateway waits while another connection uses its producer name. After that, it assumes a cloned
+        /// disk and takes a new name. Keep it above twice the brokers' `keepAliveIntervalSeconds`.
+        busy_timeout: Duration = Duration::from_secs(90),
+            key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
         /// Maximum delay between connection attempts. If the cluster is reachable but rejects the gateway, the delay
         /// grows to 10s.
         retry_max: Duration = Duration::from_millis(800),

@@ -25,6 +25,9 @@ pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 /// ample.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
+/// Maximum number of runs, and of loss ranges, that one report has for all lanes together (at most 40 KB).
+pub const RUNS_MAX: usize = 192;
+
 /// Reason code reported to the cloud when a gateway cannot save its assigned models to disk.
 ///
 /// It is first reported for the assignment, and after a while for each of its models.
@@ -56,6 +59,9 @@ pub struct GatewayReport {
     /// `None` if the gateway's release is too old to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<AssignmentNumber>,
+    /// How far the lanes have got, for the audit. Heartbeats and the last report carry the lanes that have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub progress: Vec<LaneProgress>,
     pub what: ReportBody,
 }
 
@@ -174,10 +180,6 @@ pub enum ReportBody {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// Lists the events that the gateway acknowledged to devices but lost before delivery to Pulsar.
-    ///
-    /// Covers the whole time since the outbox was created. The previous release ignores this kind of report.
-    Lost { losses: Vec<LostEvents> },
     /// Reports that a second gateway, such as one with a cloned disk, is trying to send to Pulsar under this gateway's
     /// identity.
     ///
@@ -200,10 +202,69 @@ pub struct LaneBacklog {
     pub bytes: u64,
 }
 
-/// A range of sequence numbers in one event queue (lane), within which the gateway lost events before delivering them.
+/// How far one lane of a gateway has got.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaneProgress {
+    pub lane: String,
+    /// Sequence number up to which Pulsar has confirmed all events.
+    pub confirmed: u64,
+    /// The newest runs that have events, oldest first. Earlier ones are left out once they have been reported.
+    pub runs: Vec<RunProgress>,
+    /// All losses since the outbox was created, or none if they have not changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<LostEvents>,
+}
+
+/// The events that a lane acknowledged between one start of the gateway and the next.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunProgress {
+    pub id: String,
+    pub first: u64,
+    pub last: u64,
+    /// The run that holds the event before `first`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<String>,
+    /// Whether the gateway stopped cleanly after `last`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed: bool,
+}
+
+impl LaneProgress {
+    /// Returns whether the runs have IDs, and sequence numbers that a sink can store.
+    pub fn is_valid(&self) -> bool {
+        let has_ids = |run: &RunProgress| !run.id.is_empty() && run.after.as_deref() != Some("");
+        self.runs
+            .iter()
+            .all(|run| has_ids(run) && 0 < run.first && run.first <= run.last && run.last <= i64::MAX as u64)
+    }
+
+    /// Leaves out the runs and losses that `reported` has, but keeps the newest run.
+    #[must_use]
+    pub fn since(mut self, reported: &Self) -> Self {
+        let known = self.runs.iter().take_while(|run| reported.runs.contains(run)).count();
+        self.runs.drain(..known.min(self.runs.len().saturating_sub(1)));
+        if self.losses == reported.losses {
+            self.losses.clear();
+        }
+        self
+    }
+
+    /// Adds what [`Self::since`] has left out, from an `earlier` report with the same newest run. That one may come
+    /// from another copy of the disk, so its higher numbers are not lost.
+    pub fn complete_from(&mut self, earlier: Self) {
+        let is_news = |run: &RunProgress| !self.runs.iter().any(|own| own.id == run.id && own.last >= run.last);
+        let mut runs: Vec<RunProgress> = earlier.runs.into_iter().filter(is_news).collect();
+        runs.drain(..runs.len().saturating_sub(RUNS_MAX));
+        self.runs.splice(..0, runs);
+        if self.losses.is_empty() {
+            self.losses = earlier.losses;
+        }
+    }
+}
+
+/// A range of sequence numbers in a lane, within which the gateway lost events before delivering them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostEvents {
-    pub lane: String,
     /// First sequence number of the range.
     pub first: u64,
     /// Last sequence number of the range.
@@ -212,8 +273,6 @@ pub struct LostEvents {
     pub events: u64,
     /// Machine-readable code for the cause of the loss.
     pub reason: String,
-    /// Time of the most recent loss in the range, in Unix milliseconds on the node's clock.
-    pub at_ms: i64,
 }
 
 /// The versions of one model on a node, and their scoring statistics.
@@ -354,6 +413,7 @@ mod tests {
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: Some(RunningConfig { epoch: 2, number: 9, sha256: Some(Sha256Digest::of(b"x")) }),
             accepted: Some(AssignmentNumber::new(2, 9)),
+            progress: Vec::new(),
             what: ReportBody::Decided {
                 seq: 1,
                 epoch: 2,
@@ -380,6 +440,7 @@ mod tests {
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what: ReportBody::Leaving,
         };
         let [key, other] = [1, 2].map(|n| SecretKey::from_seed(&[n; 32]).unwrap());
@@ -409,7 +470,18 @@ mod tests {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
         let (node, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
         let groups = Vec::new();
-        GatewayReport { node, incarnation, at_ms: None, software, groups, committed, trial: None, accepted: None, what }
+        GatewayReport {
+            node,
+            incarnation,
+            at_ms: None,
+            software,
+            groups,
+            committed,
+            trial: None,
+            accepted: None,
+            progress: Vec::new(),
+            what,
+        }
     }
 
     #[test]

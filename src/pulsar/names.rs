@@ -21,12 +21,14 @@ pub const ROLLOUTS: &str = "rollouts";
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
-/// Name of the message property that identifies an event's origin: the gateway, its outbox ID and the queue.
+/// Name of the message property that identifies an event's origin: the gateway, its run and the lane.
 ///
-/// The value has the form `node.incarnation.lane`.
+/// The value has the form `node.run.lane`.
 pub const STREAM: &str = "tg_stream";
-/// Message property with the event's sequence number within its stream, in decimal.
+/// Message property with the event's sequence number in its lane, in decimal.
 pub const SEQ: &str = "tg_seq";
+/// Message property with the [`RunStart`] of the event's run. Only the first event of a run on each connection has it.
+pub const RUN_START: &str = "tg_run_start";
 /// Message property that is `"1"` if the event was delivered from a backlog.
 pub const LATE: &str = "tg_late";
 /// Name of the message property that marks an event as republished by an operator. The value is the ID of the replay.
@@ -125,37 +127,52 @@ pub fn partition(topic: &str, index: u32) -> String {
     format!("{topic}-partition-{index}")
 }
 
-/// Identifies an ordered sequence of events by gateway, outbox ID and lane. Sequence numbers are unique within a
-/// stream.
+/// Where a run starts, written as `first` or `first.after`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunStart<'a> {
+    /// Sequence number of the run's first event, at least 1.
+    pub first: u64,
+    /// The run that holds the event before it.
+    pub after: Option<&'a str>,
+}
+
+impl<'a> RunStart<'a> {
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (first, after) = text.split_once('.').unwrap_or((text, ""));
+        let first = first.parse().ok().filter(|first| (1..=i64::MAX as u64).contains(first))?;
+        Some(Self { first, after: Some(after).filter(|after| !after.is_empty()) })
+    }
+}
+
+impl std::fmt::Display for RunStart<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.first)?;
+        self.after.map_or(Ok(()), |after| write!(f, ".{after}"))
+    }
+}
+
+/// The value of [`STREAM`]. Together with a sequence number, it names one event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Stream {
     pub node: String,
-    /// The random ID of the outbox, which changes when the disk is replaced.
-    pub incarnation: String,
+    /// The random ID of the start of the gateway that accepted the event.
+    pub run: String,
     pub lane: String,
 }
 
 impl Stream {
-    /// Returns the stream's producer name at `cluster`.
-    ///
-    /// The name includes the cluster because deduplication state is replicated with the messages. Otherwise a producer
-    /// that failed over and came back would have its events dropped as duplicates.
-    pub fn producer(&self, cluster: &str) -> String {
-        format!("{self}@{cluster}")
-    }
-
-    /// Parses a stream name of the form `node.incarnation.lane`. The parts must not contain dots.
+    /// Parses `node.run.lane`. The parts must not contain dots.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let mut next = || parts.next().filter(|p| !p.is_empty()).map(str::to_owned);
-        let stream = Self { node: next()?, incarnation: next()?, lane: next()? };
+        let stream = Self { node: next()?, run: next()?, lane: next()? };
         parts.next().is_none().then_some(stream)
     }
 }
 
 impl std::fmt::Display for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}.{}.{}", self.node, self.incarnation, self.lane)
+        write!(f, "{}.{}.{}", self.node, self.run, self.lane)
     }
 }
 
@@ -165,9 +182,8 @@ mod tests {
 
     #[test]
     fn a_stream_is_read_back_from_its_name() {
-        let s = Stream { node: "press-7".into(), incarnation: "00ff".into(), lane: "alarms".into() };
+        let s = Stream { node: "press-7".into(), run: "00ff".into(), lane: "alarms".into() };
         assert_eq!(s.to_string(), "press-7.00ff.alarms");
-        assert_eq!(s.producer("eu"), "press-7.00ff.alarms@eu");
         assert_eq!(Stream::parse(&s.to_string()), Some(s));
         for bad in ["", "a.b", "a.b.c.d", "a..c"] {
             assert_eq!(Stream::parse(bad), None, "{bad}");

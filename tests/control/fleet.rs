@@ -208,6 +208,7 @@ pub fn report(name: &str, gateway: &Gateway, what: ReportBody) -> GatewayReport 
         },
         trial: None,
         accepted: Some(gateway.accepted.assignment_number()),
+        progress: Vec::new(),
         what,
     }
 }

@@ -25,6 +25,7 @@ fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
         committed: RunningConfig { epoch: 0, number, sha256: None },
         trial: None,
         accepted: None,
+        progress: Vec::new(),
         what: ReportBody::Decided { seq: 1, epoch: 0, number, outcome, reason: "evil".into(), detail: String::new() },
     }
 }

@@ -57,6 +57,7 @@ pub fn report(node: &str, seq: u64) -> GatewayReport {
         committed: RunningConfig { epoch: 0, number: seq, sha256: Some(Sha256Digest::of(b"document")) },
         trial: None,
         accepted: None,
+        progress: Vec::new(),
         what: ReportBody::Leaving,
     }
 }

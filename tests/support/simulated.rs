@@ -26,7 +26,7 @@ use tidegate_edge::app::config_agent::device_access::{AccessCounts, DeviceAccess
 use tidegate_edge::app::config_agent::gateway::{ProbeRequest, Reconfigurable};
 use tidegate_edge::app::startup::{AgentContext, StartupPlan};
 use tidegate_edge::inference::Inference;
-use tidegate_fleet::report::{GatewayReport, LaneBacklog, LostEvents, ReportBody, RunningConfig};
+use tidegate_fleet::report::{GatewayReport, LaneBacklog, LaneProgress, ReportBody, RunningConfig};
 use tidegate_storage::journal;
 use tidegate_uplink::AddressAllowlist;
 use tokio::signal::unix::{SignalKind, signal};
@@ -226,7 +226,7 @@ impl Reconfigurable for Devices {
         vec![LaneBacklog { name: "telemetry".to_owned(), events: 0, bytes: 0 }]
     }
 
-    fn lost(&self) -> Vec<LostEvents> {
+    fn progress(&self) -> Vec<LaneProgress> {
         Vec::new()
     }
 
@@ -280,6 +280,7 @@ impl Reconfigurable for Devices {
                 committed,
                 trial,
                 accepted: None,
+                progress: Vec::new(),
                 what,
             };
             while let Err(reason) = link.report(&report).await {

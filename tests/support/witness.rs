@@ -84,11 +84,12 @@ pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Witnes
     }
 }
 
-/// Asserts that each stream's sequence numbers increase strictly within a partition.
+/// Asserts that each stream's sequence numbers increase strictly within a partition, also from run to run.
 pub fn assert_sequences_increase(seen: &[WitnessedMessage]) {
     let mut last = HashMap::new();
     for message in seen {
-        let before = last.insert((&message.topic, &message.stream), message.seq);
+        let node = message.stream.split('.').next();
+        let before = last.insert((&message.topic, node), message.seq);
         assert!(before < Some(message.seq), "sequence {} after {before:?} in {}", message.seq, message.topic);
     }
 }

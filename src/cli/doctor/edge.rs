@@ -17,7 +17,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
 use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::names::{self, Stream};
+use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{Address, Connector};
 use tidegate_storage::outbox;
 
@@ -113,13 +113,18 @@ fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     let data_dir = &config.node.data_dir;
     let outbox = if run_state == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
     let stopped = |name: &str| {
-        let (incarnation, lanes) = outbox.as_ref().and_then(|o| Some((o.incarnation.clone()?, &o.lanes)))?;
-        let confirmed = lanes.iter().find(|lane| lane.status.lane == name)?.status.confirmed;
-        let stream = Stream { node: config.node.id.clone(), incarnation, lane: name.to_owned() };
-        Some(OfflineLane { stream, confirmed, data_dir: data_dir.clone() })
+        let confirmed = outbox.as_ref()?.lanes.iter().find(|lane| lane.status.lane == name)?.status.confirmed;
+        Some(OfflineLane {
+            routes: outbox::RoutesFile::of(data_dir, name).read(),
+            confirmed,
+            data_dir: data_dir.clone(),
+        })
     };
-    let lane =
-        |name: &str| LaneTarget { topic: names::lane_topic(&config.uplink.tenant, name), stopped: stopped(name) };
+    let lane = |name: &str| LaneTarget {
+        node: config.node.id.clone(),
+        topic: names::lane_topic(&config.uplink.tenant, name),
+        stopped: stopped(name),
+    };
     config.lanes.iter().map(|each| lane(&each.name)).collect()
 }
 

@@ -9,9 +9,8 @@ use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
 use super::gateway::RunState;
-use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
-use tidegate_uplink::diagnostics;
+use tidegate_uplink::{Destination, Route, Routes};
 
 const NAME: &str = "pulsar";
 
@@ -23,6 +22,7 @@ const WHY: &str = "events wait on disk until the connection works; nothing is lo
 
 #[derive(Clone, Debug)]
 pub struct LaneTarget {
+    pub node: String,
     pub topic: String,
     /// The lane's state on disk, if the gateway is stopped.
     pub stopped: Option<OfflineLane>,
@@ -31,7 +31,7 @@ pub struct LaneTarget {
 /// On-disk state of one lane of a stopped gateway.
 #[derive(Clone, Debug)]
 pub struct OfflineLane {
-    pub stream: Stream,
+    pub routes: Routes,
     /// The last sequence number that Pulsar confirmed.
     pub confirmed: u64,
     /// The gateway's data directory. Its lock reveals whether the gateway was started during the check.
@@ -103,9 +103,10 @@ impl PulsarEndpoint {
         let topic = lane.topic.trim_start_matches("persistent://");
         let missing = "tidegate provision --config cloud.toml";
         let why = "this lane's events wait on disk";
-        match diagnostics::topic(&self.connector, url, &lane.topic).await {
+        let to = Destination { connector: &self.connector, url, topic: &lane.topic, node: &lane.node };
+        match to.connect(&mut Route::default()).await {
             Err(error) => return vec![self.error_finding("topics", &error, why)],
-            Ok(0) => {
+            Ok((_, partition)) if partition == lane.topic => {
                 let what =
                     format!("{topic} has no partitions: it does not exist, or was not created by tidegate provision");
                 let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention and \
@@ -116,13 +117,15 @@ impl PulsarEndpoint {
         }
         // Check again: if the gateway has started in the meantime, its producer name must not be used.
         let stopped = lane.stopped.as_ref().filter(|lane| RunState::of(&lane.data_dir) == RunState::Stopped);
-        let Some(OfflineLane { stream, confirmed, .. }) = stopped else {
+        let Some(OfflineLane { routes, confirmed, .. }) = stopped else {
             return vec![Finding::ok("topics", format!("{topic} exists"))];
         };
-        let producer = stream.producer(&self.cluster);
-        vec![match diagnostics::producer(&self.connector, url, &lane.topic, &producer).await {
+        let saved = routes.current_at(&self.cluster);
+        let confirmed = if saved.is_some() { *confirmed } else { 0 };
+        let (name, mut route) = saved.unwrap_or_else(|| (format!("{}.probe", lane.node), Route::default()));
+        vec![match to.last_id(&name, &mut route).await {
             Err(error) => self.error_finding("topics", &error, why),
-            Ok(last) => dedup_finding(topic, last, *confirmed),
+            Ok(last) => dedup_finding(topic, last, confirmed),
         }]
     }
 
@@ -144,9 +147,7 @@ impl PulsarEndpoint {
 /// too.
 fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
     match last {
-        Some(last) => {
-            Finding::ok("topics", format!("{topic} exists; deduplication is on (last sequence number {last})"))
-        }
+        Some(_) => Finding::ok("topics", format!("{topic} exists; deduplication is on")),
         None if confirmed == 0 => {
             Finding::ok("topics", format!("{topic} exists; deduplication cannot be checked before the first event"))
         }
@@ -182,7 +183,7 @@ mod tests {
     async fn each_address_has_its_answer_in_the_words_of_its_section() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("pulsar://{free}");
-        let lane = LaneTarget { topic: "persistent://t/telemetry/a".into(), stopped: None };
+        let lane = LaneTarget { node: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
         let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").check(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
         assert!(found[0].remedy.contains("check that Pulsar is running there"), "{found:?}");

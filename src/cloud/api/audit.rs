@@ -1,21 +1,27 @@
-//! Serves `/v1/audit`: the delivery counters of one sink, per stream and in total.
+//! Serves `/v1/audit`: the delivery counters of one sink, per stream and in total, and operators' orders.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use warp::http::StatusCode;
+use warp::reply::Response;
 
-use super::response::{Problem, Query};
+use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, lane_exists};
-use crate::audit::Summary;
-use crate::lane_monitor::LaneMonitor;
+use crate::audit::{OTHERS, Order, RunSummary, Summary, node_of};
+use crate::lane_monitor::{LaneMonitor, NodePattern};
 use tidegate_common::event::Timestamp;
-use tidegate_pulsar::names::Stream;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.
 const STREAMS_MAX: usize = 10_000;
 
-/// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + missing.
+/// Time that an order may wait for the sink.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
+/// missing. [`Summary`] describes the counters.
 #[derive(Debug, Serialize)]
 pub struct AuditResponse {
     sink: String,
@@ -28,76 +34,134 @@ pub struct AuditResponse {
 #[derive(Debug, Default, Serialize)]
 struct Totals {
     streams: usize,
-    /// Number of events that gateways are known to have accepted.
-    acknowledged: u64,
-    delivered: u64,
-    /// Number of events that gateways reported as evicted or lost.
-    reported_lost: u64,
-    /// Number of events that did not arrive and that no loss report explains.
-    missing: u64,
-    duplicates_removed: u64,
-    order_violations: u64,
-    /// Number of events stored without a duplicate check, because an audit limit was reached.
-    unchecked: u64,
+    /// Number of streams that an operator has closed. No other counter includes them.
+    closed_streams: usize,
+    #[serde(flatten)]
+    counters: Counters,
     /// Number of stored events without a gateway sequence number. `None` when filtering by node, because they belong to
     /// no node.
     without_stream: Option<u64>,
 }
 
-#[derive(Debug, Serialize)]
-struct StreamView {
-    node: String,
-    incarnation: String,
-    lane: String,
-    first: u64,
-    last: u64,
+#[derive(Debug, Default, Serialize)]
+struct Counters {
     acknowledged: u64,
     delivered: u64,
     reported_lost: u64,
-    /// Lost events, broken down by reason.
-    lost: BTreeMap<Box<str>, u64>,
+    waiting: u64,
+    accepted: u64,
     missing: u64,
-    /// The lowest gaps, as inclusive ranges of sequence numbers. Long lists are truncated.
-    missing_ranges: Vec<(u64, u64)>,
+    unknown_ends: u64,
     duplicates_removed: u64,
     order_violations: u64,
     unchecked: u64,
-    first_at: String,
-    last_at: String,
+}
+
+#[derive(Debug, Serialize)]
+struct StreamView {
+    node: String,
+    lane: String,
+    first: u64,
+    last: u64,
+    #[serde(flatten)]
+    counters: Counters,
+    /// Lost events, broken down by reason.
+    lost: BTreeMap<Box<str>, u64>,
+    runs: Vec<RunSummary>,
+    /// `None` until an event has arrived.
+    first_at: Option<String>,
+    last_at: Option<String>,
+}
+
+/// Request body of `/v1/audit/accept` and `/v1/audit/close`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OrderRequest {
+    /// A gateway's name, or a prefix of names followed by `*`.
+    node: String,
+    lane: Option<String>,
+    sink: Option<String>,
+    reason: String,
 }
 
 /// Builds the audit for the sink, lane and node that `query` selects.
 pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Problem> {
-    let (node, lane) = (query.get("node"), query.get("lane"));
+    let nodes = query.get("node").map(|node| NodePattern(node.to_owned()));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
-    lane_exists(shared, lane)?;
-    let sink = select_sink(shared, query.get("sink"))?;
+    let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
     let (mut totals, mut all) = (Totals::default(), Vec::new());
-    let is_selected = |board: &&LaneMonitor| board.sink() == sink && lane.is_none_or(|lane| lane == &**board.lane());
-    let monitors = shared.monitors.iter().filter(is_selected);
     for monitor in monitors {
-        if let Some(reason) = monitor.unavailable_reason() {
-            let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", monitor.lane());
-            return Err(Problem::unavailable(text));
-        }
-        let of_node = |name: &str| node.is_none_or(|node| name.split('.').next() == Some(node));
-        let (found, without_stream) = monitor.audit(of_node);
-        if node.is_none() {
+        let (mut found, without_stream) = monitor.audit(|name| nodes.as_ref().is_none_or(|n| n.matches(node_of(name))));
+        if nodes.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
+        } else if found.is_empty() {
+            // The gateway may be among those that the audit has no capacity for.
+            found = monitor.audit(|name| name == OTHERS).0;
         }
         for (name, summary) in found {
-            totals.add(&summary);
-            all.push((name, summary));
+            totals.closed_streams += usize::from(summary.closed);
+            if !summary.closed {
+                totals.streams += 1;
+                totals.counters.add(&summary);
+                all.push((name, monitor.lane(), summary));
+            }
         }
     }
     if limit.is_some() {
         // The sort is stable, so streams with equal counts stay ordered by name.
-        all.sort_by_key(|(_, summary)| Reverse(summary.missing));
+        all.sort_by_key(|(.., summary)| Reverse((summary.unchecked > 0, summary.missing, summary.waiting)));
     }
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
     all.truncate(limit.unwrap_or(STREAMS_MAX));
-    let streams = all.into_iter().filter_map(|(name, summary)| StreamView::of(&name, summary)).collect();
+    let streams = all.into_iter().map(|(name, lane, summary)| StreamView::of(&name, lane, summary)).collect();
     Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out })
+}
+
+/// Accepts the gaps of streams or closes them, and answers once the sink has stored that.
+pub async fn order(shared: &ApiContext, order: Order, body: &[u8]) -> Result<Response, Problem> {
+    let OrderRequest { node, lane, sink, reason } =
+        tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request: {e}")))?;
+    if reason.trim().is_empty() {
+        return Err(Problem::bad_request("the reason is empty; say why, for the operator log"));
+    }
+    let (sink, monitors) = select(shared, sink.as_deref(), lane.as_deref())?;
+    if let Some(lane) = monitors.iter().find(|monitor| monitor.is_standby()).map(|monitor| monitor.lane()) {
+        let text = format!("another process stores lane {lane} in sink {sink}; send this request to that process");
+        return Err(Problem::unavailable(text));
+    }
+    let (mut streams, mut events) = (0, 0_u64);
+    for monitor in monitors {
+        let result = tokio::time::timeout(ORDER_TIMEOUT, monitor.order(order, NodePattern(node.clone()))).await;
+        let Ok(Ok(result)) = result else {
+            let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
+            return Err(Problem::unavailable(text));
+        };
+        (streams, events) = (streams + result.0, events.saturating_add(result.1));
+    }
+    if streams == 0 {
+        return Err(Problem::not_found(format!("no open stream of {node:?}; `tidegate audit` lists the streams")));
+    }
+    let lane = lane.map_or_else(|| "all lanes".to_owned(), |lane| format!("lane {lane}"));
+    let about = format!("{events} events of {node}, {lane}, sink {sink}: {reason}");
+    Ok(json_with_summary(StatusCode::OK, &serde_json::json!({"streams": streams, "events": events}), about))
+}
+
+/// Returns the requested sink and the monitors of its requested lanes. Fails until their audits are loaded.
+fn select<'a>(
+    shared: &'a ApiContext,
+    sink: Option<&str>,
+    lane: Option<&str>,
+) -> Result<(&'a str, Vec<&'a LaneMonitor>), Problem> {
+    lane_exists(shared, lane)?;
+    let sink = select_sink(shared, sink)?;
+    let is_selected = |monitor: &&LaneMonitor| monitor.sink() == sink && lane.is_none_or(|l| l == &**monitor.lane());
+    let monitors: Vec<_> = shared.monitors.iter().filter(is_selected).collect();
+    match monitors.iter().find_map(|monitor| Some((monitor.lane(), monitor.unavailable_reason()?))) {
+        Some((lane, reason)) => {
+            Err(Problem::unavailable(format!("the audit of lane {lane} in sink {sink} is not available yet: {reason}")))
+        }
+        None => Ok((sink, monitors)),
+    }
 }
 
 /// Returns the requested sink, or the first configured sink by default.
@@ -112,40 +176,38 @@ fn select_sink<'a>(shared: &'a ApiContext, requested: Option<&str>) -> Result<&'
     found.copied().ok_or_else(none)
 }
 
-impl Totals {
+impl Counters {
     fn add(&mut self, stream: &Summary) {
-        self.streams += 1;
-        self.acknowledged = self.acknowledged.saturating_add(stream.acknowledged);
-        self.delivered += stream.delivered;
-        self.reported_lost = self.reported_lost.saturating_add(stream.lost);
-        self.missing = self.missing.saturating_add(stream.missing);
-        self.duplicates_removed += stream.duplicates_removed;
-        self.order_violations += stream.order_violations;
-        self.unchecked += stream.unchecked;
+        let add = |total: &mut u64, events: u64| *total = total.saturating_add(events);
+        add(&mut self.acknowledged, stream.acknowledged);
+        add(&mut self.delivered, stream.delivered);
+        add(&mut self.reported_lost, stream.lost);
+        add(&mut self.waiting, stream.waiting);
+        add(&mut self.accepted, stream.accepted);
+        add(&mut self.missing, stream.missing);
+        add(&mut self.unknown_ends, stream.unknown_ends as u64);
+        add(&mut self.duplicates_removed, stream.duplicates_removed);
+        add(&mut self.order_violations, stream.order_violations);
+        add(&mut self.unchecked, stream.unchecked);
     }
 }
 
 impl StreamView {
-    fn of(name: &str, summary: Summary) -> Option<Self> {
-        let Stream { node, incarnation, lane } = Stream::parse(name)?;
-        let at = |ms| Timestamp::from_unix_ms(ms).to_string();
-        Some(Self {
-            node,
-            incarnation,
-            lane,
+    fn of(name: &str, topic_lane: &str, summary: Summary) -> Self {
+        let (node, lane) = name.split_once('.').unwrap_or((name, topic_lane));
+        let at = |ms| (summary.delivered > 0).then(|| Timestamp::from_unix_ms(ms).to_string());
+        let mut counters = Counters::default();
+        counters.add(&summary);
+        Self {
+            node: node.to_owned(),
+            lane: lane.to_owned(),
             first: summary.first,
             last: summary.last,
-            acknowledged: summary.acknowledged,
-            delivered: summary.delivered,
-            reported_lost: summary.lost,
-            lost: summary.lost_reasons.into_iter().collect(),
-            missing: summary.missing,
+            counters,
             first_at: at(summary.first_ms),
             last_at: at(summary.last_ms),
-            missing_ranges: summary.missing_ranges,
-            duplicates_removed: summary.duplicates_removed,
-            order_violations: summary.order_violations,
-            unchecked: summary.unchecked,
-        })
+            lost: summary.lost_reasons.into_iter().collect(),
+            runs: summary.runs,
+        }
     }
 }

@@ -24,9 +24,15 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/status", "Returns the status of this process", "", "200 Status"),
     (
         "GET /v1/audit",
-        "Returns one sink's delivery audit per stream: acknowledged = delivered + reported lost + missing. With a limit, lists the streams with the most missing events",
+        "Returns one sink's delivery audit per stream: acknowledged = delivered + reported lost + waiting + accepted + missing. With a limit, lists the streams with the most missing events",
         "",
         "200 Audit, 404",
+    ),
+    (
+        "POST /v1/audit/{action}",
+        "Accepts the missing and unchecked events of a gateway's streams, or closes the streams. A node that ends in * is a prefix",
+        "AuditOrder",
+        "200 AuditOrderResult, 404",
     ),
     (
         "GET /v1/stream",
@@ -128,14 +134,17 @@ const SCHEMAS: &Schemas = &[
     ("Audit", "sink: string, totals: Totals, streams: [Stream], streams_left_out: integer"),
     (
         "Totals",
-        "streams, acknowledged, delivered, reported_lost, missing, duplicates_removed, order_violations, unchecked: integer, \
-         without_stream: integer?",
+        "streams, closed_streams, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
+         duplicates_removed, order_violations, unchecked: integer, without_stream: integer?",
     ),
     (
         "Stream",
-        "node, incarnation, lane: string, first, last, acknowledged, delivered, reported_lost: integer, lost: {integer}, \
-         missing: integer, missing_ranges: [[integer]], duplicates_removed, order_violations, unchecked: integer, first_at, last_at: time",
+        "node, lane: string, first, last, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
+         duplicates_removed, order_violations, unchecked: integer, lost: {integer}, runs: [Run], first_at, last_at: time?",
     ),
+    ("Run", "run: string, first, last: integer, end_known: boolean, missing: integer, missing_ranges: [[integer]]"),
+    ("AuditOrder", "node, lane*, sink*, reason: string"),
+    ("AuditOrderResult", "streams, events: integer"),
     ("Readings", "now_ms, total: integer, devices_left_out: boolean, limits: ReadingsLimits, items: [DeviceReadings]"),
     ("ReadingsLimits", "page, devices, fields, name_bytes, data_bytes: integer"),
     (

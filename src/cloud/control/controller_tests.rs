@@ -71,6 +71,7 @@ impl TestLeader {
             committed,
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what,
         };
         self.state.fleet.apply(report, heard_ms, LogContext { assigned, index: self.state.rollouts.index() }).unwrap();

@@ -92,6 +92,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what: report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() },
         };
         let entry = Entry {

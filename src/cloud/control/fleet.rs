@@ -197,8 +197,7 @@ impl Fleet {
                 let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
-            // Loss reports are handled by the lanes' checkpoints.
-            ReportBody::Leaving | ReportBody::Lost { .. } => {}
+            ReportBody::Leaving => {}
             ReportBody::DuplicateIdentity => seen.duplicate_identity_ms = received_ms,
             ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
@@ -483,6 +482,7 @@ mod tests {
             committed: RunningConfig { epoch: 0, number, sha256: None },
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what,
         }
     }

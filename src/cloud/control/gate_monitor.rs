@@ -147,6 +147,7 @@ mod tests {
             committed,
             trial,
             accepted,
+            progress: Vec::new(),
             what,
         };
         fleet.apply(said, heard_ms, LogContext { assigned: Some(3), index: 10 }).unwrap();

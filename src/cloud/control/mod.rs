@@ -430,11 +430,11 @@ impl Control {
             }
             shared.log_rejected_report(entry.key.as_deref(), &dropped);
         }
-        let lost = std::mem::take(&mut shared.state.lost);
+        let progress = std::mem::take(&mut shared.state.progress);
         drop(shared);
-        for (stream, losses) in lost {
-            let lanes = self.0.lanes.iter().filter(|lane| **lane.lane() == *stream.lane);
-            lanes.for_each(|lane| lane.report(&stream.to_string(), losses.clone()));
+        for (node, progress) in progress {
+            let lanes = self.0.lanes.iter().filter(|lane| **lane.lane() == *progress.lane);
+            lanes.for_each(|lane| lane.report(&node, progress.clone()));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Builds the control plane's state from the rollout log, the documents, the pinned keys and the gateway
 //! reports. [pure]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
@@ -10,12 +10,10 @@ use super::fleet::{Fleet, LogContext};
 use super::history::History;
 use super::keys::Keys;
 use super::reports::ReportRejection;
-use crate::losses::{self, Loss};
 use crate::rollout::{Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
 use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, TrustStore};
-use tidegate_fleet::report::{GatewayReport, LostEvents, REPORT_BYTES_MAX, ReportBody as Said, UnverifiedReport};
-use tidegate_pulsar::names::Stream;
+use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, UnverifiedReport};
 
 /// The control plane's state, as read from the control topics.
 #[derive(Default)]
@@ -26,8 +24,8 @@ pub struct ControlState {
     pub documents: Documents,
     pub fleet: Fleet,
     pub keys: Keys,
-    /// Ranges of events that gateways reported as lost, waiting to be passed to the delivery audit.
-    pub lost: BTreeMap<Stream, Vec<Loss>>,
+    /// How far gateways say they got, with their names, waiting to be passed to the delivery audit.
+    pub progress: Vec<(String, LaneProgress)>,
     /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,
     /// When the leader last aborted a rollout, in Unix milliseconds, or 0 if never. Rollouts that reached no gateway
@@ -137,10 +135,9 @@ impl ControlState {
         }
         self.keys.check(&node, &claim.key, received_ms)?;
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
-        let lost = take_losses(&mut report);
-        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
-        self.lost.extend(lost);
-        Ok(())
+        let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
+        self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
+        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })
     }
 
     /// Returns the next rollout steps for the leader to record, such as starting a new wave.
@@ -190,19 +187,6 @@ impl ControlState {
     }
 }
 
-fn take_losses(report: &mut GatewayReport) -> BTreeMap<Stream, Vec<Loss>> {
-    let mut streams: BTreeMap<Stream, Vec<Loss>> = BTreeMap::new();
-    let losses = match &mut report.what {
-        Said::Lost { losses } => std::mem::take(losses),
-        _ => Vec::new(),
-    };
-    for LostEvents { lane, first, last, events, reason, .. } in losses {
-        let stream = Stream { node: report.node.clone(), incarnation: report.incarnation.clone(), lane };
-        streams.entry(stream).or_default().push(Loss { first, last, events, reason: reason.into() });
-    }
-    streams.into_iter().map(|(stream, losses)| (stream, losses::sorted(losses))).collect()
-}
-
 /// Returns whether `name` is a valid gateway name, by the same rule as `node.id`.
 pub fn is_node(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -237,7 +221,7 @@ mod tests {
     use super::*;
     use crate::rollout::{Audience, NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
-    use tidegate_fleet::report::RunningConfig;
+    use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
 
     fn state() -> ControlState {
         ControlState::new(TrustStore::default())
@@ -297,6 +281,7 @@ mod tests {
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what: Said::Leaving,
         };
         report.message(key.map(|n| SecretKey::from_seed(&[n; 32]).unwrap()).as_ref())

@@ -7,13 +7,13 @@ use futures_util::future::LocalBoxFuture;
 use pulsar::message::proto::{KeyValue, MessageMetadata};
 
 use super::*;
-use crate::losses::Loss;
 use crate::metrics::CloudMetrics;
 use crate::sinks;
 use crate::stream::{Filter, Transport};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::FilesSink;
+use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 struct Bench {
     dir: tempfile::TempDir,
@@ -170,7 +170,9 @@ fn losses_that_a_gateway_reported_before_a_commit_failed_are_in_the_next_one() {
     let acks = Arc::new(watch::channel(None).0);
     let chunks = || chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1), message("a.b.c", 3, 2, 0, 1)]);
     let mut store = bench.open();
-    bench.board.report("a.b.c", vec![Loss { first: 2, last: 2, events: 1, reason: "full".into() }]);
+    let runs = vec![RunProgress { id: "b".into(), first: 1, last: 3, after: None, closed: false }];
+    let losses = vec![LostEvents { first: 2, last: 2, events: 1, reason: "full".into() }];
+    bench.board.report("a", LaneProgress { lane: "c".into(), confirmed: 3, runs, losses });
     store.handle_chunk(chunks()).unwrap();
     let in_the_way = bench.dir.path().join("lane/state.new");
     std::fs::create_dir(&in_the_way).unwrap();

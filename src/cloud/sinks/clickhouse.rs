@@ -299,6 +299,10 @@ impl LaneSink for Table {
         false
     }
 
+    fn is_locked(&self) -> bool {
+        false
+    }
+
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
         let before = self.lines.len();
         let (partition, at) = event.at;

@@ -98,6 +98,11 @@ pub trait LaneSink {
     /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
     fn is_local(&self) -> bool;
 
+    /// Returns whether a lock keeps other processes from writing this lane to the sink.
+    fn is_locked(&self) -> bool {
+        true
+    }
+
     /// Adds an event to the next commit and returns its size in bytes.
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError>;
 

@@ -13,8 +13,6 @@ pub enum LinkState {
     #[default]
     Off,
     Connecting,
-    /// Connected, and determining which events the broker already has.
-    Resuming,
     /// Connected and delivering events.
     Up,
     /// The last connection attempt failed, and the lane is waiting to retry.
@@ -50,7 +48,7 @@ pub struct LinkStatus {
     /// Bytes sent and received this month, if a monthly data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_month: Option<u64>,
-    /// Error message shown while another gateway is publishing with the same identity as this one.
+    /// Warning shown for some minutes after another gateway was found to publish with the same identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duplicate_identity: Option<String>,
     /// A problem that does not stop delivery but should be fixed, such as deduplication being disabled on the broker.

@@ -275,7 +275,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 () = sleep_until(present.unwrap_or_else(Instant::now)), if present.is_some() => self.report_presence().await,
             }
         }
-        let report = self.report(ReportBody::Leaving);
+        let report = self.with_progress(self.report(ReportBody::Leaving));
         let _ = timeout(LEAVE_MAX, self.link.report(&report)).await;
         Ok(())
     }

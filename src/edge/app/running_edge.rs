@@ -28,7 +28,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
-use tidegate_storage::outbox::{OpenError, Outbox, OutboxWriter};
+use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
 use tidegate_uplink::{AckCounters, AddressAllowlist, Uplink};
 
 /// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
@@ -36,10 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of polls between reports of why a lane has no receipt yet. A healthy broker responds within this time.
 const POLLS_PER_REPORT: u32 = 20;
-
-/// Maximum number of lost-event ranges in a report, across all lanes (about 30 KB). Beyond that, adjacent ranges are
-/// merged.
-const LOSSES_MAX: usize = 256;
 
 /// The reconfigurable components of the edge, and the configuration in effect.
 pub struct RunningEdge {
@@ -146,22 +142,33 @@ impl Reconfigurable for RunningEdge {
             .collect()
     }
 
-    fn lost(&self) -> Vec<report::LostEvents> {
-        let lanes: Vec<String> =
-            self.outbox.status().into_iter().filter(|lane| !lane.lost.is_empty()).map(|lane| lane.lane).collect();
-        let each = LOSSES_MAX / lanes.len().max(1);
-        let of = |lane: String| {
-            let losses = self.outbox.losses(&lane, each).into_iter();
-            losses.map(move |loss| report::LostEvents {
-                lane: lane.clone(),
-                first: loss.first,
-                last: loss.last,
-                events: loss.events,
-                reason: loss.reason.code().to_owned(),
-                at_ms: loss.at_ms,
-            })
+    fn progress(&self) -> Vec<report::LaneProgress> {
+        let lanes = self.outbox.status().into_iter().zip(self.outbox.readers());
+        let each = report::RUNS_MAX / lanes.len().max(1);
+        let of_run = |(run, last): (&Run, u64)| report::RunProgress {
+            id: run.id.to_string(),
+            first: run.first,
+            last,
+            after: run.after.map(|id| id.to_string()),
+            closed: run.closed,
         };
-        lanes.into_iter().flat_map(of).collect()
+        let of_loss = |Loss { first, last, events, reason, .. }| report::LostEvents {
+            first,
+            last,
+            events,
+            reason: reason.into(),
+        };
+        let of_lane = |(lane, reader): (LaneStatus, OutboxReader)| {
+            let runs = reader.runs();
+            let recent = runs.recent(lane.last);
+            report::LaneProgress {
+                confirmed: lane.confirmed,
+                runs: recent[recent.len().saturating_sub(each)..].iter().copied().map(of_run).collect(),
+                losses: self.outbox.losses(&lane.lane, each).into_iter().map(of_loss).collect(),
+                lane: lane.lane,
+            }
+        };
+        lanes.map(of_lane).collect()
     }
 
     fn cluster_of(&self, config: &EdgeConfig) -> usize {

@@ -10,12 +10,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::AddressAllowlist;
-use super::diagnostics;
 use super::failover::{ClusterSelector, FailoverDelays};
 use super::metrics::UplinkMetrics;
+use super::{Destination, Route};
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::edge::{self, Cluster};
-use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
 use tidegate_storage::outbox::Outbox;
 
@@ -34,10 +33,8 @@ pub struct ClusterMonitor {
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub connector: Connector,
     /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable.
-    ///
-    /// The producer's name is derived from `stream`.
     pub topic: String,
-    pub stream: Stream,
+    pub node: String,
     pub outbox: Outbox,
     pub links: Links,
     pub metrics: UplinkMetrics,
@@ -92,13 +89,14 @@ impl ClusterMonitor {
         }
     }
 
-    /// Tests whether `cluster` is reachable by opening a producer on it. Reusing the lane's producer name is safe,
-    /// because no lane is delivering to that cluster.
+    /// Tests whether `cluster` is reachable by opening a producer on it. Its name is not the lane's, which a copy of
+    /// this gateway may hold.
     async fn probe(&self, cluster: &Cluster) -> bool {
-        let producer = self.stream.producer(&cluster.name);
+        let (connector, topic, node) = (&self.connector, &*self.topic, &*self.node);
+        let name = format!("{node}.probe");
         for url in &cluster.urls {
-            let allowed = self.allowed.borrow().allows(url);
-            if allowed && diagnostics::producer(&self.connector, url, &self.topic, &producer).await.is_ok() {
+            let (allowed, to) = (self.allowed.borrow().allows(url), Destination { connector, url, topic, node });
+            if allowed && to.last_id(&name, &mut Route::default()).await.is_ok() {
                 return true;
             }
         }

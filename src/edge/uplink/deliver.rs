@@ -1,4 +1,4 @@
-//! Runs one delivery session of a lane, moving events from the outbox to the brokers until an error or shutdown.
+//! Runs one delivery session of a lane, moving events from the outbox to the broker until an error or shutdown.
 //!
 //! This module only performs I/O. The state machine in `resume` decides what may be sent.
 
@@ -18,21 +18,24 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::batch::OpenBatch;
 use super::error::LaneError;
 use super::lane::LaneTask;
-use super::open::{self, OpenTopic};
+use super::open::{PRODUCER_ID, Producer};
 use super::pump::{self, BROKER_MESSAGES_MAX, BrokerMessage, Pipe};
 use super::resume::{Effect, Input, Resume, Seq};
+use super::route::SequenceIds;
 use super::schedule::SendGrant;
 use super::wire::{self, OutgoingEvent};
 use keepalive::DedupProbe;
 use queue::Queue;
 use tidegate_common::event::record;
 use tidegate_common::observe::spans::{self, Span};
+use tidegate_pulsar::names::{RunStart, Stream};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
-use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
+use tidegate_storage::outbox::{DeadLetterError, RunId, StoredEvent};
 
 /// An event is marked as late if it waited in the outbox for longer than this. Events stored before the connection to
 /// Pulsar was established are always late.
@@ -45,7 +48,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// instead would send a quarter of a second's data in one burst.
 const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Number of bytes to encode before yielding to the task that writes to the sockets.
+/// Number of bytes to encode before yielding to the task that writes to the socket.
 ///
 /// Encoding this much takes about 0.3 ms, which keeps encoding and sending overlapped.
 const FILL_BYTES: usize = 256 << 10;
@@ -67,9 +70,6 @@ struct BrokerConnection {
     is_slow: bool,
     /// Latency and size in bytes of the last confirmed batch, if any.
     last_receipt: Option<(Duration, u64)>,
-    /// Times of the broker's recent pings. Unusually frequent pings indicate that another gateway is requesting the
-    /// same producer name.
-    broker_pings: VecDeque<Instant>,
     /// Total bytes passed to the connection's writer, including those not yet written to the socket.
     queued: u64,
     /// Total bytes written to the socket, as of the last tick.
@@ -90,20 +90,13 @@ impl BrokerConnection {
     }
 }
 
-struct Partition {
-    wire: usize,
-    topic: String,
-    ordering_key: String,
-    /// Encoded events of the batch that is being filled.
-    entries: BytesMut,
-    /// Send time and size in bytes of each batch in flight.
-    sent: VecDeque<(Instant, u64)>,
-    /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
-    progress: Instant,
-    /// Open trace spans of in-flight events, with their sequence numbers.
-    spans: VecDeque<(Seq, Span)>,
-    /// Copy of an in-flight event that the broker is likely to reject, kept so that it can be saved as a dead letter.
-    suspect: Option<StoredEvent>,
+/// The properties that name the run whose events are being sent.
+#[derive(Default)]
+struct RunLabel {
+    id: Option<RunId>,
+    stream: String,
+    /// Where the run starts. Removed once an event has carried it.
+    start: Option<String>,
 }
 
 enum SendOutcome {
@@ -130,15 +123,28 @@ impl From<LaneError> for SessionEnd {
     }
 }
 
-/// One delivery session of a lane, from opening its producers until the connections end.
+/// One delivery session of a lane, from opening its producer until the connection ends.
 pub struct DeliverySession<'a> {
     lane: &'a LaneTask,
     core: &'a mut Resume,
-    connections: Vec<BrokerConnection>,
-    partitions: Vec<Partition>,
-    drivers: FuturesUnordered<BoxFuture<'static, LinkError>>,
+    ids: SequenceIds,
+    connection: BrokerConnection,
+    /// Full topic name of the partition.
+    topic: String,
+    run: RunLabel,
+    /// Encoded events of the batch that is being filled.
+    entries: BytesMut,
+    /// Send time and size in bytes of each batch in flight.
+    sent: VecDeque<(Instant, u64)>,
+    /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
+    progress: Instant,
+    /// Open trace spans of in-flight events, with their sequence numbers.
+    spans: VecDeque<(Seq, Span)>,
+    /// Copy of an in-flight event that the broker is likely to reject, kept so that it can be saved as a dead letter.
+    suspect: Option<StoredEvent>,
+    driver: BoxFuture<'static, LinkError>,
     dead_letter_writes: FuturesUnordered<BoxFuture<'static, Result<Seq, DeadLetterError>>>,
-    broker_messages: mpsc::Receiver<(usize, BrokerMessage)>,
+    broker_messages: mpsc::Receiver<BrokerMessage>,
     queue: Queue,
     effects: Vec<Effect>,
     entry: BytesMut,
@@ -147,8 +153,6 @@ pub struct DeliverySession<'a> {
     /// treated as backlog.
     backlog_end: Seq,
     message_max: usize,
-    /// Last time at which another gateway appeared to be connecting with the same Pulsar producer name.
-    duplicate_identity_at: Option<Instant>,
     /// Current limits on how much this lane may send, set by the bandwidth scheduler.
     grant: SendGrant,
     /// Ratio of wire bytes to event bytes in the last message. It is below 1 with compression.
@@ -165,55 +169,43 @@ pub struct DeliverySession<'a> {
 }
 
 impl<'a> DeliverySession<'a> {
-    /// Creates a delivery session for Pulsar producers that are already open.
-    ///
-    /// The caller must first pass each producer's `last_sequence_id` to `core`.
+    /// Creates a delivery session. The caller must first pass the producer's last event to [`Resume::opened`].
     pub fn new(
         lane: &'a LaneTask,
         core: &'a mut Resume,
-        session: OpenTopic,
+        (producer, ids): (Producer, SequenceIds),
         backlog_end: Seq,
         confirmed: &'a watch::Sender<Seq>,
     ) -> Self {
-        let message_max = session.connections.iter().map(|c| c.message_max).min().unwrap_or(0);
+        let Producer { name: producer, connection, topic, .. } = producer;
+        let (broker, message_max) = (connection.broker.clone(), connection.message_max);
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
-        let drivers = FuturesUnordered::<BoxFuture<'static, LinkError>>::new();
-        let mut connections = Vec::new();
-        let now = Instant::now();
-        for (index, connection) in session.connections.into_iter().enumerate() {
-            let broker = connection.broker.clone();
-            let (pipe, driver) = pump::start(connection, index, sender.clone());
-            drivers.push(Box::pin(driver));
-            connections.push(BrokerConnection {
-                pipe,
-                broker,
-                out: BytesMut::new(),
-                keep_alive: KeepAlive::new(now),
-                ping_end: 0,
-                is_slow: false,
-                last_receipt: None,
-                broker_pings: VecDeque::new(),
-                queued: 0,
-                written: 0,
-            });
-        }
-        let (late, producer) = (core.next() <= backlog_end, session.name);
-        let partition = |(index, p): (usize, open::Producer)| Partition {
-            wire: p.connection,
-            topic: p.topic,
-            ordering_key: super::batch::ordering_key(&lane.stream.node, index),
+        let (pipe, driver) = pump::start(connection, sender);
+        let (now, late) = (Instant::now(), core.next() <= backlog_end);
+        let connection = BrokerConnection {
+            pipe,
+            broker,
+            out: BytesMut::new(),
+            keep_alive: KeepAlive::new(now),
+            ping_end: 0,
+            is_slow: false,
+            last_receipt: None,
+            queued: 0,
+            written: 0,
+        };
+        Self {
+            lane,
+            core,
+            ids,
+            connection,
+            topic,
+            run: RunLabel::default(),
             entries: BytesMut::new(),
             sent: VecDeque::new(),
             progress: now,
             spans: VecDeque::new(),
             suspect: None,
-        };
-        Self {
-            lane,
-            core,
-            connections,
-            partitions: session.producers.into_iter().enumerate().map(partition).collect(),
-            drivers,
+            driver: Box::pin(driver),
             dead_letter_writes: FuturesUnordered::new(),
             broker_messages,
             queue: Queue::default(),
@@ -222,7 +214,6 @@ impl<'a> DeliverySession<'a> {
             confirmed,
             backlog_end,
             message_max,
-            duplicate_identity_at: None,
             grant: SendGrant { window: 0, batch: 0, bytes: 0, events: 0 },
             compression_ratio: 1.0,
             is_paused: false,
@@ -254,8 +245,8 @@ impl<'a> DeliverySession<'a> {
             let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(error) = self.drivers.next() => Err(error.into()),
-                Some((wire, answer)) = self.broker_messages.recv() => self.handle_broker_message(wire, answer).await,
+                error = &mut self.driver => Err(error.into()),
+                Some(answer) = self.broker_messages.recv() => self.handle_broker_message(answer).await,
                 Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
                 _ = ticks.tick() => self.tick(),
                 Some(chunk) = chunks.recv(), if self.queue.needs_more() => {
@@ -303,7 +294,7 @@ impl<'a> DeliverySession<'a> {
         if !more {
             self.handle(Input::Flush)?;
         }
-        self.connections.iter_mut().for_each(BrokerConnection::flush);
+        self.connection.flush();
         self.update_grant();
         // The data may have compressed better than estimated, leaving part of the grant unused.
         Ok(more || is_limited && self.grant.bytes.min(self.grant.events) > 0)
@@ -317,9 +308,8 @@ impl<'a> DeliverySession<'a> {
     /// Reports the lane's load to the scheduler that divides the uplink among lanes, and applies the sending limits
     /// that it returns.
     fn update_grant(&mut self) {
-        let pending = |wire: &BrokerConnection| wire.queued.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
-        let open: usize = self.partitions.iter().map(|p| p.entries.len()).sum();
-        let given = self.connections.iter().map(pending).sum::<u64>();
+        let given = self.connection.queued.saturating_sub(self.connection.pipe.written.load(Ordering::Relaxed));
+        let open = self.entries.len();
         let pending = given + self.on_wire(open) as u64;
         match self.lane.schedule.grant(self.core.outstanding_bytes(), self.late, pending, given + open as u64) {
             Ok(grant) => {
@@ -344,36 +334,52 @@ impl<'a> DeliverySession<'a> {
         self.late = late;
         let span = spans::uplink(&event);
         let traceparent = span.as_ref().map(Span::traceparent);
-        let outgoing =
-            OutgoingEvent { seq, late, stream: &self.lane.stream_text, event, traceparent: traceparent.as_deref() };
+        self.label_run(seq);
+        let (stream, run_start) = (&self.run.stream, self.run.start.as_deref());
+        let outgoing = OutgoingEvent { seq, late, stream, run_start, event, traceparent: traceparent.as_deref() };
         self.entry.clear();
         wire::batch_entry(&mut self.entry, &outgoing);
         let bytes = self.entry.len();
         if bytes + MESSAGE_OVERHEAD > self.message_max {
             return Ok(SendOutcome::TooLarge(bytes));
         }
-        let partition = super::batch::partition(event.key(), self.partitions.len());
-        if !self.core.has_capacity(seq, partition, bytes) {
+        if !self.core.has_capacity(seq, bytes) {
             return Ok(SendOutcome::NoCapacity);
         }
+        self.run.start = None;
         let mut effects = std::mem::take(&mut self.effects);
-        self.core.handle(Input::Event { seq, partition, bytes }, &mut effects);
+        self.core.handle(Input::Event { seq, bytes }, &mut effects);
         for effect in effects.drain(..) {
             match effect {
-                Effect::Append { partition } => self.partitions[partition].entries.extend_from_slice(&self.entry),
-                Effect::SendSingle { partition, suspect, .. } => {
-                    self.partitions[partition].suspect = suspect.then(|| stored.clone());
-                    self.send_single(partition, seq);
+                Effect::Append => self.entries.extend_from_slice(&self.entry),
+                // A single event is still compressed. Otherwise, one that the topic accepted before could now exceed
+                // its size limit.
+                Effect::SendSingle { suspect } => {
+                    self.suspect = suspect.then(|| stored.clone());
+                    self.entries.extend_from_slice(&self.entry);
+                    self.send_batch(OpenBatch { lowest: seq, highest: seq, events: 1, bytes });
+                    self.lane.metrics.resumed.inc();
                 }
                 other => self.apply(other)?,
             }
         }
         self.effects = effects;
-        self.partitions[partition].spans.extend(span.map(|span| (seq, span)));
+        self.spans.extend(span.map(|span| (seq, span)));
         Ok(SendOutcome::Sent(bytes))
     }
 
-    fn handle(&mut self, input: Input<'_>) -> Result<(), LaneError> {
+    fn label_run(&mut self, seq: Seq) {
+        let runs = self.ids.runs();
+        let run = runs.at(seq).unwrap_or(runs.current());
+        if self.run.id != Some(run.id) {
+            let stream = Stream { node: run.node.clone(), run: run.id.to_string(), lane: self.lane.name.clone() };
+            let after = run.after.map(|id| id.to_string());
+            let start = RunStart { first: run.first, after: after.as_deref() };
+            self.run = RunLabel { id: Some(run.id), stream: stream.to_string(), start: Some(start.to_string()) };
+        }
+    }
+
+    fn handle(&mut self, input: Input) -> Result<(), LaneError> {
         let mut effects = std::mem::take(&mut self.effects);
         self.core.handle(input, &mut effects);
         let outcome = effects.drain(..).try_for_each(|effect| self.apply(effect));
@@ -385,131 +391,89 @@ impl<'a> DeliverySession<'a> {
         match effect {
             // Only `Input::Event` produces these effects, and `send_event` applies them because it has the encoded
             // bytes.
-            Effect::Append { .. } | Effect::SendSingle { .. } => {}
-            Effect::SendBatch { partition, batch } => {
-                let sender = self.lane.sender(&self.producer, partition);
-                let p = &mut self.partitions[partition];
-                let out = &mut self.connections[p.wire].out;
-                let (before, range) = (out.len(), (batch.lowest, batch.highest, batch.events));
-                let size = wire::batch(out, &sender, &p.ordering_key, range, &p.entries, self.lane.compression);
-                self.core.written(partition, size);
-                let (entries, bytes) = (p.entries.len(), out.len() - before);
-                p.entries.clear();
-                self.record_sent(partition, batch.events, entries, bytes);
-            }
+            Effect::Append | Effect::SendSingle { .. } => {}
+            Effect::SendBatch(batch) => self.send_batch(batch),
             Effect::Confirm { through } => {
                 // The receiver is dropped when the session ends. The lane task then confirms the remainder.
                 let _ = self.confirmed.send(through);
+                while self.spans.front().is_some_and(|(seq, _)| *seq <= through)
+                    && let Some((seq, span)) = self.spans.pop_front()
+                {
+                    span.end(&self.lane.name, Some(seq), None);
+                }
             }
-            Effect::DeadLetter { partition, seq } => return self.overtaken(partition, seq),
+            Effect::DeadLetter { seq } => return self.overtaken(seq),
             Effect::Restart(mismatch) => return Err(mismatch.into()),
-            Effect::DedupEnabled => self.lane.set_deduplication(true),
-            Effect::DedupDisabled => self.lane.set_deduplication(false),
         }
         Ok(())
     }
 
-    /// Sends a single event as its own Pulsar batch.
-    ///
-    /// The batch is still compressed. Otherwise, an event that the topic accepted before could now exceed its size
-    /// limit.
-    fn send_single(&mut self, partition: usize, seq: Seq) {
-        let sender = self.lane.sender(&self.producer, partition);
-        let p = &self.partitions[partition];
-        let out = &mut self.connections[p.wire].out;
-        let before = out.len();
-        let size = wire::batch(out, &sender, &p.ordering_key, (seq, seq, 1), &self.entry, self.lane.compression);
-        let bytes = out.len() - before;
-        self.core.written(partition, size);
-        self.lane.metrics.resumed.inc();
-        self.record_sent(partition, 1, self.entry.len(), bytes);
-    }
-
-    /// Updates the counters after sending a Pulsar message with `events` events. `entries` is their uncompressed size
-    /// and `bytes` is the size on the wire.
-    fn record_sent(&mut self, partition: usize, events: usize, entries: usize, bytes: usize) {
-        self.compression_ratio = bytes as f64 / entries.max(1) as f64;
-        let bytes = bytes as u64;
-        self.lane.metrics.sent.inc_by(events as u64);
-        self.lane.metrics.sent_bytes.inc_by(bytes);
-        let (now, partition) = (Instant::now(), &mut self.partitions[partition]);
-        if partition.sent.is_empty() {
-            partition.progress = now;
+    /// Sends the encoded events as one Pulsar message.
+    fn send_batch(&mut self, batch: OpenBatch) {
+        let (lane, out) = (self.lane, &mut self.connection.out);
+        let publish_time_ms = lane.clock.unix_ms_or_zero();
+        let sender = Sender { producer_id: PRODUCER_ID, name: &self.producer, publish_time_ms };
+        let (before, range) = (out.len(), (self.ids.id(batch.lowest), self.ids.id(batch.highest), batch.events));
+        let node = &self.ids.runs().current().node;
+        self.core.written(wire::batch(out, &sender, node, range, &self.entries, lane.compression));
+        let (now, bytes) = (Instant::now(), (out.len() - before) as u64);
+        self.compression_ratio = bytes as f64 / self.entries.len().max(1) as f64;
+        self.entries.clear();
+        lane.metrics.sent.inc_by(batch.events as u64);
+        lane.metrics.sent_bytes.inc_by(bytes);
+        if self.sent.is_empty() {
+            self.progress = now;
         }
-        partition.sent.push_back((now, bytes));
+        self.sent.push_back((now, bytes));
     }
 
-    async fn handle_broker_message(&mut self, wire: usize, broker_message: BrokerMessage) -> Result<(), LaneError> {
+    async fn handle_broker_message(&mut self, broker_message: BrokerMessage) -> Result<(), LaneError> {
         let now = Instant::now();
-        self.connections[wire].keep_alive.received(now);
+        self.connection.keep_alive.received(now);
         match broker_message {
-            BrokerMessage::Receipt { producer, seq, duplicate } => self.receipt(producer as usize, seq, duplicate, now),
-            BrokerMessage::Rejected { producer, seq, code, message } => {
-                let what = format!("event {seq} on {}", self.topic(producer));
-                let error = connection::refused(&self.connections[wire].broker, what, code, message.clone());
-                self.handle_send_error(producer as usize, seq, (code, &message), error)
+            BrokerMessage::Receipt { id, duplicate } => return self.receipt(self.ids.seq(id), duplicate, now),
+            BrokerMessage::Rejected { id, code, message } => {
+                let seq = self.ids.seq(id);
+                let what = format!("event {seq} on {}", self.topic);
+                let error = connection::refused(&self.connection.broker, what, code, message.clone());
+                return self.handle_send_error(seq, (code, &message), error);
             }
-            BrokerMessage::Closed { producer } => Err(LinkError::Closed {
-                broker: self.connections[wire].broker.clone(),
-                what: "producer",
-                topic: self.topic(producer),
+            BrokerMessage::Closed => {
+                let (broker, topic) = (self.connection.broker.clone(), self.topic.clone());
+                return Err(LinkError::Closed { broker, what: "producer", topic }.into());
             }
-            .into()),
-            BrokerMessage::Ping => {
-                frame::command(&mut self.connections[wire].out, &requests::pong());
-                self.handle_ping(wire, now);
-                Ok(())
-            }
+            BrokerMessage::Ping => frame::command(&mut self.connection.out, &requests::pong()),
             BrokerMessage::Pong => {
-                let took = self.connections[wire].keep_alive.pong(now);
+                let took = self.connection.keep_alive.pong(now);
                 took.into_iter().for_each(|took| self.lane.schedule.pong(took, now));
-                Ok(())
             }
             BrokerMessage::Challenge => {
                 let answer = connection::auth_response(&self.lane.connector.credentials).await?;
-                frame::command(&mut self.connections[wire].out, &answer);
-                Ok(())
+                frame::command(&mut self.connection.out, &answer);
             }
-            BrokerMessage::Reply(request, command) => self.reply(wire, request, *command),
+            BrokerMessage::Reply(request, command) => return self.reply(request, *command),
         }
+        Ok(())
     }
 
-    fn topic(&self, producer: u64) -> String {
-        self.partitions.get(producer as usize).map_or_else(String::new, |p| p.topic.clone())
-    }
-
-    fn receipt(&mut self, partition: usize, seq: Seq, duplicate: bool, now: Instant) -> Result<(), LaneError> {
+    fn receipt(&mut self, seq: Seq, duplicate: bool, now: Instant) -> Result<(), LaneError> {
         let (before, bytes) = (self.core.outstanding_events(), self.core.outstanding_bytes());
-        self.handle(Input::Receipt { partition, seq, duplicate })?;
+        self.handle(Input::Receipt { seq, duplicate })?;
         let metrics = &self.lane.metrics;
         let confirmed = before - self.core.outstanding_events();
         metrics.confirmed.inc_by(confirmed as u64);
         if duplicate && confirmed > 0 {
             metrics.duplicates.inc();
         }
-        self.partitions[partition].progress = now;
+        self.progress = now;
         // The state machine has already checked that this batch is in flight.
-        if let Some((sent, on_wire)) = self.partitions[partition].sent.pop_front() {
+        if let Some((sent, on_wire)) = self.sent.pop_front() {
             metrics.latency.observe((now - sent).as_secs_f64());
             let bytes = bytes - self.core.outstanding_bytes();
-            let wire = &mut self.connections[self.partitions[partition].wire];
-            wire.last_receipt = Some((now - sent, on_wire));
-            wire.is_slow = self.lane.schedule.receipt(bytes, now - sent, now);
-        }
-        let answered = self.core.lowest_unconfirmed(partition).unwrap_or(Seq::MAX);
-        let spans = &mut self.partitions[partition].spans;
-        while spans.front().is_some_and(|(seq, _)| *seq < answered)
-            && let Some((seq, span)) = spans.pop_front()
-        {
-            span.end(&self.lane.name, Some(seq), None);
+            self.connection.last_receipt = Some((now - sent, on_wire));
+            self.connection.is_slow = self.lane.schedule.receipt(bytes, now - sent, now);
         }
         Ok(())
-    }
-}
-
-impl LaneTask {
-    fn sender<'p>(&self, producer: &'p str, partition: usize) -> Sender<'p> {
-        Sender { producer_id: partition as u64, name: producer, publish_time_ms: self.clock.unix_ms_or_zero() }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pulsar::message::proto::ServerError;
 
 use super::resume::StateMismatch;
+use super::route::CopyTrace;
 use tidegate_pulsar::wire::error::is_limit;
 use tidegate_pulsar::wire::{Address, LinkError};
 use tidegate_storage::outbox::{DeadLetterError, ReadError};
@@ -18,13 +19,8 @@ pub enum LaneError {
     Link(#[from] LinkError),
     #[error("broker {broker} has not acknowledged any pending event for {} s; closing the connection", limit.as_secs())]
     NoReceipt { broker: String, limit: Duration },
-    #[error("topic {topic} has {partitions} partitions, but the limit is {limit}; provision it with fewer partitions")]
-    Partitions { topic: String, partitions: usize, limit: usize },
-    #[error(
-        "the cluster is migrating, but {topic} has not moved yet; if this persists, check that partition's \
-         replication backlog"
-    )]
-    Migrating { topic: String },
+    #[error("{0}")]
+    Copy(#[from] CopyTrace),
     /// The address allowlist does not contain the cluster that the topic has migrated to.
     #[error(
         "the cluster has migrated to {to}, but this gateway has not found its configuration there; replicate the \
@@ -51,17 +47,17 @@ impl LaneError {
     /// keep a cluster from starting.
     pub fn is_refusal(&self) -> bool {
         match self {
-            // Do not back off on `ProducerBusy`: the gateway that holds the name detects a duplicate identity from the
-            // frequency of these attempts (`deliver::keepalive`).
-            Self::Link(LinkError::Refused { code, message, .. }) => {
-                *code != ServerError::ProducerBusy || is_limit(message)
-            }
+            Self::Link(LinkError::Refused { .. }) => !self.is_name_busy(),
             Self::Link(LinkError::OwnerUnreachable { .. })
             | Self::Link(LinkError::Migrated { .. } | LinkError::MigratedWithoutAddress { .. })
-            | Self::Migrating { .. }
             | Self::SuccessorNotVerified { .. } => true,
             _ => false,
         }
+    }
+
+    /// Returns whether another connection holds the producer name: a copy's, or a dead one of this gateway.
+    pub fn is_name_busy(&self) -> bool {
+        matches!(self, Self::Link(LinkError::Refused { code: ServerError::ProducerBusy, message, .. }) if !is_limit(message))
     }
 
     /// Returns the value of the `class` metric label.
@@ -69,8 +65,7 @@ impl LaneError {
         match self {
             Self::Link(error) => error.class(),
             Self::NoReceipt { .. } => "timeout",
-            Self::Partitions { .. } => "configuration",
-            Self::Migrating { .. } => "moved",
+            Self::Copy(_) => "copy",
             Self::SuccessorNotVerified { .. } => "not-ours",
             Self::StateMismatch(_) => "doubt",
             Self::Read(_) | Self::DeadLetter(_) => "outbox",

@@ -1,6 +1,8 @@
 //! The task of one lane: connects to Pulsar, delivers events, and after any error restarts from the state in the
 //! outbox.
 
+mod router;
+
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -15,17 +17,19 @@ use super::deliver::{DeliverySession, SessionEnd};
 use super::error::LaneError;
 use super::metrics::LaneMetrics;
 use super::migration::{self, Migration};
-use super::open::{self, OpenTopic};
-use super::resume::{Effect, Input, NEW_IDENTITY, Resume, Seq};
+use super::open::Producer;
+use super::resume::{Resume, Seq};
+use super::route::SequenceIds;
 use super::shared_schedule::ScheduleHandle;
+use router::Router;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
 use tidegate_config::edge::{Cluster, Compression};
-use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
-use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, StoredEvent};
+use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, RoutesFile, StoredEvent};
 
 /// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
@@ -62,6 +66,13 @@ const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker addr
 /// Prefix of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
 const MIGRATED: &str = "the configured cluster has migrated";
 
+/// Warning shown after the lane has left its producer name to another running gateway.
+const DUPLICATE_IDENTITY: &str = "duplicate identity: another machine delivers under this gateway's name, so this one continues under a new \
+     producer name and nothing is lost; give one of them another node.id";
+
+/// Time for which [`DUPLICATE_IDENTITY`] is shown. After that, the cloud tells the machines apart by their reports.
+const DUPLICATE_IDENTITY_SHOWN: Duration = Duration::from_secs(300);
+
 /// Configuration and shared handles of the task that delivers one lane.
 pub struct LaneTask {
     pub name: String,
@@ -72,13 +83,16 @@ pub struct LaneTask {
     /// Cluster addresses that may receive events.
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub topic: String,
-    pub stream: Stream,
-    pub stream_text: String,
+    /// The ID of the outbox.
+    pub incarnation: String,
+    pub routes: RoutesFile,
     pub connector: Connector,
     pub limits: Limits,
     pub batch_bytes: u64,
     pub compression: Compression,
     pub receipt_timeout: Duration,
+    /// Time after which a producer name that stays in use is left to its holder.
+    pub busy_timeout: Duration,
     /// Length of the resend window after a cluster failover. Events confirmed this recently are sent again to the new
     /// cluster.
     pub failover_resend: Duration,
@@ -95,15 +109,6 @@ pub struct LaneTask {
     pub log_throttle: LogThrottle,
     pub clock: Clock,
     pub metrics: LaneMetrics,
-}
-
-/// Returns the warning, with recovery steps, that is shown when another gateway tries to use the same Pulsar producer
-/// name.
-fn duplicate_identity_advice() -> String {
-    format!(
-        "duplicate identity: another gateway, possibly with a copied disk, tries to deliver as this one and is \
-         rejected; on the newer one {NEW_IDENTITY}"
-    )
 }
 
 /// Delivers the lane until `stop` is canceled, following failovers between clusters.
@@ -154,10 +159,8 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
 ///
 /// Sequence tracking starts afresh, because each cluster deduplicates independently.
 async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
-    let fresh = |reader: &OutboxReader| Resume::new(reader.read_start().saturating_sub(1), lane.limits);
-    // `core_at` is the successor whose sequence IDs `core` tracks, or `None` for `cluster` itself.
-    let (mut core, mut core_at) = (fresh(reader), None);
-    let mut jitter = Jitter::new(tidegate_common::sys::random::bits());
+    let Some(mut router) = stop.run_until_cancelled(Router::load(lane, reader)).await else { return };
+    let mut jitter = Jitter::new(random::bits());
     let mut allowed = lane.allowed.clone();
     let mut migration = Migration::default();
     let mut refusals = 0;
@@ -171,24 +174,16 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
                 Some(address) => address.to_string(),
                 None => lane.url(cluster, attempt, &mut allowed).await?.to_owned(),
             };
-            let producer = lane.stream.producer(migration::cluster_name(&lane.clusters, cluster, successor.as_ref()));
-            Some(open::open(&lane.connector, &url, &lane.topic, &producer).await)
+            let cluster = migration::cluster_name(&lane.clusters, cluster, successor.as_ref());
+            Some(router.open(reader, &url, (cluster, &successor)).await)
         };
-        let opened = tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            opened = opening => opened,
-        };
-        let Some(opened) = opened else { break };
+        let Some(Some(opened)) = stop.run_until_cancelled(opening).await else { break };
         let end = match opened {
-            Ok(session) => {
+            Ok(producer) => {
                 refusals = 0;
                 migration.opened();
                 lane.set_successor(successor.as_ref());
-                if core_at != successor {
-                    (core, core_at) = (fresh(reader), successor);
-                }
-                Some(run_session(lane, &mut core, reader, session, stop).await)
+                Some(run_session(lane, &mut router.core, reader, producer, stop).await)
             }
             Err(error) => {
                 refusals = if error.is_refusal() || successor.is_some() { refusals + 1 } else { 0 };
@@ -215,34 +210,19 @@ fn max_retry_delay(refusals: u32, retry_max: Duration) -> Duration {
     retry_max.saturating_mul(1 << doublings).min(REFUSED_DELAY_MAX).max(retry_max)
 }
 
-/// Opens the lane's producers, resumes from the sequence IDs that the brokers report, and delivers events until the
-/// session ends.
+/// Delivers events through `producer` until the session ends.
 async fn run_session(
     lane: &LaneTask,
     core: &mut Resume,
     reader: &mut OutboxReader,
-    session: OpenTopic,
+    producer: (Producer, SequenceIds),
     stop: &CancellationToken,
 ) -> SessionEnd {
-    lane.set_state(LinkState::Resuming);
     lane.metrics.connects.inc();
-    let last: Vec<_> = session.producers.iter().map(|p| p.last).collect();
-    let backlog_end = reader.last_durable();
-    let mut effects = Vec::new();
-    core.handle(Input::Opened { last: &last, last_durable: backlog_end }, &mut effects);
-    for effect in effects {
-        match effect {
-            Effect::Restart(mismatch) => return SessionEnd::Failed(mismatch.into()),
-            Effect::DedupEnabled => lane.set_deduplication(true),
-            _ => {}
-        }
-    }
+    lane.export_deduplication(core);
     lane.set_state(LinkState::Up);
-    let from = core.next();
-    let up = || {
-        let (producers, last) = (last.len(), last.iter().flatten().max());
-        tracing::info!(lane = lane.name, producers, from, ?last, "link is up");
-    };
+    let (from, backlog_end, topic) = (core.next(), reader.last_durable(), producer.0.topic.clone());
+    let up = || tracing::info!(lane = lane.name, topic, from, "link is up");
     // A flapping link is logged once per hour, and again once it is stable.
     let is_new = lane.log_throttle.should_log("link is up");
     if is_new {
@@ -254,11 +234,13 @@ async fn run_session(
             up();
         }
         lane.log_throttle.reset();
+        sleep(DUPLICATE_IDENTITY_SHOWN - STABLE_AFTER).await;
+        lane.set_duplicate_identity(false);
         std::future::pending::<SessionEnd>().await
     };
     let (chunks, queue) = mpsc::channel(1);
     let (confirmed, through) = watch::channel(from - 1);
-    let mut delivery = DeliverySession::new(lane, core, session, backlog_end, &confirmed);
+    let mut delivery = DeliverySession::new(lane, core, producer, backlog_end, &confirmed);
     let end = tokio::select! {
         end = delivery.run(queue, stop) => end,
         error = feed(reader, from, chunks, through) => SessionEnd::Failed(error.into()),
@@ -267,8 +249,7 @@ async fn run_session(
     delivery.wait_for_dead_letters().await;
     drop(delivery);
     lane.schedule.lost();
-    lane.set_duplicate_identity(false);
-    core.handle(Input::Lost, &mut Vec::new());
+    core.lost();
     reader.confirm(core.next() - 1);
     reader.release();
     lane.export_in_flight(core);
@@ -427,21 +408,17 @@ impl LaneTask {
         }
     }
 
-    /// Records whether another gateway is trying to deliver with this gateway's identity.
-    pub fn set_duplicate_identity(&self, detected: bool) {
+    fn set_duplicate_identity(&self, detected: bool) {
         self.metrics.duplicate_identity.set(i64::from(detected));
-        let mut was_detected = false;
-        self.links.update(&self.name, |l| {
-            was_detected = l.duplicate_identity.is_some();
-            l.duplicate_identity = detected.then(duplicate_identity_advice);
-        });
-        if detected && !was_detected {
-            tracing::error!(lane = self.name, "{}", duplicate_identity_advice());
+        self.links.update(&self.name, |l| l.duplicate_identity = detected.then(|| DUPLICATE_IDENTITY.to_owned()));
+        if detected {
+            tracing::error!(lane = self.name, "{DUPLICATE_IDENTITY}");
         }
     }
 
-    /// Records whether the broker deduplicates, and logs an error if it does not.
-    pub fn set_deduplication(&self, on: bool) {
+    /// Shows whether the broker deduplicates, once that is known, and logs an error if it does not.
+    pub fn export_deduplication(&self, core: &Resume) {
+        let Some(on) = core.deduplicates() else { return };
         let warning = (!on).then(|| {
             let namespace = self.topic.rsplit_once('/').map_or("", |(n, _)| n).trim_start_matches("persistent://");
             format!(
@@ -472,7 +449,6 @@ mod tests {
     use tokio::task::spawn_blocking;
     use tokio::time::timeout;
 
-    use super::super::resume::StateMismatch;
     use super::*;
     use tidegate_common::event::testing::sample;
     use tidegate_storage::outbox::testing;
@@ -552,14 +528,5 @@ mod tests {
         assert_eq!(reader.read_start(), 2);
         prepare(&reader, Duration::ZERO, true);
         assert_eq!(reader.read_start(), 1);
-    }
-
-    #[test]
-    fn who_is_told_to_move_a_copied_outbox_away_is_told_to_carry_its_events_over() {
-        let ahead = StateMismatch::AheadOfOutbox { last: 2, last_durable: 1 }.to_string();
-        for text in [duplicate_identity_advice(), ahead] {
-            let steps = ["outbox export", "outbox away", "outbox import"].map(|step| text.find(step));
-            assert!(steps[0].is_some() && steps.is_sorted(), "{text}");
-        }
     }
 }

@@ -1,19 +1,19 @@
 //! Delivers the events of each lane from the outbox to Pulsar, exactly once and in order.
 //!
 //! Pure modules make the decisions: `resume`, `batch` and `refusal` decide what is sent, `schedule` and `data_budget`
-//! when, and `failover` and `migration` to which cluster. `lane`, `deliver` and `pump` perform the I/O. `open` and
-//! `wire` implement the Pulsar protocol on top of `tidegate_pulsar::wire`.
+//! when, `failover` and `migration` to which cluster, and `route` to which partition and under which name. `lane`, `deliver` and `pump` perform the I/O.
+//! `open` and `wire` implement the Pulsar protocol on top of `tidegate_pulsar::wire`.
 //!
 //! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
 //! never stops another.
 
 mod address_allowlist;
 mod ascii;
-mod batch;
+#[doc(hidden)] // public for the model-based test of copies, like `resume`
+pub mod batch;
 mod cluster_monitor;
 mod data_budget;
 mod deliver;
-pub mod diagnostics;
 mod error;
 mod failover;
 mod lane;
@@ -22,7 +22,9 @@ mod migration;
 mod open;
 mod pump;
 mod refusal;
-mod resume;
+#[doc(hidden)]
+pub mod resume;
+mod route;
 mod schedule;
 mod shared_schedule;
 mod token_expiry;
@@ -42,7 +44,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::names::{self, Stream};
+use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_storage::outbox::{Outbox, OutboxReader};
 
@@ -50,6 +52,8 @@ pub use address_allowlist::AddressAllowlist;
 pub use deliver::LATE_AFTER;
 pub use error::LaneError;
 pub use metrics::AckCounters;
+pub use open::Destination;
+pub use route::{Route, Routes, SequenceIds};
 use shared_schedule::SharedSchedule;
 
 /// Maximum time to wait for a lane task to stop. A task stops immediately unless it is waiting for the disk.
@@ -186,7 +190,7 @@ impl Uplink {
             allowed: lane.allowed,
             connector: lane.connector,
             topic: lane.topic,
-            stream: lane.stream,
+            node: config.node.id.clone(),
             outbox: outbox.clone(),
             links: self.links.clone(),
             metrics: self.metrics.clone(),
@@ -221,15 +225,13 @@ impl Uplink {
         let (uplink, name) = (&config.uplink, reader.lane());
         let schedule = self.schedule.handle(name);
         let bytes = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-        let stream =
-            Stream { node: config.node.id.clone(), incarnation: incarnation.to_owned(), lane: name.to_owned() };
         lane::LaneTask {
             clusters: uplink.clusters(),
             current_cluster: self.current_cluster.subscribe(),
             allowed: self.allowed.subscribe(),
             topic: names::lane_topic(&uplink.tenant, name),
-            stream_text: stream.to_string(),
-            stream,
+            incarnation: incarnation.to_owned(),
+            routes: reader.routes_file(),
             connector: Connector { traffic: schedule.traffic.clone(), ..Connector::from(uplink) },
             limits: batch::Limits {
                 batch_events: uplink.batch_events.max(1),
@@ -239,6 +241,7 @@ impl Uplink {
             batch_bytes: uplink.batch_bytes,
             compression: uplink.compression,
             receipt_timeout: uplink.receipt_timeout,
+            busy_timeout: uplink.busy_timeout,
             failover_resend: uplink.resend_window(),
             cluster_changed: self.cluster_changed,
             retry_max: uplink.retry_max,

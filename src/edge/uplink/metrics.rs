@@ -34,7 +34,7 @@ tidegate_common::metrics! {
         pub connects: Counter = "uplink_connects", "Successful connections to Pulsar";
         pub in_flight: Gauge = "uplink_in_flight_bytes", "Bytes sent and not yet confirmed";
         pub paused: Gauge = "uplink_paused", "1 while quiet hours or a data limit pause delivery";
-        pub duplicate_identity: Gauge = "uplink_duplicate_identity", "1 while another gateway with the same identity tries to deliver";
+        pub duplicate_identity: Gauge = "uplink_duplicate_identity", "1 for five minutes after another gateway was found to deliver under the same identity";
         /// Histogram with buckets from 0.5 ms (a local broker) to 16 s (a slow link).
         pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to Pulsar's confirmation",
             Histogram::new(exponential_buckets(0.0005, 2.0, 16));

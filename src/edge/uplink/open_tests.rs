@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::{Uplink, lane};
+use crate::{LaneError, Uplink, lane};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
@@ -93,12 +93,12 @@ fn answer(command: &BaseCommand, name: &str, log: &Log, lookup: &Lookup) -> Base
         found.request_id = asked.request_id;
         answer.lookup_topic_response = Some(found);
     } else if let Some(asked) = &command.producer {
-        note(format!("producer {} on {}", asked.producer_id, asked.topic));
+        note(format!("producer on {}", asked.topic));
         answer.r#type = Type::ProducerSuccess as i32;
         answer.producer_success = Some(CommandProducerSuccess {
             request_id: asked.request_id,
             producer_name: asked.producer_name.clone().unwrap(),
-            last_sequence_id: Some(asked.producer_id as i64 * 10 - 1),
+            last_sequence_id: Some(if asked.topic.ends_with('0') { -1 } else { 9 }),
             ..CommandProducerSuccess::default()
         });
     }
@@ -124,11 +124,14 @@ fn connector() -> Connector {
     }
 }
 
-async fn opened(url: &str, brokers: Vec<BoxFuture<'static, ()>>) -> Result<OpenTopic, LaneError> {
-    let connector = connector();
+/// Opens the producer of a gateway whose name selects `partition`.
+async fn opened(url: &str, partition: u32, brokers: Vec<BoxFuture<'static, ()>>) -> Result<Producer, LinkError> {
+    let node = (0..).map(|n| format!("n{n}")).find(|node| Route::default().partition(node, 2) == partition).unwrap();
+    let (connector, mut route, has_brokers) = (connector(), Route::default(), !brokers.is_empty());
+    let to = Destination { connector: &connector, url, topic: "persistent://t/n/l", node: &node };
     tokio::select! {
-        outcome = open(&connector, url, "persistent://t/n/l", "me") => outcome,
-        _ = futures_util::future::join_all(brokers) => unreachable!("they run for ever"),
+        outcome = to.open("me", &mut route) => outcome,
+        _ = futures_util::future::join_all(brokers), if has_brokers => unreachable!("they run for ever"),
     }
 }
 
@@ -139,27 +142,24 @@ fn sorted(log: &Log) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn redirections_are_followed_to_each_partitions_owner() {
-    let log = Log::default();
-    let ((a, a_url), (b, b_url)) = (Fake::bind("a").await, Fake::bind("b").await);
-    let (to_a, to_b) = (a_url.clone(), b_url);
-    let at_a: Lookup = Arc::new(move |topic, authoritative| {
-        assert!(!authoritative);
-        // Broker a owns partition 0 and redirects to b for the other.
-        if topic.ends_with('0') { found(LookupType::Connect, &to_a) } else { found(LookupType::Redirect, &to_b) }
-    });
-    let b_again = format!("pulsar://{}", b.listener.local_addr().unwrap());
-    let at_b: Lookup = Arc::new(move |_, authoritative| {
-        assert!(authoritative, "b is asked by the word of a");
-        found(LookupType::Connect, &b_again)
-    });
-    let session = opened(&a_url, vec![a.run(log.clone(), at_a), b.run(log.clone(), at_b)]).await.unwrap();
-    let last: Vec<_> = session.producers.iter().map(|p| p.last).collect();
-    assert_eq!(last, [None, Some(9)], "-1 means none");
-    assert_eq!(session.connections.len(), 2);
-    let expected =
-        ["a: producer 0 on persistent://t/n/l-partition-0", "b: producer 1 on persistent://t/n/l-partition-1"];
-    assert_eq!(sorted(&log), expected);
+async fn only_the_streams_partition_is_opened_at_its_owner() {
+    for (partition, owner, last_id) in [(0, "a", None), (1, "b", Some(9))] {
+        let log = Log::default();
+        let ((a, a_url), (b, b_url)) = (Fake::bind("a").await, Fake::bind("b").await);
+        let (to_a, to_b) = (a_url.clone(), b_url.clone());
+        let at_a: Lookup = Arc::new(move |topic, authoritative| {
+            assert!(!authoritative);
+            // Broker a owns partition 0 and redirects to b for the other.
+            if topic.ends_with('0') { found(LookupType::Connect, &to_a) } else { found(LookupType::Redirect, &to_b) }
+        });
+        let at_b: Lookup = Arc::new(move |_, authoritative| {
+            assert!(authoritative, "b is asked by the word of a");
+            found(LookupType::Connect, &b_url)
+        });
+        let producer = opened(&a_url, partition, vec![a.run(log.clone(), at_a), b.run(log.clone(), at_b)]).await;
+        assert_eq!(producer.unwrap().last_id, last_id, "-1 means none");
+        assert_eq!(sorted(&log), [format!("{owner}: producer on persistent://t/n/l-partition-{partition}")]);
+    }
 }
 
 #[tokio::test]
@@ -170,8 +170,7 @@ async fn a_proxy_is_told_which_broker_is_meant() {
         proxy_through_service_url: Some(true),
         ..found(LookupType::Connect, "pulsar://broker-7.internal:6650")
     });
-    let session = opened(&url, vec![proxy.run(log.clone(), behind)]).await.unwrap();
-    assert_eq!((session.connections.len(), session.producers.len()), (1, 2));
+    opened(&url, 0, vec![proxy.run(log.clone(), behind)]).await.unwrap();
     assert!(sorted(&log).contains(&"proxy: proxy to broker-7.internal:6650".to_owned()), "{log:?}");
 }
 
@@ -181,9 +180,9 @@ async fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
     drop(gone);
     let there = internal.clone();
     let at_a: Lookup = Arc::new(move |_, _| found(LookupType::Connect, &there));
-    let error = opened(&url, vec![a.run(Log::default(), at_a)]).await.err().unwrap().to_string();
+    let error = opened(&url, 0, vec![a.run(Log::default(), at_a)]).await.err().unwrap().to_string();
     assert!(error.contains(internal.trim_start_matches("pulsar://")) && error.contains("advertisedAddress"), "{error}");
-    let error = open(&connector(), &internal, "t", "me").await.err().unwrap().to_string();
+    let error = opened(&internal, 0, Vec::new()).await.err().unwrap().to_string();
     assert!(!error.contains("advertisedAddress"), "nobody has advertised this one: {error}");
 }
 
@@ -192,8 +191,8 @@ async fn brokers_that_send_in_circles_are_given_up() {
     let (a, url) = Fake::bind("a").await;
     let here = url.clone();
     let around: Lookup = Arc::new(move |_, _| found(LookupType::Redirect, &here));
-    let error = opened(&url, vec![a.run(Log::default(), around)]).await.err().unwrap();
-    assert!(matches!(error, LaneError::Link(LinkError::Redirects { .. })), "{error}");
+    let error = opened(&url, 0, vec![a.run(Log::default(), around)]).await.err().unwrap();
+    assert!(matches!(error, LinkError::Redirects { .. }), "{error}");
 }
 
 /// Counts a lane's attempts when attempt n fails with `error(n)`. Stops after about `most` attempts or after `within`.
@@ -201,10 +200,9 @@ async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration
     let (a, url) = Fake::bind("a").await;
     let lookups = Arc::new(AtomicUsize::new(0));
     let counted = lookups.clone();
-    // Each attempt looks up two partitions.
-    let attempts = move || lookups.load(Ordering::Relaxed) / 2;
+    let attempts = move || lookups.load(Ordering::Relaxed);
     let refused: Lookup = Arc::new(move |_, _| CommandLookupTopicResponse {
-        error: Some(error(counted.fetch_add(1, Ordering::Relaxed) / 2) as i32),
+        error: Some(error(counted.fetch_add(1, Ordering::Relaxed)) as i32),
         message: Some("the bundle is being unloaded".to_owned()),
         ..found(LookupType::Failed, "")
     });
@@ -251,5 +249,5 @@ fn a_refused_producer_is_said_in_words() {
     let error =
         requests::last_sequence("b:1", "t", BaseCommand { error: Some(error), ..BaseCommand::default() }).unwrap_err();
     assert!(error.to_string().contains("taken (ProducerBusy); another process uses"), "{error}");
-    assert!(!LaneError::from(error).is_refusal(), "the other one learns of it by how often it is tried");
+    assert!(!LaneError::from(error).is_refusal(), "a dead connection of this gateway is closed soon");
 }

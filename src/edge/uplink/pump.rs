@@ -1,4 +1,4 @@
-//! Performs the socket I/O of one broker connection: writes the lane's frames and forwards the broker's messages.
+//! Performs the socket I/O of a lane's connection: writes the lane's frames and forwards the broker's messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,25 +19,21 @@ pub const BROKER_MESSAGES_MAX: usize = 1024;
 pub enum BrokerMessage {
     /// A send receipt: the batch is stored, or was already stored.
     Receipt {
-        producer: u64,
-        /// Lowest sequence number of the batch.
-        seq: u64,
+        /// Lowest sequence ID of the batch.
+        id: u64,
         /// Whether the broker dropped the batch as a duplicate.
         duplicate: bool,
     },
     /// A send error: the broker rejected a batch.
     Rejected {
-        producer: u64,
-        /// Lowest sequence number of the rejected batch.
-        seq: u64,
+        /// A sequence ID of the rejected batch.
+        id: u64,
         /// Pulsar's `ServerError` code.
         code: i32,
         message: String,
     },
     /// The broker closed the producer.
-    Closed {
-        producer: u64,
-    },
+    Closed,
     Ping,
     Pong,
     /// An authentication challenge: the broker requests the token again.
@@ -58,8 +54,7 @@ pub struct Pipe {
 /// connection ends.
 pub fn start(
     connection: Connection,
-    index: usize,
-    messages: mpsc::Sender<(usize, BrokerMessage)>,
+    messages: mpsc::Sender<BrokerMessage>,
 ) -> (Pipe, impl Future<Output = LinkError> + Send) {
     let (frames, queue) = mpsc::unbounded_channel();
     let written = Arc::new(AtomicU64::new(0));
@@ -68,7 +63,7 @@ pub fn start(
     let (reader, writer) = tokio::io::split(io);
     let work = async move {
         tokio::select! {
-            error = read(reader, input, &broker, index, messages) => error,
+            error = read(reader, input, &broker, messages) => error,
             reason = write(writer, queue, &written) => LinkError::Lost { broker: broker.clone(), reason },
         }
     };
@@ -102,8 +97,7 @@ async fn read(
     mut io: ReadHalf<Box<dyn Io>>,
     mut input: BytesMut,
     broker: &str,
-    index: usize,
-    messages: mpsc::Sender<(usize, BrokerMessage)>,
+    messages: mpsc::Sender<BrokerMessage>,
 ) -> LinkError {
     let lost = |reason: String| LinkError::Lost { broker: broker.to_owned(), reason };
     let mut frames = Frames::default();
@@ -117,7 +111,7 @@ async fn read(
                 Err(e) => return LinkError::protocol(broker, e),
             };
             if let Some(answer) = answer
-                && messages.send((index, answer)).await.is_err()
+                && messages.send(answer).await.is_err()
             {
                 return lost("closed by the gateway".to_owned());
             }
@@ -134,14 +128,13 @@ fn parse_command(command: BaseCommand) -> Option<BrokerMessage> {
     if let Some(receipt) = command.send_receipt {
         // Pulsar marks a duplicate with the message ID (-1, -1), which reads as `u64::MAX` here.
         let duplicate = receipt.message_id.is_some_and(|id| id.ledger_id == u64::MAX && id.entry_id == u64::MAX);
-        return Some(BrokerMessage::Receipt { producer: receipt.producer_id, seq: receipt.sequence_id, duplicate });
+        return Some(BrokerMessage::Receipt { id: receipt.sequence_id, duplicate });
     }
     if let Some(e) = command.send_error {
-        let (producer, seq, code) = (e.producer_id, e.sequence_id, e.error);
-        return Some(BrokerMessage::Rejected { producer, seq, code, message: e.message });
+        return Some(BrokerMessage::Rejected { id: e.sequence_id, code: e.error, message: e.message });
     }
-    if let Some(closed) = command.close_producer {
-        return Some(BrokerMessage::Closed { producer: closed.producer_id });
+    if command.close_producer.is_some() {
+        return Some(BrokerMessage::Closed);
     }
     if command.ping.is_some() {
         return Some(BrokerMessage::Ping);

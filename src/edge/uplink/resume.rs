@@ -16,10 +16,8 @@
 //! pipelined behind a message that is larger than any the topic has accepted. A previously rejected event is sent
 //! individually with nothing behind it, and is dead-lettered if it is rejected again.
 //!
-//! A lane has one producer per partition. Sequence numbers have gaps within a partition, because neighboring events go
-//! to other partitions, and within the lane, because the outbox may evict events. Receipts arrive in send order per
-//! producer, so a partition's unconfirmed events start at its oldest batch. The lane is confirmed up to just below the
-//! lowest of these starts.
+//! Sequence numbers have gaps, because the outbox may evict events. Receipts arrive in send order. The caller has
+//! verified that L is an event of this outbox (see `route`).
 
 use std::collections::VecDeque;
 
@@ -29,37 +27,26 @@ use super::refusal::ORDINARY_BYTES;
 /// Sequence number: the position of an event in its lane.
 pub type Seq = u64;
 
-#[derive(Clone, Debug)]
-pub enum Input<'a> {
-    /// The producers of all partitions have been opened.
-    Opened {
-        /// The `last_sequence_id` that the broker reported for each partition's producer, or `None` if it has none.
-        last: &'a [Option<Seq>],
-        /// Highest sequence number that the outbox has durably assigned.
-        last_durable: Seq,
-    },
+#[derive(Clone, Copy, Debug)]
+pub enum Input {
     /// The lane's next event. Check [`Resume::has_capacity`] first.
     Event {
         /// Sequence number, higher than all earlier ones in this session.
         seq: Seq,
-        /// Partition that the event's key maps to.
-        partition: usize,
         /// Encoded size of the event in bytes.
         bytes: usize,
     },
-    /// No more events are available now, so partly filled batches may be sent.
+    /// No more events are available now, so a partly filled batch may be sent.
     Flush,
-    /// The broker sent a receipt for the oldest in-flight batch of `partition`.
+    /// The broker sent a receipt for the oldest in-flight batch.
     Receipt {
-        partition: usize,
-        /// Sequence ID in the receipt, which is the lowest one in the batch.
+        /// The lowest sequence number in the batch.
         seq: Seq,
         /// Whether the broker dropped the batch as a duplicate, signaled by the message ID (-1, -1).
         duplicate: bool,
     },
     /// The broker permanently rejected a batch. Batches sent after it may have been stored.
     Rejected {
-        partition: usize,
         /// Any sequence number in the batch. Brokers report the highest one.
         seq: Seq,
         /// Whether the batch was rejected for its size, so that smaller ones may succeed.
@@ -69,14 +56,6 @@ pub enum Input<'a> {
     ///
     /// It is either the next unsent event or one requested by [`Effect::DeadLetter`].
     DeadLettered { seq: Seq },
-    /// An idle producer was closed and reopened to test whether the broker deduplicates.
-    Probed {
-        partition: usize,
-        /// The producer's `last_sequence_id` after reopening.
-        last: Option<Seq>,
-    },
-    /// The connection was lost or closed.
-    Lost,
 }
 
 /// Effect that the caller of [`Resume::handle`] must perform, in the order returned.
@@ -84,64 +63,37 @@ pub enum Input<'a> {
 pub enum Effect {
     /// Send the current event as a batch of one.
     SendSingle {
-        partition: usize,
-        seq: Seq,
         /// Whether the broker is likely to reject the event, so that it may have to be saved as a dead letter.
         ///
-        /// If so, the caller must keep a copy until the partition has nothing in flight.
+        /// If so, the caller must keep a copy until nothing is in flight.
         suspect: bool,
     },
-    /// Append the current event to the open batch of `partition`.
-    Append { partition: usize },
-    /// Send the open batch of `partition`.
-    SendBatch { partition: usize, batch: OpenBatch },
+    /// Append the current event to the open batch.
+    Append,
+    /// Send the open batch.
+    SendBatch(OpenBatch),
     /// Save this event as a dead letter, because the broker will never accept it with its current sequence number.
     ///
     /// The event counts as in flight until the caller passes [`Input::DeadLettered`].
-    DeadLetter { partition: usize, seq: Seq },
+    DeadLetter { seq: Seq },
     /// All events up to and including `through` are confirmed.
     Confirm { through: Seq },
     /// Close the connection and reconnect, then resume from the `last_sequence_id` that the broker reports.
     Restart(StateMismatch),
-    /// The broker forgot a sequence number that it had confirmed, so deduplication is off.
-    DedupDisabled,
-    /// The broker remembers confirmed sequence numbers, so deduplication is on.
-    DedupEnabled,
 }
-
-/// Recovery steps for a gateway whose disk was cloned from another. The backlog must be exported first, because events
-/// accepted after cloning exist nowhere else.
-pub const NEW_IDENTITY: &str = "stop the service, save the backlog with `tidegate outbox export`, move <data_dir>/outbox away, run `tidegate \
-     outbox import` and start the service (events that were already waiting when the disk was copied arrive twice)";
 
 /// Contradiction between the broker's responses and the lane's state that forces a reconnect. No events are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateMismatch {
-    #[error("the broker sent a receipt for sequence ID {got} on partition {partition}, but {expected} was expected")]
+    #[error("the broker sent a receipt for event {got}, but {expected} was expected")]
     UnexpectedReceipt {
-        partition: usize,
         got: Seq,
         /// Lowest sequence number of the oldest batch in flight, or 0 if there was none.
         expected: Seq,
     },
-    /// The broker dropped a batch of new events as a duplicate, so it is unknown which of them are stored.
-    #[error(
-        "the broker's deduplication dropped a batch of new events (sequence IDs {lowest} to {highest}, partition \
-         {partition}) as a duplicate"
-    )]
-    BatchDropped { partition: usize, lowest: Seq, highest: Seq },
-    /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
-    #[error(
-        "the broker has already received event number {last} from this gateway, but the outbox ends at \
-         {last_durable}. The outbox was copied, restored from a backup, or lost synced writes in a power failure. \
-         Delivery is stopped because the broker would drop new events as duplicates; to get a new identity, {steps}",
-        steps = NEW_IDENTITY
-    )]
-    AheadOfOutbox {
-        /// The producer's `last_sequence_id` on the broker.
-        last: Seq,
-        last_durable: Seq,
-    },
+    /// The broker dropped events beyond L as duplicates, so it is unknown which of them are stored.
+    #[error("the broker's deduplication dropped the new events {lowest} to {highest} as duplicates")]
+    BatchDropped { lowest: Seq, highest: Seq },
 }
 
 /// Maximum number of batches rejected by Pulsar that are tracked individually.
@@ -166,7 +118,6 @@ struct InFlightBatch {
 /// Range of sequence numbers that the broker rejected in one batch.
 #[derive(Clone, Copy, Debug)]
 struct RejectedRange {
-    partition: usize,
     lowest: Seq,
     highest: Seq,
     /// Whether the broker stored later events after rejecting this batch. `None` until the next reconnect reveals it.
@@ -177,39 +128,8 @@ struct RejectedRange {
 }
 
 impl RejectedRange {
-    fn has(&self, partition: usize, seq: Seq) -> bool {
-        self.partition == partition && (self.lowest..=self.highest).contains(&seq)
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-struct Partition {
-    /// The broker's `last_sequence_id` when the producer was opened, or 0 if there was none. Sequence numbers start at
-    /// 1.
-    ///
-    /// The module documentation calls this value L.
-    last: Seq,
-    open: OpenBatch,
-    in_flight: VecDeque<InFlightBatch>,
-    /// Whether the broker might reject the most recently sent batch. If so, no further batch is sent to this partition
-    /// until the broker responds.
-    may_be_rejected: bool,
-}
-
-impl Partition {
-    fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.open.events == 0
-    }
-
-    fn pop(&mut self) -> InFlightBatch {
-        let batch = self.in_flight.pop_front().unwrap_or_default();
-        // A batch that might be rejected is always the last one in flight.
-        self.may_be_rejected &= !self.in_flight.is_empty();
-        batch
-    }
-
-    fn lowest_unconfirmed(&self) -> Option<Seq> {
-        self.in_flight.front().map(|u| u.lowest).or((self.open.events > 0).then_some(self.open.lowest))
+    fn has(&self, seq: Seq) -> bool {
+        (self.lowest..=self.highest).contains(&seq)
     }
 }
 
@@ -220,14 +140,20 @@ enum DedupStatus {
     /// Deduplication can now be tested by reopening a producer, because the broker has stored events since it was
     /// opened.
     Testable,
-    Known,
+    On,
+    Off,
 }
 
-/// Delivery state machine of one lane. It is kept across connections.
+/// Delivery state machine of one lane. It is kept across connections that use the same producer name.
 #[derive(Clone, Debug)]
 pub struct Resume {
     limits: Limits,
-    partitions: Vec<Partition>,
+    /// L: the broker's last event when the producer was opened, or 0 if there was none.
+    last: Seq,
+    open: OpenBatch,
+    in_flight: VecDeque<InFlightBatch>,
+    /// Whether the broker might reject the most recently sent batch. If so, no further batch is sent until it responds.
+    may_be_rejected: bool,
     rejected: Vec<RejectedRange>,
     /// Size in bytes of the largest message that the topic is known to accept.
     accepted_size_max: usize,
@@ -235,8 +161,8 @@ pub struct Resume {
     too_large: usize,
     /// Batch size limit in bytes: half of the smallest batch that was rejected as too large.
     batch_bytes_max: usize,
-    /// Highest sequence number stored by this process, per partition. The list grows if partitions are added.
-    stored: Vec<Seq>,
+    /// Highest sequence number stored by this process.
+    stored: Seq,
     confirmed: Seq,
     /// Highest sequence number accepted for sending in this session.
     taken: Seq,
@@ -253,12 +179,15 @@ impl Resume {
     pub fn new(confirmed: Seq, limits: Limits) -> Self {
         Self {
             limits,
-            partitions: Vec::new(),
+            last: 0,
+            open: OpenBatch::default(),
+            in_flight: VecDeque::new(),
+            may_be_rejected: false,
             rejected: Vec::new(),
             accepted_size_max: ORDINARY_BYTES,
             too_large: usize::MAX,
             batch_bytes_max: usize::MAX,
-            stored: Vec::new(),
+            stored: 0,
             confirmed,
             taken: confirmed,
             outstanding_bytes: 0,
@@ -274,7 +203,7 @@ impl Resume {
         self.limits = Limits { window, batch_bytes, ..self.limits };
     }
 
-    /// Returns the sequence number from which to read the outbox after [`Input::Opened`].
+    /// Returns the sequence number from which to read the outbox after [`Resume::opened`].
     pub fn next(&self) -> Seq {
         #[cfg(test)]
         if self.bug == Some(tests::Bug::NoResend) {
@@ -286,31 +215,28 @@ impl Resume {
     /// Returns whether the event `seq` of size `bytes` can be queued for sending now.
     ///
     /// The window never blocks an event when nothing is in flight. No event is accepted while a deduplication test is
-    /// pending, or while its partition awaits the receipt for a batch that might be rejected.
-    pub fn has_capacity(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
-        let p = &self.partitions[partition];
+    /// pending, or while a batch that might be rejected awaits its receipt.
+    pub fn has_capacity(&self, seq: Seq, bytes: usize) -> bool {
         self.dedup != DedupStatus::Testable
             && (self.outstanding_bytes == 0 || self.outstanding_bytes + bytes <= self.limits.window)
-            && !p.may_be_rejected
-            && (p.is_idle() || !self.is_suspect(seq, partition, bytes))
+            && !self.may_be_rejected
+            && (self.outstanding_events == 0 || !self.is_suspect(seq, bytes))
     }
 
-    fn is_suspect(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
-        bytes >= self.too_large || self.rejected.iter().any(|r| r.has(partition, seq))
+    fn is_suspect(&self, seq: Seq, bytes: usize) -> bool {
+        bytes >= self.too_large || self.rejected.iter().any(|r| r.has(seq))
     }
 
-    /// Records the size of the message that was just sent to `partition`, as the broker measures it.
-    pub fn written(&mut self, partition: usize, size: usize) {
-        let p = &mut self.partitions[partition];
-        if let Some(batch) = p.in_flight.back_mut() {
+    /// Records the size of the message that was just sent, as the broker measures it.
+    pub fn written(&mut self, size: usize) {
+        if let Some(batch) = self.in_flight.back_mut() {
             batch.size = size;
-            // Resent events up to the broker's `last_sequence_id` have already been overtaken, so holding back later
-            // ones would not help.
-            p.may_be_rejected |= size > self.accepted_size_max && batch.lowest > p.last;
+            // Resent events up to L have already been overtaken, so holding back later ones would not help.
+            self.may_be_rejected |= size > self.accepted_size_max && batch.lowest > self.last;
         }
         #[cfg(test)]
         if self.bug == Some(tests::Bug::NoTrial) {
-            p.may_be_rejected = false;
+            self.may_be_rejected = false;
         }
     }
 
@@ -323,112 +249,101 @@ impl Resume {
         self.outstanding_bytes
     }
 
-    /// Returns the lowest unconfirmed sequence number of a partition, if any.
-    pub fn lowest_unconfirmed(&self, partition: usize) -> Option<Seq> {
-        self.partitions.get(partition).and_then(Partition::lowest_unconfirmed)
-    }
-
     /// Returns whether any batch is in flight.
     pub fn awaits_receipts(&self) -> bool {
-        self.partitions.iter().any(|p| !p.in_flight.is_empty())
+        !self.in_flight.is_empty()
     }
 
-    /// Returns a partition whose producer should be reopened to test whether the broker deduplicates.
+    /// Returns whether the broker deduplicates, or `None` until this session has found out.
+    pub fn deduplicates(&self) -> Option<bool> {
+        matches!(self.dedup, DedupStatus::On | DedupStatus::Off).then_some(self.dedup == DedupStatus::On)
+    }
+
+    /// Returns whether the producer should be reopened to test whether the broker deduplicates.
     ///
     /// This is needed once per session, if the broker returned no usable `last_sequence_id` and has stored events
     /// since.
-    pub fn needs_probe(&self) -> Option<usize> {
-        if self.dedup != DedupStatus::Testable || self.outstanding_events > 0 {
-            return None;
+    pub fn needs_probe(&self) -> bool {
+        self.dedup == DedupStatus::Testable && self.outstanding_events == 0
+    }
+
+    /// Ends the test of deduplication. `last` is the broker's last event after the producer was reopened.
+    pub fn probed(&mut self, last: Option<Seq>) {
+        self.last = last.unwrap_or(0);
+        self.dedup = if self.last >= self.stored { DedupStatus::On } else { DedupStatus::Off };
+    }
+
+    /// Makes the next session send the confirmed events from `from` on again.
+    pub fn rewind(&mut self, from: Seq) {
+        self.confirmed = self.confirmed.min(from - 1);
+    }
+
+    /// Starts a session. `last` is the broker's last event of this producer, if it has one.
+    pub fn opened(&mut self, last: Option<Seq>) {
+        self.lost();
+        (self.last, self.taken) = (last.unwrap_or(0), self.next() - 1);
+        for rejected in &mut self.rejected {
+            rejected.overtaken.get_or_insert(self.last >= rejected.lowest);
         }
-        self.stored.iter().position(|s| *s > 0)
+        // With deduplication off, the broker never returns a `last_sequence_id`. But it also forgets long-inactive
+        // producers when deduplication is on, so only events stored from now on are evidence.
+        if last.is_some_and(|last| last >= self.stored) {
+            self.dedup = DedupStatus::On;
+        } else {
+            (self.dedup, self.stored) = (DedupStatus::Unknown, 0);
+        }
+    }
+
+    /// Ends a session. The events in flight are sent again in the next one.
+    pub fn lost(&mut self) {
+        self.in_flight.clear();
+        (self.open, self.may_be_rejected) = (OpenBatch::default(), false);
+        (self.outstanding_bytes, self.outstanding_events) = (0, 0);
     }
 
     /// Handles one input and appends the resulting effects to `effects`.
-    pub fn handle(&mut self, input: Input<'_>, effects: &mut Vec<Effect>) {
+    pub fn handle(&mut self, input: Input, effects: &mut Vec<Effect>) {
         match input {
-            Input::Opened { last, last_durable } => self.opened(last, last_durable, effects),
-            Input::Event { seq, partition, bytes } => self.event(seq, partition, bytes, effects),
+            Input::Event { seq, bytes } => self.event(seq, bytes, effects),
             Input::Flush => self.flush(effects),
-            Input::Receipt { partition, seq, duplicate } => self.receipt(partition, seq, duplicate, effects),
-            Input::Rejected { partition, seq, for_size } => self.rejected(partition, seq, for_size, effects),
+            Input::Receipt { seq, duplicate } => self.receipt(seq, duplicate, effects),
+            Input::Rejected { seq, for_size } => self.rejected(seq, for_size, effects),
             Input::DeadLettered { seq } => self.dead_lettered(seq, effects),
-            Input::Probed { partition, last } => {
-                let remembered = last.unwrap_or(0) >= self.stored[partition];
-                // Probe only once: either result holds until the next connection.
-                self.dedup = DedupStatus::Known;
-                self.partitions[partition].last = last.unwrap_or(0);
-                effects.push(if remembered { Effect::DedupEnabled } else { Effect::DedupDisabled });
-            }
-            Input::Lost => self.lost(),
         }
     }
 
-    fn opened(&mut self, last: &[Option<Seq>], last_durable: Seq, effects: &mut Vec<Effect>) {
-        self.lost();
-        if let Some(ahead) = last.iter().flatten().find(|l| **l > last_durable) {
-            effects.push(Effect::Restart(StateMismatch::AheadOfOutbox { last: *ahead, last_durable }));
-            return;
-        }
-        if self.stored.len() < last.len() {
-            self.stored.resize(last.len(), 0);
-        }
-        self.taken = self.next() - 1;
-        for refused in &mut self.rejected {
-            let last = last.get(refused.partition).copied().flatten().unwrap_or(0);
-            refused.overtaken.get_or_insert(last >= refused.lowest);
-        }
-        self.partitions = last.iter().map(|l| Partition { last: l.unwrap_or(0), ..Partition::default() }).collect();
-        // With deduplication off, the broker never returns a `last_sequence_id`. With it on, that ID covers everything
-        // stored earlier.
-        let forgot = last.iter().zip(&self.stored).any(|(l, stored)| l.unwrap_or(0) < *stored);
-        let has_last = last.iter().any(Option::is_some);
-        self.dedup = if has_last && !forgot { DedupStatus::Known } else { DedupStatus::Unknown };
-        if self.dedup == DedupStatus::Known {
-            effects.push(Effect::DedupEnabled);
-        } else {
-            // The broker also forgets long-inactive producers when deduplication is on, so only events stored from now
-            // on are evidence.
-            self.stored.fill(0);
-        }
-    }
-
-    fn event(&mut self, seq: Seq, partition: usize, bytes: usize, effects: &mut Vec<Effect>) {
+    fn event(&mut self, seq: Seq, bytes: usize, effects: &mut Vec<Effect>) {
         assert!(seq > self.taken, "the outbox must return sequence numbers in increasing order");
         self.taken = seq;
         #[cfg(test)]
-        if self.bug == Some(tests::Bug::TrustLast) && seq <= self.partitions[partition].last {
+        if self.bug == Some(tests::Bug::TrustLast) && seq <= self.last {
             return;
         }
-        let suspect = self.is_suspect(seq, partition, bytes);
-        let p = &mut self.partitions[partition];
+        let suspect = self.is_suspect(seq, bytes);
         self.outstanding_bytes += bytes;
         self.outstanding_events += 1;
-        let alone = seq <= p.last || suspect;
+        let alone = seq <= self.last || suspect;
         #[cfg(test)]
         let alone = alone && self.bug != Some(tests::Bug::Straddle);
         if alone {
-            // The open batch is empty: events up to L come first, and a suspect event waits until its partition is
-            // idle.
-            assert_eq!(p.open.events, 0, "a batch was started before the broker's last sequence number was passed");
-            p.in_flight.push_back(InFlightBatch { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
-            p.may_be_rejected = suspect;
-            effects.push(Effect::SendSingle { partition, seq, suspect });
+            // Events up to L come first, and a suspect event waits until nothing is outstanding.
+            assert_eq!(self.open.events, 0, "a batch was started before the broker's last sequence number was passed");
+            self.in_flight.push_back(InFlightBatch { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
+            self.may_be_rejected = suspect;
+            effects.push(Effect::SendSingle { suspect });
             return;
         }
         let batch_bytes = self.limits.batch_bytes.min(self.batch_bytes_max).min(self.too_large - 1);
-        if p.open.is_full_for(bytes, &Limits { batch_bytes, ..self.limits }) {
-            send_batch(p, partition, effects);
+        if self.open.is_full_for(bytes, &Limits { batch_bytes, ..self.limits }) {
+            self.send_batch(effects);
         }
-        p.open.add(seq, bytes);
-        effects.push(Effect::Append { partition });
+        self.open.add(seq, bytes);
+        effects.push(Effect::Append);
     }
 
     fn flush(&mut self, effects: &mut Vec<Effect>) {
-        for (i, p) in self.partitions.iter_mut().enumerate() {
-            if !p.may_be_rejected && p.open.should_send(p.in_flight.len(), &self.limits) {
-                send_batch(p, i, effects);
-            }
+        if !self.may_be_rejected && self.open.should_send(self.in_flight.len(), &self.limits) {
+            self.send_batch(effects);
         }
         #[cfg(test)]
         if self.bug == Some(tests::Bug::ConfirmBeforeReceipt) {
@@ -436,29 +351,35 @@ impl Resume {
         }
     }
 
-    fn receipt(&mut self, partition: usize, seq: Seq, duplicate: bool, effects: &mut Vec<Effect>) {
-        let front = self.partitions.get(partition).and_then(|p| p.in_flight.front().copied());
+    fn send_batch(&mut self, effects: &mut Vec<Effect>) {
+        let batch = std::mem::take(&mut self.open);
+        let OpenBatch { lowest, highest, events, bytes } = batch;
+        self.in_flight.push_back(InFlightBatch { lowest, highest, events, bytes, ..InFlightBatch::default() });
+        effects.push(Effect::SendBatch(batch));
+    }
+
+    fn receipt(&mut self, seq: Seq, duplicate: bool, effects: &mut Vec<Effect>) {
+        let front = self.in_flight.front().copied();
         let Some(batch) = front.filter(|u| u.lowest == seq) else {
             let expected = front.map_or(0, |u| u.lowest);
-            effects.push(Effect::Restart(StateMismatch::UnexpectedReceipt { partition, got: seq, expected }));
+            effects.push(Effect::Restart(StateMismatch::UnexpectedReceipt { got: seq, expected }));
             return;
         };
-        let overtaken = duplicate && self.rejected.iter().any(|r| r.overtaken == Some(true) && r.has(partition, seq));
-        #[cfg(test)]
-        let overtaken = overtaken && self.bug != Some(tests::Bug::ForgetRefusal);
-        if overtaken {
-            effects.push(Effect::DeadLetter { partition, seq });
-            return;
-        }
-        let doubtful = duplicate && batch.events > 1;
+        let doubtful = duplicate && batch.highest > self.last;
         #[cfg(test)]
         let doubtful = doubtful && self.bug != Some(tests::Bug::Straddle);
         if doubtful {
-            let (lowest, highest) = (batch.lowest, batch.highest);
-            effects.push(Effect::Restart(StateMismatch::BatchDropped { partition, lowest, highest }));
+            effects.push(Effect::Restart(StateMismatch::BatchDropped { lowest: seq, highest: batch.highest }));
             return;
         }
-        self.finish_oldest(partition);
+        let overtaken = duplicate && self.rejected.iter().any(|r| r.overtaken == Some(true) && r.has(seq));
+        #[cfg(test)]
+        let overtaken = overtaken && self.bug != Some(tests::Bug::ForgetRefusal);
+        if overtaken {
+            effects.push(Effect::DeadLetter { seq });
+            return;
+        }
+        self.finish_oldest();
         if !duplicate {
             self.accepted_size_max = self.accepted_size_max.max(batch.size);
         }
@@ -466,21 +387,23 @@ impl Resume {
             // The topic's size limit must have been raised.
             (self.too_large, self.batch_bytes_max) = (usize::MAX, usize::MAX);
         }
-        self.stored[partition] = self.stored[partition].max(batch.highest);
+        self.stored = self.stored.max(batch.highest);
         if self.dedup == DedupStatus::Unknown {
             self.dedup = DedupStatus::Testable;
         }
         self.confirm(effects);
     }
 
-    fn finish_oldest(&mut self, partition: usize) {
-        let batch = self.partitions[partition].pop();
+    fn finish_oldest(&mut self) {
+        let batch = self.in_flight.pop_front().unwrap_or_default();
+        // A batch that might be rejected is always the last one in flight.
+        self.may_be_rejected &= !self.in_flight.is_empty();
         self.outstanding_bytes -= batch.bytes;
         self.outstanding_events -= batch.events;
     }
 
     fn confirm(&mut self, effects: &mut Vec<Effect>) {
-        let lowest = self.partitions.iter().filter_map(Partition::lowest_unconfirmed).min();
+        let lowest = self.in_flight.front().map(|u| u.lowest).or((self.open.events > 0).then_some(self.open.lowest));
         let through = lowest.map_or(self.taken, |l| l - 1);
         if through > self.confirmed {
             self.confirmed = through;
@@ -489,52 +412,38 @@ impl Resume {
         }
     }
 
-    fn rejected(&mut self, partition: usize, seq: Seq, for_size: bool, effects: &mut Vec<Effect>) {
-        let Some(p) = self.partitions.get(partition) else { return };
-        let Some(batch) = p.in_flight.iter().find(|u| (u.lowest..=u.highest).contains(&seq)).copied() else { return };
+    fn rejected(&mut self, seq: Seq, for_size: bool, effects: &mut Vec<Effect>) {
+        let Some(batch) = self.in_flight.iter().find(|u| (u.lowest..=u.highest).contains(&seq)).copied() else {
+            return;
+        };
         self.accepted_size_max = self.accepted_size_max.min(batch.size.saturating_sub(1));
         if for_size && batch.events > 1 {
             self.batch_bytes_max = self.batch_bytes_max.min(batch.bytes / 2);
         }
         if for_size && batch.suspect && batch.size > ORDINARY_BYTES {
             self.too_large = self.too_large.min(batch.bytes);
-            effects.push(Effect::DeadLetter { partition, seq });
+            effects.push(Effect::DeadLetter { seq });
             return;
         }
-        let refused = RejectedRange { partition, lowest: batch.lowest, highest: batch.highest, overtaken: None };
-        self.rejected.retain(|r| !(refused.has(r.partition, r.lowest) && refused.has(r.partition, r.highest)));
+        let refused = RejectedRange { lowest: batch.lowest, highest: batch.highest, overtaken: None };
+        self.rejected.retain(|r| !(refused.has(r.lowest) && refused.has(r.highest)));
         if self.rejected.len() < REJECTED_MAX {
             self.rejected.push(refused);
-        } else if let Some(newest) = self.rejected.iter_mut().rev().find(|r| r.partition == partition) {
+        } else if let Some(newest) = self.rejected.last_mut() {
             let (lowest, highest) = (newest.lowest.min(batch.lowest), newest.highest.max(batch.highest));
             *newest = RejectedRange { lowest, highest, ..refused };
         }
     }
 
     fn dead_lettered(&mut self, seq: Seq, effects: &mut Vec<Effect>) {
-        let waits = |p: &Partition| p.in_flight.front().is_some_and(|u| u.lowest == seq && u.suspect);
-        match self.partitions.iter().position(waits) {
-            Some(partition) => self.finish_oldest(partition),
-            None => {
-                assert!(seq > self.taken, "a dead-lettered event must be the next one, or the only one in flight");
-                self.taken = seq;
-            }
+        if self.in_flight.front().is_some_and(|u| u.lowest == seq && u.suspect) {
+            self.finish_oldest();
+        } else {
+            assert!(seq > self.taken, "a dead-lettered event must be the next one, or the only one in flight");
+            self.taken = seq;
         }
         self.confirm(effects);
     }
-
-    fn lost(&mut self) {
-        self.partitions.clear();
-        self.outstanding_bytes = 0;
-        self.outstanding_events = 0;
-    }
-}
-
-fn send_batch(p: &mut Partition, partition: usize, effects: &mut Vec<Effect>) {
-    let batch = std::mem::take(&mut p.open);
-    let OpenBatch { lowest, highest, events, bytes } = batch;
-    p.in_flight.push_back(InFlightBatch { lowest, highest, events, bytes, ..InFlightBatch::default() });
-    effects.push(Effect::SendBatch { partition, batch });
 }
 
 #[cfg(test)]

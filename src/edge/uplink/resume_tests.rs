@@ -29,7 +29,6 @@ pub enum Bug {
     NoTrial,
 }
 
-const PARTITIONS: usize = 3;
 const LIMITS: Limits = Limits { batch_events: 4, batch_bytes: 60, window: 200 };
 
 /// Scale factor from event bytes to message size. Ordinary events have up to 4 bytes.
@@ -37,19 +36,19 @@ const SIZE: usize = 1000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Accepts events, each with its partition, size, and the number of sequence numbers skipped before it.
-    Accept(Vec<(usize, usize, u64)>),
+    /// Accepts events, each with its size and the number of sequence numbers skipped before it.
+    Accept(Vec<(usize, u64)>),
     Send,
-    Receive(usize),
-    Persist(usize),
-    /// All pending writes of one partition fail.
-    FailWrites(usize),
+    Receive,
+    Persist,
+    /// All pending writes fail.
+    FailWrites,
     /// The broker rejects the next message (limit or checksum) and continues with the following ones.
-    Refuse(usize),
-    Deliver(usize),
+    Refuse,
+    Deliver,
     Cut,
     Connect,
-    /// `kill -9` of the broker, after this many pending writes per partition reached the disk.
+    /// `kill -9` of the broker, after this many pending writes reached the disk.
     KillBroker(usize),
     /// `kill -9` of the gateway, which resets its cursor to the last `Sync`.
     KillEdge,
@@ -60,15 +59,14 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let p = 0..PARTITIONS;
     prop_oneof![
-        6 => prop::collection::vec((p.clone(), 1usize..50, prop_oneof![9 => Just(0u64), 1 => 1u64..4]), 1..12)
+        6 => prop::collection::vec((1usize..50, prop_oneof![9 => Just(0u64), 1 => 1u64..4]), 1..12)
             .prop_map(Step::Accept),
         8 => Just(Step::Send),
-        16 => p.clone().prop_map(Step::Receive),
-        14 => p.clone().prop_map(Step::Persist),
-        1 => p.clone().prop_map(Step::FailWrites),
-        14 => p.prop_map(Step::Deliver),
+        16 => Just(Step::Receive),
+        14 => Just(Step::Persist),
+        1 => Just(Step::FailWrites),
+        14 => Just(Step::Deliver),
         2 => Just(Step::Cut),
         5 => Just(Step::Connect),
         1 => (0usize..5).prop_map(Step::KillBroker),
@@ -166,8 +164,8 @@ impl Topic {
 }
 
 struct World {
-    /// The outbox: sequence, partition, bytes.
-    events: Vec<(Seq, usize, usize)>,
+    /// The outbox: sequence, bytes.
+    events: Vec<(Seq, usize)>,
     last: Seq,
     cursor: Seq,
     durable_cursor: Seq,
@@ -175,8 +173,8 @@ struct World {
     /// Next sequence to read.
     next: Seq,
     connected: bool,
-    batches: Vec<Vec<Seq>>,
-    topics: Vec<Topic>,
+    batch: Vec<Seq>,
+    topic: Topic,
     /// Dead letters, on disk.
     letters: BTreeSet<Seq>,
     forgot: bool,
@@ -188,7 +186,7 @@ impl World {
         Self::limited(usize::MAX, bug)
     }
 
-    /// Creates a world whose topics accept messages of up to `limit` bytes.
+    /// Creates a world whose topic accepts messages of up to `limit` bytes.
     fn limited(limit: usize, bug: Option<Bug>) -> Self {
         let mut core = Resume::new(0, LIMITS);
         core.bug = bug;
@@ -200,8 +198,8 @@ impl World {
             core,
             next: 1,
             connected: false,
-            batches: vec![Vec::new(); PARTITIONS],
-            topics: (0..PARTITIONS).map(|_| Topic::new(limit)).collect(),
+            batch: Vec::new(),
+            topic: Topic::new(limit),
             letters: BTreeSet::new(),
             forgot: false,
             bug,
@@ -211,34 +209,32 @@ impl World {
     fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
         match step {
             Step::Accept(events) => {
-                for (partition, bytes, gap) in events {
+                for (bytes, gap) in events {
                     self.last += 1 + gap;
-                    self.events.push((self.last, partition, bytes));
+                    self.events.push((self.last, bytes));
                 }
             }
             Step::Send => self.send()?,
-            Step::Receive(p) => self.topics[p].receive(),
-            Step::Persist(p) => self.topics[p].persist(),
-            Step::Refuse(p) => {
-                self.topics[p].refuse();
+            Step::Receive => self.topic.receive(),
+            Step::Persist => self.topic.persist(),
+            Step::Refuse => {
+                self.topic.refuse();
                 // Later messages reach the broker before the gateway sees the rejection.
-                (0..3).for_each(|_| self.topics[p].receive());
-                while !self.topics[p].to_edge.is_empty() {
-                    self.deliver(p)?;
+                (0..3).for_each(|_| self.topic.receive());
+                while !self.topic.to_edge.is_empty() {
+                    self.deliver()?;
                 }
             }
-            Step::FailWrites(p) => {
-                self.topics[p].fail_writes();
+            Step::FailWrites => {
+                self.topic.fail_writes();
                 self.cut();
             }
-            Step::Deliver(p) => self.deliver(p)?,
+            Step::Deliver => self.deliver()?,
             Step::Cut => self.cut(),
-            Step::Connect => self.connect()?,
+            Step::Connect => self.connect(),
             Step::KillBroker(reached) => {
-                for topic in &mut self.topics {
-                    (0..reached).for_each(|_| topic.persist());
-                    topic.fail_writes();
-                }
+                (0..reached).for_each(|_| self.topic.persist());
+                self.topic.fail_writes();
                 self.cut();
             }
             Step::KillEdge => {
@@ -251,12 +247,10 @@ impl World {
             Step::Sync => self.durable_cursor = self.cursor,
             Step::Forget => {
                 self.cut();
-                for topic in &mut self.topics {
-                    while !topic.open_writes.is_empty() {
-                        topic.persist();
-                    }
-                    (topic.pushed, topic.persisted) = (0, 0);
+                while !self.topic.open_writes.is_empty() {
+                    self.topic.persist();
                 }
+                (self.topic.pushed, self.topic.persisted) = (0, 0);
                 self.forgot = true;
             }
         }
@@ -272,24 +266,19 @@ impl World {
         }
     }
 
-    fn connect(&mut self) -> Result<(), TestCaseError> {
-        if self.connected {
-            return Ok(());
+    fn connect(&mut self) {
+        if !self.connected {
+            self.topic.disconnect();
+            self.core.opened(Some(self.topic.pushed).filter(|l| *l > 0));
+            (self.next, self.connected) = (self.core.next(), true);
         }
-        let last: Vec<_> = self.topics.iter().map(|t| Some(t.pushed).filter(|l| *l > 0)).collect();
-        let mut effects = Vec::new();
-        self.topics.iter_mut().for_each(Topic::disconnect);
-        self.core.handle(Input::Opened { last: &last, last_durable: self.last }, &mut effects);
-        self.next = self.core.next();
-        self.connected = true;
-        self.apply(effects)
     }
 
     fn cut(&mut self) {
         self.connected = false;
-        self.topics.iter_mut().for_each(Topic::disconnect);
-        self.batches.iter_mut().for_each(Vec::clear);
-        self.core.handle(Input::Lost, &mut Vec::new());
+        self.topic.disconnect();
+        self.batch.clear();
+        self.core.lost();
     }
 
     fn send(&mut self) -> Result<(), TestCaseError> {
@@ -297,19 +286,20 @@ impl World {
             return Ok(());
         }
         let start = self.events.partition_point(|e| e.0 < self.next);
-        for (seq, partition, bytes) in self.events.clone().split_off(start) {
+        for (seq, bytes) in self.events.clone().split_off(start) {
             if self.letters.contains(&seq) {
                 continue;
             }
-            if !self.core.has_capacity(seq, partition, bytes) {
+            if !self.core.has_capacity(seq, bytes) {
                 break;
             }
             self.next = seq + 1;
             let mut effects = Vec::new();
-            self.core.handle(Input::Event { seq, partition, bytes }, &mut effects);
+            self.core.handle(Input::Event { seq, bytes }, &mut effects);
             for effect in effects {
                 match effect {
-                    Effect::Append { partition } => self.batches[partition].push(seq),
+                    Effect::Append => self.batch.push(seq),
+                    Effect::SendSingle { .. } => self.transmit(vec![seq]),
                     other => self.apply(vec![other])?,
                 }
             }
@@ -320,8 +310,8 @@ impl World {
         self.apply(effects)
     }
 
-    fn deliver(&mut self, p: usize) -> Result<(), TestCaseError> {
-        let (seq, duplicate) = match self.topics[p].to_edge.pop_front() {
+    fn deliver(&mut self) -> Result<(), TestCaseError> {
+        let (seq, duplicate) = match self.topic.to_edge.pop_front() {
             None => return Ok(()),
             Some(BrokerReply::Error) => {
                 self.cut();
@@ -329,7 +319,7 @@ impl World {
             }
             Some(BrokerReply::Refused(seq)) => {
                 let mut effects = Vec::new();
-                self.core.handle(Input::Rejected { partition: p, seq, for_size: true }, &mut effects);
+                self.core.handle(Input::Rejected { seq, for_size: true }, &mut effects);
                 if effects.is_empty() {
                     self.cut();
                     return Ok(());
@@ -341,17 +331,15 @@ impl World {
             Some(BrokerReply::Duplicate(seq)) => (seq, true),
         };
         let mut effects = Vec::new();
-        self.core.handle(Input::Receipt { partition: p, seq, duplicate }, &mut effects);
+        self.core.handle(Input::Receipt { seq, duplicate }, &mut effects);
         self.apply(effects)?;
         self.probe()
     }
 
     fn probe(&mut self) -> Result<(), TestCaseError> {
-        if let Some(p) = self.core.needs_probe() {
-            let last = Some(self.topics[p].pushed).filter(|l| *l > 0);
-            let mut effects = Vec::new();
-            self.core.handle(Input::Probed { partition: p, last }, &mut effects);
-            prop_assert_eq!(effects, vec![Effect::DedupEnabled]);
+        if self.connected && self.core.needs_probe() {
+            self.core.probed(Some(self.topic.pushed).filter(|l| *l > 0));
+            prop_assert_eq!(self.core.deduplicates(), Some(true));
         }
         Ok(())
     }
@@ -359,17 +347,16 @@ impl World {
     fn apply(&mut self, effects: Vec<Effect>) -> Result<(), TestCaseError> {
         for effect in effects {
             match effect {
-                Effect::SendSingle { partition, seq, .. } => self.transmit(partition, vec![seq]),
-                Effect::Append { .. } => unreachable!("applied where the event is known"),
-                Effect::SendBatch { partition, batch } => {
-                    let events = std::mem::take(&mut self.batches[partition]);
+                Effect::Append | Effect::SendSingle { .. } => unreachable!("applied where the event is known"),
+                Effect::SendBatch(batch) => {
+                    let events = std::mem::take(&mut self.batch);
                     prop_assert_eq!(batch.events, events.len());
                     prop_assert!(batch.events <= LIMITS.batch_events);
                     prop_assert_eq!(batch.lowest, events[0]);
-                    self.transmit(partition, events);
+                    self.transmit(events);
                 }
-                Effect::DeadLetter { partition, seq } => {
-                    prop_assert!(self.events.iter().any(|e| (e.0, e.1) == (seq, partition)));
+                Effect::DeadLetter { seq } => {
+                    prop_assert!(self.events.iter().any(|e| e.0 == seq));
                     prop_assert!(self.letters.insert(seq), "one letter per event");
                     let mut effects = Vec::new();
                     self.core.handle(Input::DeadLettered { seq }, &mut effects);
@@ -386,22 +373,20 @@ impl World {
                     self.cut();
                     return Ok(());
                 }
-                Effect::DedupEnabled => {}
-                Effect::DedupDisabled => prop_assert!(self.forgot, "false alarm"),
             }
         }
         Ok(())
     }
 
-    fn transmit(&mut self, partition: usize, events: Vec<Seq>) {
-        let bytes = self.events.iter().filter(|e| events.contains(&e.0)).map(|e| e.2).sum();
-        self.core.written(partition, SIZE * bytes);
-        self.topics[partition].send(events, bytes);
+    fn transmit(&mut self, events: Vec<Seq>) {
+        let bytes = self.events.iter().filter(|e| events.contains(&e.0)).map(|e| e.1).sum();
+        self.core.written(SIZE * bytes);
+        self.topic.send(events, bytes);
     }
 
     fn missing(&self, through: Seq) -> Vec<Seq> {
-        let stored = |seq: Seq, p: usize| self.topics[p].log.contains(&seq) || self.letters.contains(&seq);
-        self.events.iter().filter(|(seq, p, _)| *seq <= through && !stored(*seq, *p)).map(|e| e.0).collect()
+        let stored = |seq: Seq| self.topic.log.contains(&seq) || self.letters.contains(&seq);
+        self.events.iter().filter(|(seq, _)| *seq <= through && !stored(*seq)).map(|e| e.0).collect()
     }
 
     /// Returns the events still to be sent. The outbox skips dead letters, even after the last confirmed event.
@@ -416,24 +401,23 @@ impl World {
             if self.waiting().is_empty() {
                 break;
             }
-            self.connect()?;
+            self.connect();
             self.send()?;
-            for p in 0..PARTITIONS {
-                for _ in 0..8 {
-                    self.topics[p].receive();
-                    self.topics[p].persist();
-                }
-                for _ in 0..8 {
-                    self.deliver(p)?;
-                }
+            for _ in 0..8 {
+                self.topic.receive();
+                self.topic.persist();
+            }
+            for _ in 0..8 {
+                self.deliver()?;
             }
         }
         prop_assert_eq!(self.waiting(), Vec::<Seq>::new(), "not everything was confirmed");
         prop_assert_eq!(self.missing(self.last), Vec::<Seq>::new());
-        for topic in &self.topics {
-            let in_order = topic.log.windows(2).all(|w| w[0] < w[1]);
-            prop_assert!(in_order || self.forgot, "twice or out of order: {:?}", topic.log);
-        }
+        prop_assert!(
+            self.topic.log.is_sorted_by(|a, b| a < b) || self.forgot,
+            "twice or out of order: {:?}",
+            self.topic.log
+        );
         Ok(())
     }
 }
@@ -453,9 +437,9 @@ fn run_limited(steps: Vec<Step>, limit: usize, bug: Option<Bug>) -> Result<(), T
         world.take(step)?;
     }
     world.settle()?;
-    let too_large: BTreeSet<Seq> = world.events.iter().filter(|e| e.2 > limit).map(|e| e.0).collect();
+    let too_large: BTreeSet<Seq> = world.events.iter().filter(|e| e.1 > limit).map(|e| e.0).collect();
     prop_assert_eq!(&world.letters, &too_large);
-    let stored = world.topics.iter().map(|t| t.log.len()).sum::<usize>();
+    let stored = world.topic.log.len();
     prop_assert_eq!(stored + too_large.len(), world.events.len());
     Ok(())
 }
@@ -468,13 +452,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step(), 0..200)
 }
 
-type Refusals = std::collections::BTreeMap<usize, usize>;
+type Refusals = BTreeSet<usize>;
 
 fn run_with_refusals(steps: Vec<Step>, refusals: Refusals, bug: Option<Bug>) -> Result<(), TestCaseError> {
     let mut world = World::new(bug);
     for (i, step) in steps.into_iter().filter(|s| !matches!(s, Step::KillEdge)).enumerate() {
-        if let Some(p) = refusals.get(&i) {
-            world.take(Step::Refuse(*p))?;
+        if refusals.contains(&i) {
+            world.take(Step::Refuse)?;
         }
         world.take(step)?;
     }
@@ -482,7 +466,7 @@ fn run_with_refusals(steps: Vec<Step>, refusals: Refusals, bug: Option<Bug>) -> 
 }
 
 fn refusals() -> impl Strategy<Value = Refusals> {
-    prop::collection::btree_map(0usize..200, 0..PARTITIONS, 1..6)
+    prop::collection::btree_set(0usize..200, 1..6)
 }
 
 proptest! {
@@ -536,7 +520,7 @@ fn each_planted_bug_is_found() {
 }
 
 /// Returns the effects of one input.
-fn after(core: &mut Resume, input: Input<'_>) -> Vec<Effect> {
+fn after(core: &mut Resume, input: Input) -> Vec<Effect> {
     let mut effects = Vec::new();
     core.handle(input, &mut effects);
     effects
@@ -545,69 +529,55 @@ fn after(core: &mut Resume, input: Input<'_>) -> Vec<Effect> {
 #[test]
 fn up_to_l_alone_and_beyond_it_in_batches() {
     let mut core = Resume::new(4, LIMITS);
-    after(&mut core, Input::Opened { last: &[Some(6)], last_durable: 9 });
+    core.opened(Some(6));
     assert_eq!(core.next(), 5);
     let mut seen = Vec::new();
     for seq in 5..=9 {
-        core.handle(Input::Event { seq, partition: 0, bytes: 10 }, &mut seen);
+        core.handle(Input::Event { seq, bytes: 10 }, &mut seen);
     }
-    let append = Effect::Append { partition: 0 };
-    let alone = |seq| Effect::SendSingle { partition: 0, seq, suspect: false };
-    assert_eq!(seen, [alone(5), alone(6), append.clone(), append.clone(), append]);
+    let alone = Effect::SendSingle { suspect: false };
+    assert_eq!(seen, [alone.clone(), alone, Effect::Append, Effect::Append, Effect::Append]);
     assert_eq!(after(&mut core, Input::Flush), [], "two units wait already");
-    after(&mut core, Input::Receipt { partition: 0, seq: 5, duplicate: true });
+    after(&mut core, Input::Receipt { seq: 5, duplicate: true });
     let batch = OpenBatch { lowest: 7, highest: 9, events: 3, bytes: 30 };
-    assert_eq!(after(&mut core, Input::Flush), [Effect::SendBatch { partition: 0, batch }]);
+    assert_eq!(after(&mut core, Input::Flush), [Effect::SendBatch(batch)]);
 }
 
 #[test]
-fn a_dropped_batch_is_never_taken_for_stored() {
-    let mut core = Resume::new(0, LIMITS);
-    after(&mut core, Input::Opened { last: &[None], last_durable: 9 });
-    for seq in 1..=2 {
-        after(&mut core, Input::Event { seq, partition: 0, bytes: 10 });
+fn new_events_dropped_as_duplicates_are_not_confirmed() {
+    for highest in [1, 2] {
+        let mut core = Resume::new(0, LIMITS);
+        core.opened(None);
+        for seq in 1..=highest {
+            after(&mut core, Input::Event { seq, bytes: 10 });
+        }
+        after(&mut core, Input::Flush);
+        let doubt = StateMismatch::BatchDropped { lowest: 1, highest };
+        assert_eq!(after(&mut core, Input::Receipt { seq: 1, duplicate: true }), [Effect::Restart(doubt)]);
+        assert_eq!(core.next(), 1);
     }
-    after(&mut core, Input::Flush);
-    let doubt = StateMismatch::BatchDropped { partition: 0, lowest: 1, highest: 2 };
-    let answer = Input::Receipt { partition: 0, seq: 1, duplicate: true };
-    assert_eq!(after(&mut core, answer), [Effect::Restart(doubt)]);
-    assert_eq!(core.next(), 1);
-}
-
-#[test]
-fn a_broker_that_knows_more_than_the_outbox_gets_nothing() {
-    let mut core = Resume::new(4, LIMITS);
-    let opened = Input::Opened { last: &[Some(3), Some(12)], last_durable: 11 };
-    let doubt = StateMismatch::AheadOfOutbox { last: 12, last_durable: 11 };
-    assert_eq!(after(&mut core, opened), [Effect::Restart(doubt)]);
 }
 
 #[test]
 fn a_broker_that_remembers_nothing_is_noticed_by_one_probe() {
     let mut core = Resume::new(0, LIMITS);
-    after(&mut core, Input::Opened { last: &[None, None], last_durable: 9 });
-    after(&mut core, Input::Event { seq: 1, partition: 1, bytes: 10 });
+    core.opened(None);
+    after(&mut core, Input::Event { seq: 1, bytes: 10 });
     after(&mut core, Input::Flush);
-    assert_eq!(core.needs_probe(), None);
-    let stored = Input::Receipt { partition: 1, seq: 1, duplicate: false };
+    assert!(!core.needs_probe());
+    let stored = Input::Receipt { seq: 1, duplicate: false };
     assert_eq!(after(&mut core, stored), [Effect::Confirm { through: 1 }]);
-    assert!(!core.has_capacity(2, 0, 1), "the probe comes first");
-    assert_eq!(core.needs_probe(), Some(1));
-    let answer = Input::Probed { partition: 1, last: None };
-    assert_eq!(after(&mut core, answer), [Effect::DedupDisabled]);
-    assert!(core.has_capacity(2, 0, 1));
-    assert_eq!(core.needs_probe(), None);
+    assert!(!core.has_capacity(2, 1), "the probe comes first");
+    assert_eq!((core.needs_probe(), core.deduplicates()), (true, None));
+    core.probed(None);
+    assert_eq!((core.needs_probe(), core.deduplicates()), (false, Some(false)));
+    assert!(core.has_capacity(2, 1));
 }
 
 #[test]
 fn an_answer_that_fits_nothing_is_a_doubt() {
     let mut core = Resume::new(0, LIMITS);
-    after(&mut core, Input::Opened { last: &[None], last_durable: 9 });
-    let stray = Input::Receipt { partition: 0, seq: 3, duplicate: false };
-    assert!(matches!(
-        after(&mut core, stray)[..],
-        [Effect::Restart(StateMismatch::UnexpectedReceipt { got: 3, expected: 0, .. })]
-    ));
-    let nowhere = Input::Receipt { partition: 7, seq: 3, duplicate: false };
-    assert!(matches!(after(&mut core, nowhere)[..], [Effect::Restart(StateMismatch::UnexpectedReceipt { .. })]));
+    core.opened(None);
+    let doubt = StateMismatch::UnexpectedReceipt { got: 3, expected: 0 };
+    assert_eq!(after(&mut core, Input::Receipt { seq: 3, duplicate: false }), [Effect::Restart(doubt)]);
 }

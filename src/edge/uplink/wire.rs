@@ -38,8 +38,10 @@ pub struct OutgoingEvent<'a> {
     pub seq: u64,
     /// Whether the event was delayed in the outbox, for example by an outage, instead of being sent live.
     pub late: bool,
-    /// ID of the event stream in which `seq` is unique, in the form `gateway.outbox-id.lane`.
+    /// The run in which `seq` is unique, in the form `node.run.lane`.
     pub stream: &'a str,
+    /// The value of [`names::RUN_START`], for the first event of a run on each connection.
+    pub run_start: Option<&'a str>,
     pub event: EventRef<'a>,
     /// W3C `traceparent` of the uplink span, if the gateway is tracing this event.
     pub traceparent: Option<&'a str>,
@@ -60,7 +62,9 @@ pub fn batch_entry(out: &mut BytesMut, outgoing: &OutgoingEvent<'_>) {
 
 /// Appends the Pulsar frame for a batch of entries encoded by [`batch_entry`], and returns the message size.
 ///
-/// The broker selects a `Key_Shared` consumer by `ordering_key`. Consumers still see each event's own key.
+/// `lowest` and `highest` are Pulsar's sequence IDs. A broker gives a whole batch to one `Key_Shared` consumer, chosen
+/// by `ordering_key`. Without one, Pulsar 4.0.7 uses the sequence ID (`Commands.resolveStickyKey`), which scatters a
+/// device's events. Consumers still see each event's own key.
 pub fn batch(
     out: &mut BytesMut,
     sender: &Sender<'_>,
@@ -116,6 +120,9 @@ fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
     let mut put = |key: &str, value: &[u8]| property(out, "", key, value);
     put(names::STREAM, o.stream.as_bytes());
     put(names::SEQ, ascii::decimal(o.seq).as_bytes());
+    if let Some(start) = o.run_start {
+        put(names::RUN_START, start.as_bytes());
+    }
     if o.late {
         put(names::LATE, b"1");
     }

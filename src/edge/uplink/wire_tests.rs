@@ -72,7 +72,14 @@ fn write_batch(events: &[(Event, bool)], compression: Compression) -> Message {
         let (event, _) = record::decode(&stored).unwrap();
         batch_entry(
             &mut entries,
-            &OutgoingEvent { seq: 7 + 2 * i as u64, late: *late, stream: "n.i.l", event, traceparent: None },
+            &OutgoingEvent {
+                seq: 7 + 2 * i as u64,
+                late: *late,
+                stream: "n.i.l",
+                run_start: None,
+                event,
+                traceparent: None,
+            },
         );
     }
     let mut out = BytesMut::new();
@@ -125,7 +132,10 @@ fn a_trace_is_told_where_it_began_and_where_it_stands() {
     for (now, told) in [(None, "began"), (Some("now"), "now")] {
         let (event, _) = record::decode(&stored).unwrap();
         let mut out = BytesMut::new();
-        batch_entry(&mut out, &OutgoingEvent { seq: 1, late: false, stream: "n.i.l", event, traceparent: now });
+        batch_entry(
+            &mut out,
+            &OutgoingEvent { seq: 1, late: false, stream: "n.i.l", run_start: None, event, traceparent: now },
+        );
         let size = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
         let properties = pairs(&SingleMessageMetadata::decode(&out[4..4 + size]).unwrap().properties);
         let traced: Vec<_> = properties.iter().filter(|(key, _)| key.contains("trace")).cloned().collect();

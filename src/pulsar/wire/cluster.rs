@@ -46,10 +46,6 @@ impl<'c> Pool<'c> {
         self.connections.get_mut(address).ok_or_else(|| requests::unexpected(&address.0.authority()))
     }
 
-    pub fn remove(&mut self, address: &BrokerAddress) -> Option<Connection> {
-        self.connections.remove(address)
-    }
-
     /// Returns the number of partitions of `topic`, or 0 if it is not partitioned or does not exist.
     pub async fn partitions(&mut self, topic: &str) -> Result<u32, LinkError> {
         let connection = self.connection(&self.cluster.service).await?;
@@ -57,37 +53,19 @@ impl<'c> Pool<'c> {
         requests::parse_partitions(&connection.broker, topic, answer)
     }
 
-    /// Looks up the broker of each topic. The result has the same order as `topics`.
-    pub async fn owners(&mut self, topics: &[String]) -> Result<Vec<BrokerAddress>, LinkError> {
-        let mut found: Vec<Option<BrokerAddress>> = vec![None; topics.len()];
-        let lookups = topics.iter().map(|topic| Lookup::new(&self.cluster.service, topic));
-        let mut lookups: Vec<(usize, Lookup)> = lookups.enumerate().collect();
-        while let Some((_, lookup)) = lookups.first() {
-            let address = lookup.next().clone();
-            let (here, mut others): (Vec<_>, Vec<_>) =
-                lookups.into_iter().partition(|(_, lookup)| *lookup.next() == address);
-            let connection = self.connection(&address).await?;
-            let numbered = here.iter().map(|(_, lookup)| (connection.next_id(), lookup));
-            let requests = numbered.map(|(id, lookup)| (id, lookup.request(id))).collect();
-            let answers = connection.requests("looking up the topic", requests).await?;
-            for ((index, mut lookup), answer) in here.into_iter().zip(answers) {
-                match lookup.handle_response(&connection.broker, answer)? {
-                    Some(owner) => found[index] = Some(owner),
-                    None => others.push((index, lookup)),
-                }
-            }
-            lookups = others;
-        }
-        Ok(found.into_iter().flatten().collect())
-    }
-
     /// Returns a connection to the broker of `topic`, and closes the others.
     pub async fn broker_of(mut self, topic: &str) -> Result<Connection, LinkError> {
-        let owners = self.owners(&[topic.to_owned()]).await?;
-        let owner = owners.first().unwrap_or(&self.cluster.service);
-        match self.connections.remove(owner) {
+        let mut lookup = Lookup::new(&self.cluster.service, topic);
+        let owner = loop {
+            let connection = self.connection(lookup.next()).await?;
+            let answer = connection.request("looking up the topic", |id| lookup.request(id)).await?;
+            if let Some(owner) = lookup.handle_response(&connection.broker, answer)? {
+                break owner;
+            }
+        };
+        match self.connections.remove(&owner) {
             Some(connection) => Ok(connection),
-            None => self.cluster.connect(owner).await,
+            None => self.cluster.connect(&owner).await,
         }
     }
 }

@@ -23,7 +23,7 @@ use tokio_util::io::poll_read_buf;
 use super::error::LinkError;
 use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Check, KeepAlive};
-use super::requests::{self, unexpected};
+use super::requests;
 use super::traffic::{ByteCounter, CountingStream};
 use crate::credentials::Credentials;
 use tidegate_common::security::tls;
@@ -369,35 +369,21 @@ impl Connection {
         step: &'static str,
         make: impl FnOnce(u64) -> BaseCommand,
     ) -> Result<BaseCommand, LinkError> {
-        let number = self.next_id();
-        let answers = self.requests(step, vec![(number, make(number))]).await?;
-        answers.into_iter().next().ok_or_else(|| unexpected(&self.broker))
-    }
-
-    /// Sends `requests`, each paired with its ID, and returns the responses in the same order.
-    pub async fn requests(
-        &mut self,
-        step: &'static str,
-        requests: Vec<(u64, BaseCommand)>,
-    ) -> Result<Vec<BaseCommand>, LinkError> {
-        let broker = self.broker.clone();
+        let (id, broker) = (self.next_id(), self.broker.clone());
         // Boxed, because a `BaseCommand` is large and callers are already deep in the stack.
+        let request = Box::new(make(id));
         let exchange = Box::pin(async {
-            requests.iter().for_each(|(_, command)| self.queue(command));
-            // `vec![None; …]` would pull the `Clone` code of every command type into the binary.
-            let mut answers: Vec<Option<BaseCommand>> = requests.iter().map(|_| None).collect();
-            while answers.iter().any(Option::is_none) {
+            self.queue(&request);
+            loop {
                 // Entries belong to a consumer that was opened earlier; the broker sends them again.
                 let Frame::Command(answer) = self.next_frame().await? else { continue };
-                if let Some(closed) = closed_error(&self.broker, &answer, &requests) {
+                if let Some(closed) = closed_error(&self.broker, &answer, &request) {
                     return Err(closed);
                 }
-                let id = response_id(&answer);
-                if let Some(i) = requests.iter().position(|(request, _)| Some(*request) == id) {
-                    answers[i] = Some(*answer);
+                if response_id(&answer) == Some(id) {
+                    return Ok(*answer);
                 }
             }
-            Ok(answers.into_iter().flatten().collect())
         });
         let outcome = timeout(REQUEST_TIMEOUT, exchange).await;
         outcome.map_err(|_| LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT })?
@@ -586,18 +572,15 @@ pub fn response_id(command: &BaseCommand) -> Option<u64> {
 ///
 /// This happens when a topic moves, for example. The request may still get a response, or have one already, but the
 /// broker would silently ignore anything sent afterward.
-fn closed_error(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) -> Option<LinkError> {
-    let (what, topic) = requests.iter().find_map(|(_, request)| {
-        if let (Some(closed), Some(opened)) = (&command.close_producer, &request.producer) {
-            return (closed.producer_id == opened.producer_id).then(|| ("producer", opened.topic.clone()));
-        }
-        let closed = command.close_consumer.as_ref()?.consumer_id;
-        let opened = request.subscribe.as_ref().map(|opened| (opened.consumer_id, opened.topic.as_str()));
-        let asked = request.get_last_message_id.as_ref().map(|asked| (asked.consumer_id, "the topic"));
-        let (_, topic) = opened.or(asked).filter(|(consumer, _)| *consumer == closed)?;
-        Some(("consumer", topic.to_owned()))
-    })?;
-    Some(LinkError::Closed { broker: broker.to_owned(), what, topic })
+fn closed_error(broker: &str, command: &BaseCommand, request: &BaseCommand) -> Option<LinkError> {
+    let error = |what, topic: &str| LinkError::Closed { broker: broker.to_owned(), what, topic: topic.to_owned() };
+    if let (Some(closed), Some(opened)) = (&command.close_producer, &request.producer) {
+        return (closed.producer_id == opened.producer_id).then(|| error("producer", &opened.topic));
+    }
+    let closed = command.close_consumer.as_ref()?.consumer_id;
+    let opened = request.subscribe.as_ref().map(|opened| (opened.consumer_id, opened.topic.as_str()));
+    let asked = request.get_last_message_id.as_ref().map(|asked| (asked.consumer_id, "the topic"));
+    opened.or(asked).filter(|(consumer, _)| *consumer == closed).map(|(_, topic)| error("consumer", topic))
 }
 
 /// Builds the response to an auth challenge. Loads the token again, because the previous one has expired.

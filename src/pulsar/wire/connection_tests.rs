@@ -18,8 +18,8 @@ fn connector() -> Connector {
     }
 }
 
-/// Sends `requests` to a fake broker that accepts the handshake and then sends `answers`.
-async fn asked(requests: Vec<(u64, BaseCommand)>, answers: Vec<BaseCommand>) -> Result<Vec<BaseCommand>, LinkError> {
+/// Sends `request`, whose ID must be 1, to a fake broker that accepts the handshake and then sends `answers`.
+async fn asked(request: BaseCommand, answers: Vec<BaseCommand>) -> Result<BaseCommand, LinkError> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let broker = async {
@@ -34,13 +34,13 @@ async fn asked(requests: Vec<(u64, BaseCommand)>, answers: Vec<BaseCommand>) -> 
     let connector = Connector { connect_timeout: Duration::from_secs(10), ..connector() };
     let address = Address { host: "127.0.0.1".into(), port, tls: false };
     let (connection, _stream) = tokio::join!(connector.connect(&address, None), broker);
-    connection.unwrap().requests("opening", requests).await
+    connection.unwrap().request("opening", |_| request).await
 }
 
-/// A topic can move to another broker while other topics are still loading.
+/// A topic can move to another broker while it is still loading.
 #[tokio::test]
 async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
-    let producer = |id: u64| (id, requests::producer(&format!("topic-{id}"), id, id, "me", ProducerAccessMode::Shared));
+    let producer = || requests::producer("topic-1", 1, 1, "me", ProducerAccessMode::Shared);
     let opened = |request_id| BaseCommand {
         r#type: base_command::Type::ProducerSuccess as i32,
         producer_success: Some(CommandProducerSuccess { request_id, ..CommandProducerSuccess::default() }),
@@ -51,11 +51,11 @@ async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
         close_producer: Some(CommandCloseProducer { producer_id, request_id: u64::MAX }),
         ..BaseCommand::default()
     };
-    let answers = vec![opened(1), closed(1), opened(2)];
-    let error = asked(vec![producer(1), producer(2)], answers).await.err().unwrap().to_string();
+    let answers = vec![closed(1), opened(1)];
+    let error = asked(producer(), answers).await.err().unwrap().to_string();
     assert!(error.contains("closed the producer of topic-1"), "{error}");
-    let answers = vec![opened(1), closed(3), opened(2)];
-    assert_eq!(asked(vec![producer(1), producer(2)], answers).await.unwrap().len(), 2, "another one's end");
+    let answers = vec![closed(3), opened(1)];
+    assert_eq!(asked(producer(), answers).await.unwrap(), opened(1), "another one's end");
 
     let last = BaseCommand {
         r#type: base_command::Type::GetLastMessageId as i32,
@@ -73,7 +73,7 @@ async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
         get_last_message_id_response: Some(found),
         ..BaseCommand::default()
     };
-    let error = asked(vec![(1, last)], vec![closed, found]).await.err().unwrap().to_string();
+    let error = asked(last, vec![closed, found]).await.err().unwrap().to_string();
     assert!(error.contains("closed the consumer"), "{error}");
 }
 

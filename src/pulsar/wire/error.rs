@@ -129,7 +129,8 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         }
         E::ProducerBusy => {
             "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
-             previous connection yet, which takes seconds, or up to a minute before Pulsar 3.0"
+             previous connection yet, which takes up to a minute. The gateway takes a new producer name after \
+             uplink.busy_timeout"
         }
         E::ConsumerBusy => {
             "; another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \

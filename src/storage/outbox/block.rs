@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! magic "TGB" + version u8 · crc32 u32 of all that follows · payload length u32 · kind u8 · form u8 · parts u16 · part u16 ·
-//! opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms)  · payload
+//! opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms) · run u64 ·
+//! payload
 //! ```
-//! Version 1 stores events unchanged, with zeros for `form` and `opened length`. Version 2 is used only for compressed
-//! or encrypted blocks, so that older releases can read everything else.
+//! Version 3 is written. Versions 1 and 2 lack `run`, and are still read so that waiting events can be delivered.
+//! Version 1 has zeros for `form` and `opened length`.
 //!
 //! All numbers are little-endian. `tag` identifies the stream. It is a random number that never leaves the disk, so a
 //! device cannot forge a block. A commit (`group`) consists of one or more blocks, each of which records the sequence
@@ -14,13 +15,13 @@
 //!
 //! An event that exceeds the value size is split into parts, one per block, with the same sequence number.
 //!
-//! A block of kind 2 (version 2 only) holds the non-consecutive events that remain after a segment is thinned. Each is
+//! A block of kind 2 holds the non-consecutive events that remain after a segment is thinned. Each is
 //! prefixed with its sequence number (u64) and acceptance time (i64).
 
 use bytes::Bytes;
 
 use super::codec::{Codec, Sealer, UnsealError};
-use super::{Seq, StoredEvent};
+use super::{RunId, Seq, StoredEvent};
 use tidegate_common::event::record;
 
 /// Maximum size of a sled value, in bytes.
@@ -28,7 +29,10 @@ use tidegate_common::event::record;
 /// A page holds up to nine values and must stay below 128 KB. Larger pages go into blob files, which sled never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
-pub const HEADER_LEN: usize = 60;
+const HEADER_LEN: usize = 68;
+
+/// Length of the header in versions 1 and 2.
+const OLD_HEADER_LEN: usize = 60;
 
 /// Maximum payload of one block, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
@@ -38,7 +42,7 @@ pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX * u16::MAX as usize;
 
 /// The magic bytes that start every block. The last byte is the format version.
-const MAGIC: [[u8; 4]; 2] = [*b"TGB\x01", *b"TGB\x02"];
+const MAGIC: [[u8; 4]; 3] = [*b"TGB\x01", *b"TGB\x02", *b"TGB\x03"];
 
 const KIND_EVENTS: u8 = 0;
 const KIND_PART: u8 = 1;
@@ -77,6 +81,8 @@ pub struct BlockHeader {
     pub group: (Seq, Seq),
     /// Time of the commit, in Unix milliseconds.
     pub accepted_ms: i64,
+    /// The run that accepted the events, or `None` in versions 1 and 2.
+    pub run: Option<RunId>,
     /// Length of the stored payload, in bytes.
     pub payload: usize,
     /// Length of the payload after decryption and decompression, in bytes.
@@ -90,9 +96,13 @@ impl BlockHeader {
         self.part.1 > 1
     }
 
+    pub fn header_len(&self) -> usize {
+        if self.run.is_some() { HEADER_LEN } else { OLD_HEADER_LEN }
+    }
+
     /// Returns the size of the block in bytes, including its header.
     pub fn total(&self) -> usize {
-        HEADER_LEN + self.payload
+        self.header_len() + self.payload
     }
 }
 
@@ -135,6 +145,7 @@ impl EncodedBlock {
 pub struct Group {
     /// Random per-lane value written into each block, so that a file scan can tell real blocks from other data.
     pub tag: u64,
+    pub run: RunId,
     /// Sequence number of the commit's first event.
     pub first: Seq,
     pub len: u32,
@@ -158,11 +169,8 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
 }
 
 /// Packs events with non-consecutive sequence numbers into storage blocks.
-///
-/// `sealer` must have compression or encryption enabled. Otherwise it writes format version 1, which cannot represent
-/// gaps.
-pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
-    let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
+pub fn scatter(tag: u64, run: RunId, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
+    let mut packer = Packer::new(&Group { tag, run, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
     packer.close();
     packer.out
@@ -265,6 +273,7 @@ impl<'a> Packer<'a> {
             part,
             group: if self.scattered { self.span } else { self.group.span() },
             accepted_ms: self.accepted_ms,
+            run: Some(self.group.run),
             payload: len,
             decoded_len: len,
             form: 0,
@@ -309,19 +318,19 @@ impl<'a> Packer<'a> {
         // Both lengths are below 64 KiB, and a group has less than 2^32 events.
         let short = |n: usize| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes();
         let long = |n: u64| u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes();
-        let plain = self.sealer.is_plain();
-        bytes[..4].copy_from_slice(&MAGIC[usize::from(!plain)]);
+        bytes[..4].copy_from_slice(&MAGIC[MAGIC.len() - 1]);
         bytes[8..12].copy_from_slice(&long(head.payload as u64));
         bytes[12..14].copy_from_slice(&[kind, head.form]);
         bytes[14..16].copy_from_slice(&head.part.1.to_le_bytes());
         bytes[16..18].copy_from_slice(&head.part.0.to_le_bytes());
-        bytes[18..20].copy_from_slice(&short(if plain { 0 } else { head.decoded_len }));
+        bytes[18..20].copy_from_slice(&short(head.decoded_len));
         bytes[20..24].copy_from_slice(&long(head.events));
         bytes[24..32].copy_from_slice(&self.group.tag.to_le_bytes());
         bytes[32..40].copy_from_slice(&head.first.to_le_bytes());
         bytes[40..48].copy_from_slice(&head.group.0.to_le_bytes());
         bytes[48..52].copy_from_slice(&long(head.group.1 + 1 - head.group.0));
         bytes[52..60].copy_from_slice(&head.accepted_ms.to_le_bytes());
+        bytes[60..68].copy_from_slice(&self.group.run.0.to_le_bytes());
     }
 }
 
@@ -329,13 +338,15 @@ impl<'a> Packer<'a> {
 pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let start = &bytes[..bytes.len().min(4)];
     let Some(version) = MAGIC.iter().position(|magic| magic.starts_with(start)) else { return Err(BlockError::Magic) };
-    let mut rest = FieldReader(bytes.get(4..HEADER_LEN).ok_or(BlockError::Short)?);
+    let has_run = version == MAGIC.len() - 1;
+    let header_len = if has_run { HEADER_LEN } else { OLD_HEADER_LEN };
+    let mut rest = FieldReader(bytes.get(4..header_len).ok_or(BlockError::Short)?);
     let crc = u32::from_le_bytes(rest.take());
     let payload = u32::from_le_bytes(rest.take()) as usize;
-    if payload > PAYLOAD_BYTES_MAX {
+    if payload > VALUE_BYTES_MAX - header_len {
         return Err(BlockError::Malformed);
     }
-    let body = bytes.get(8..HEADER_LEN + payload).ok_or(BlockError::Short)?;
+    let body = bytes.get(8..header_len + payload).ok_or(BlockError::Short)?;
     if crc32fast::hash(body) != crc {
         return Err(BlockError::Checksum);
     }
@@ -352,6 +363,7 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let group = u64::from_le_bytes(rest.take());
     let group_len = u64::from(u32::from_le_bytes(rest.take()));
     let accepted_ms = i64::from_le_bytes(rest.take());
+    let run = has_run.then(|| RunId(u64::from_le_bytes(rest.take())));
     let last = first.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
     let group_last = group.checked_add(group_len).and_then(|end| end.checked_sub(1));
     let (Some(last), Some(group_last)) = (last, group_last) else { return Err(BlockError::Malformed) };
@@ -364,16 +376,16 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     }
     let (events, last) = (u64::from(count), if scattered { group_last } else { last });
     let (part, group) = ((part, parts), (group, group_last));
-    Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, payload, decoded_len, form })
+    Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, run, payload, decoded_len, form })
 }
 
 /// Decrypts and decompresses the payload of a block that [`parse`] has accepted.
 pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, UnsealError> {
-    let stored = block.slice(HEADER_LEN..head.total());
+    let stored = block.slice(head.header_len()..head.total());
     if head.form == 0 {
         return Ok(stored);
     }
-    codec.open(head.form, head.decoded_len, &block[IDENTITY_OFFSET..HEADER_LEN], &stored).map(Bytes::from)
+    codec.open(head.form, head.decoded_len, &block[IDENTITY_OFFSET..head.header_len()], &stored).map(Bytes::from)
 }
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
@@ -447,7 +459,7 @@ mod tests {
     }
 
     fn group(first: Seq, len: usize) -> Group {
-        Group { tag: TAG, first, len: u32::try_from(len).unwrap(), accepted_ms: -5 }
+        Group { tag: TAG, run: RunId(9), first, len: u32::try_from(len).unwrap(), accepted_ms: -5 }
     }
 
     /// Reassembles packed blocks as a reader does.
@@ -514,6 +526,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn block_without_a_run_is_still_read() {
+        let record = record(20, 1);
+        let mut old = plain(&group(7, 1), std::iter::once(&record[..])).remove(0).bytes.to_vec();
+        old.drain(OLD_HEADER_LEN..HEADER_LEN);
+        (old[3], old[18]) = (1, 0);
+        let crc = crc32fast::hash(&old[8..]);
+        old[4..8].copy_from_slice(&crc.to_le_bytes());
+        let head = parse(&old, TAG).unwrap();
+        assert_eq!((head.run, head.first, head.total()), (None, 7, old.len()));
+        assert_eq!(open(&old.into(), &head, &Codec::default()).unwrap(), record);
+    }
+
     /// An encrypted block moved to another position is rejected even with a valid checksum.
     #[test]
     fn an_encrypted_block_opens_in_its_place_alone() {
@@ -542,7 +567,7 @@ mod tests {
         #[test]
         fn scattered_events_are_read_back_with_their_gaps(
             steps in proptest::collection::vec((1..1000_u64, any::<i64>(), prop_oneof![9 => 0..600usize, 1 => 13_000..30_000usize]), 1..60),
-            way in 1..4_usize,
+            way in 0..4_usize,
         ) {
             let codec = &codecs()[way];
             let mut seq = 0;
@@ -550,7 +575,7 @@ mod tests {
                 seq += gap;
                 StoredEvent { seq, accepted_ms: *accepted_ms, record: record(*len, *gap as u8).into() }
             }).collect();
-            let blocks = scatter(TAG, codec.sealer(), &events);
+            let blocks = scatter(TAG, RunId(9), codec.sealer(), &events);
             let expected: Vec<_> = events.iter().map(|event| (event.seq, event.record.to_vec())).collect();
             prop_assert_eq!(unpack(&blocks, codec), expected);
             let heads = blocks.iter().map(|block| parse(&block.bytes, TAG).unwrap());

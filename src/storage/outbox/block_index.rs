@@ -88,7 +88,7 @@ impl BlockIndex {
     pub fn key(&self) -> io::Result<Option<KeyId>> {
         let Some(location) = self.locations.first() else { return Ok(None) };
         let file = File::open(&self.path)?;
-        let stored = read_at(&file, location.offset + block::HEADER_LEN as u64, location.head.payload as u64)?;
+        let stored = read_at(&file, location.offset + location.head.header_len() as u64, location.head.payload as u64)?;
         Ok(codec::key_of(location.head.form, &stored))
     }
 
@@ -224,6 +224,16 @@ pub fn push_records(head: &BlockHeader, payload: &Bytes, from: Seq, out: &mut Ve
     let events = block::events(head, payload).ok_or_else(malformed)?;
     out.extend(events.into_iter().skip_while(|event| event.seq < from));
     Ok(())
+}
+
+/// Returns the header of one block of the segment in `dir`, usually without reading the whole file.
+pub fn any_header(dir: &Path, tag: u64) -> io::Result<Option<BlockHeader>> {
+    let mut start = vec![0; 2 * block::VALUE_BYTES_MAX];
+    let read = read_around(&File::open(dir.join(FILE))?, &mut start, 0)?;
+    match block::find(&start[..read], 0, tag) {
+        BlockSearch::Block(_, head) => Ok(Some(head)),
+        BlockSearch::More(_) => Ok(BlockIndex::build(dir, tag)?.headers().next().copied()),
+    }
 }
 
 fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {

@@ -314,7 +314,8 @@ impl Committer {
         let records = new.iter().map(|(a, i)| planned[*a].append.record(*i));
         // A commit has at most GROUP_BYTES_MAX plus one append, and each event takes at least about 30 bytes.
         let len = u32::try_from(new.len()).unwrap_or(u32::MAX);
-        let group = Group { tag: self.lane.settings.tag, first, len, accepted_ms: self.lane.clock.unix_ms() };
+        let (tag, run) = (self.lane.settings.tag, self.lane.runs.current().id);
+        let group = Group { tag, run, first, len, accepted_ms: self.lane.clock.unix_ms() };
         let blocks = block::pack(&group, self.lane.settings.codec.sealer(), records);
         let named = !fresh.is_empty();
         match self.segments.commit(&blocks, group.accepted_ms, named) {

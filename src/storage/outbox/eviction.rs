@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::block::{self, EncodedBlock, Group};
+use super::block::{self, EncodedBlock};
 use super::block_index::{self, BlockIndex};
 use super::cursor::SeqRange;
 use super::disk_budget::OutOfSpace;
@@ -423,18 +423,9 @@ impl OutboxLane {
     }
 
     fn blocks(&self, events: &[StoredEvent]) -> Vec<EncodedBlock> {
-        let codec = &self.settings.codec;
-        if !codec.is_plain() {
-            return block::scatter(self.settings.tag, codec.sealer(), events);
-        }
-        let follows = |a: &StoredEvent, b: &StoredEvent| b.seq == a.seq + 1 && a.accepted_ms == b.accepted_ms;
-        let runs = events.chunk_by(follows).filter_map(|run| Some((run.first()?, run)));
-        let blocks = runs.flat_map(|(first, run)| {
-            let len = u32::try_from(run.len()).unwrap_or(u32::MAX); // one read returns at most a few thousand events
-            let group = Group { tag: self.settings.tag, first: first.seq, len, accepted_ms: first.accepted_ms };
-            block::pack(&group, codec.sealer(), run.iter().map(|stored| &stored.record[..]))
-        });
-        blocks.collect()
+        // A segment holds the events of one run.
+        let run = events.first().and_then(|first| self.runs.at(first.seq)).unwrap_or(self.runs.current());
+        block::scatter(self.settings.tag, run.id, self.settings.codec.sealer(), events)
     }
 
     /// Replaces a segment with a smaller copy that omits some events, after durably recording those events as lost.

@@ -1,4 +1,4 @@
-//! Inspects an outbox that is not in use, and prepares its format and keys for startup.
+//! Inspects an outbox that is not in use, and prepares its keys for startup.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use super::keys::KeyId;
 use super::lane::TOP_DEVICES;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
-use super::metadata::{FORMAT, Identity};
+use super::metadata::Identity;
 use super::segment_writer::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
@@ -106,6 +106,7 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     let absent: u64 = waiting.iter().map(|(first, summary)| summary.absent_after(*first, cursor.confirmed())).sum();
     let status = LaneStatus {
         lane: name.to_owned(),
+        run: None,
         last: found.last,
         confirmed: cursor.confirmed(),
         backlog_events: cursor.waiting(found.last).saturating_sub(absent),
@@ -121,10 +122,10 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     InspectedLane { status, segments: found.segments.len(), lost }
 }
 
-/// Upgrades the outbox's format if the compression or encryption settings require it.
+/// Records which encryption keys the outbox uses.
 ///
 /// Fails if `codec` cannot decrypt the undelivered events or the dead letters.
-pub fn prepare_format(
+pub fn prepare_keys(
     dir: &Path,
     identity: &mut Identity,
     codec: &Codec,
@@ -155,7 +156,6 @@ pub fn prepare_format(
     }
     let new = known.first().copied().filter(|key| !identity.keys.contains(key));
     identity.keys.extend(new);
-    identity.format = FORMAT;
     identity.save(dir)
 }
 

@@ -22,13 +22,14 @@ use super::eviction::Evictor;
 use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
 use super::loss_log::{self, Loss, LossLog, LossReason};
 use super::maintenance::MaintenanceSignal;
-use super::metadata::{SegmentSummary, add_loss, write_loss_log};
+use super::metadata::{SegmentSummary, add_loss, write_loss_log, write_runs};
 use super::metrics::LaneMetrics;
 use super::redelivery::RedeliveryWindow;
+use super::runs::Runs;
 use super::segment::{self, ActiveSegment, PreparedSegment};
 use super::usage::{self, LaneUsage, SegmentUsage};
 use super::wear::PAGE_BYTES;
-use super::{LaneStatus, Seq};
+use super::{LaneStatus, RunId, Seq};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::OnFull;
@@ -53,6 +54,10 @@ pub struct Settings {
     pub dir: PathBuf,
     /// Random value written into every block of the lane, so that a file scan can tell its blocks from other data.
     pub tag: u64,
+    /// The gateway's name.
+    pub node: String,
+    /// The run of the events whose blocks name none. It equals the outbox's incarnation, their former identity.
+    pub unnamed_run: RunId,
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
@@ -75,6 +80,7 @@ pub struct Settings {
 pub struct OutboxLane {
     pub name: String,
     pub settings: Settings,
+    pub runs: Arc<Runs>,
     pub clock: Clock,
     pub queue: Queue,
     pub budget: Arc<DiskBudget>,
@@ -169,6 +175,7 @@ impl OutboxLane {
     pub(super) fn new(
         name: String,
         settings: Settings,
+        runs: Runs,
         clock: Clock,
         budget: Arc<DiskBudget>,
         metrics: LaneMetrics,
@@ -179,6 +186,7 @@ impl OutboxLane {
     ) -> Self {
         Self {
             name,
+            runs: Arc::new(runs),
             clock,
             queue: Queue::new(settings.commit_wait),
             budget,
@@ -283,6 +291,15 @@ impl OutboxLane {
         }
         self.state().cursor.mark_synced(confirmed);
         Ok(())
+    }
+
+    /// Saves the lane's runs. `closed` declares that no more events follow.
+    ///
+    /// A failure does not stop the lane, because the next start finds the current run in its segments.
+    pub fn save_runs(&self, closed: bool) {
+        if let Err(e) = write_runs(&self.settings.dir, &self.runs.to_save(closed)) {
+            tracing::warn!(lane = self.name, error = %e, "cannot save the lane's list of runs");
+        }
     }
 
     /// Records that the events in `gap` were lost to disk corruption, so that readers skip them. Ignores events that
@@ -396,6 +413,7 @@ impl OutboxLane {
         let confirmed = state.cursor.confirmed();
         LaneStatus {
             lane: self.name.clone(),
+            run: Some(self.runs.current().id),
             last: state.last,
             confirmed,
             backlog_events: state.waiting(),

@@ -1,15 +1,16 @@
-//! Reads and writes the outbox's metadata files: identity, reserved sequence numbers, segment summaries and loss log.
-//! All are checksummed. See [`super::checkpoint`] for the file that changes with every commit.
+//! Reads and writes the outbox's metadata files: identity, reserved sequence numbers, runs, segment summaries and
+//! loss log. All are checksummed. See [`super::checkpoint`] for the file that changes with every commit.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::keys::KeyId;
 use super::lane_scan::is_damage;
 use super::loss_log::{Loss, LossLog};
+use super::runs::Run;
 use super::usage::UsageSummary;
 use super::wear::PAGE_BYTES;
 use super::{OpenError, Seq};
@@ -25,11 +26,11 @@ const FORMAT_LINE: &str = "tidegate outbox, format ";
 
 /// The newest outbox format that this release can read.
 ///
-/// Format 2 adds compressed and encrypted blocks. An outbox is upgraded at the first start with one of these enabled,
-/// so a downgrade stays possible until then.
-pub const FORMAT: u32 = 2;
+/// Format 2 added compressed and encrypted blocks, and format 3 runs. An older outbox is upgraded when it is opened.
+pub const FORMAT: u32 = 3;
 
 const RESERVE: &str = "reserve";
+const RUNS: &str = "runs";
 const SUMMARY: [&str; 2] = ["seal", "seal.copy"];
 const LOSS_LOG: &str = "ledger";
 
@@ -41,9 +42,9 @@ pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
 /// Disk space budgeted for each lane's directory and bookkeeping files.
 ///
-/// In pages: its directory (1), the checkpoint (2), `reserve` (1), the loss log (6, see [`super::lane`]), and a
-/// temporary copy while one of the last two is replaced (2).
-pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
+/// In pages: its directory (1), the checkpoint (2), `reserve` (1), `routes` (1), `runs` (2), the loss log (6, see
+/// [`super::lane`]), and a temporary copy while a file is replaced (2).
+pub const LANE_BYTES: u64 = 15 * PAGE_BYTES;
 
 /// Prefix of the checksum field that ends each JSON line in the log of lost events.
 ///
@@ -121,9 +122,8 @@ impl Identity {
 
     /// Reads or creates the identity, and ensures that both copies exist.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let new =
-            || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new(), format: first_format() };
-        let identity = Self::read(dir)?.unwrap_or_else(new);
+        let new = || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new(), format: FORMAT };
+        let identity = Self { format: FORMAT, ..Self::read(dir)?.unwrap_or_else(new) };
         identity.save(dir)?;
         Ok(identity)
     }
@@ -131,9 +131,7 @@ impl Identity {
     /// Writes the identity to each of its two files that is not up to date.
     pub fn save(&self, dir: &Path) -> Result<(), OpenError> {
         let mut bytes = frame(self);
-        if self.format > 1 {
-            bytes.splice(..0, format!("{FORMAT_LINE}{}\n", self.format).into_bytes());
-        }
+        bytes.splice(..0, format!("{FORMAT_LINE}{}\n", self.format).into_bytes());
         for path in IDENTITY.map(|name| dir.join(name)) {
             if fs::read(&path).ok().as_ref() != Some(&bytes) {
                 files::replace(&path, &bytes)
@@ -177,6 +175,39 @@ pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
 /// Durably reserves all sequence numbers up to `through`.
 pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
     files::replace(&lane_dir.join(RESERVE), &frame(&through))
+}
+
+/// Reads the saved runs of a lane. Returns none if the file is missing or damaged.
+pub fn read_runs(lane_dir: &Path) -> Vec<Run> {
+    fs::read(lane_dir.join(RUNS)).ok().and_then(|bytes| unframe(&bytes)).unwrap_or_default()
+}
+
+pub fn write_runs(lane_dir: &Path, runs: &[Run]) -> io::Result<()> {
+    files::replace(&lane_dir.join(RUNS), &frame(&runs))
+}
+
+/// The file in which the uplink saves where it delivers a lane. The outbox does not interpret it.
+#[derive(Clone, Debug)]
+pub struct RoutesFile(PathBuf);
+
+impl RoutesFile {
+    pub fn of(data_dir: &Path, lane: &str) -> Self {
+        Self::in_lane(&data_dir.join(super::DIR).join(lane))
+    }
+
+    pub(super) fn in_lane(lane_dir: &Path) -> Self {
+        Self(lane_dir.join("routes"))
+    }
+
+    /// Returns the saved value, or the default if the file is missing or damaged. Performs blocking I/O.
+    pub fn read<T: Default + for<'a> Deserialize<'a>>(&self) -> T {
+        fs::read(&self.0).ok().and_then(|bytes| unframe(&bytes)).unwrap_or_default()
+    }
+
+    /// Durably replaces the saved value. Performs blocking I/O.
+    pub fn write<T: Serialize>(&self, routes: &T) -> io::Result<()> {
+        files::replace(&self.0, &frame(routes))
+    }
 }
 
 /// A summary of a full segment, saved so that startup does not have to scan the segment.
@@ -376,8 +407,9 @@ mod tests {
     fn an_outbox_of_a_later_format_is_refused_and_an_earlier_program_refuses_this_one() {
         let dir = tempfile::tempdir().unwrap();
         let made = Identity::open(dir.path()).unwrap();
-        let plain = fs::read(dir.path().join("identity")).unwrap();
-        assert!(unframe::<Identity>(&plain).is_some(), "as the first version reads it");
+        IDENTITY.iter().for_each(|name| fs::write(dir.path().join(name), frame(&made)).unwrap());
+        assert_eq!(Identity::read(dir.path()).unwrap().unwrap().format, 1);
+        assert_eq!(Identity::open(dir.path()).unwrap(), made, "the first format is upgraded");
         let raised = Identity { format: FORMAT, keys: vec![KeyId(7)], ..made };
         raised.save(dir.path()).unwrap();
         assert_eq!(Identity::open(dir.path()).unwrap(), raised);

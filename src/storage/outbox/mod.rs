@@ -7,6 +7,7 @@
 //! outbox/<lane>/next/                 the segment prepared to follow the active one
 //! outbox/<lane>/mark                  checkpoint: last acknowledged and confirmed sequence number
 //! outbox/<lane>/reserve, ledger       sequence numbers never to reuse; the loss log
+//! outbox/<lane>/runs, routes          the latest runs; where the uplink delivers the lane
 //! outbox/dead_letters/                events that Pulsar rejects permanently
 //! outbox/wear                         bytes written to disk by the last run
 //! outbox/imported_events              hashes of imported events (earlier releases: imported_names, imported)
@@ -18,7 +19,7 @@
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
 //! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
 //! them. [`usage`] tracks disk usage per sender and device. [pure]: [`block`], [`cursor`], [`eviction_policy`],
-//! [`loss_log`], [`dedup_window`].
+//! [`loss_log`], [`dedup_window`], [`runs`].
 
 mod block;
 mod block_index;
@@ -47,6 +48,7 @@ mod offline;
 mod reader;
 mod recovery;
 mod redelivery;
+mod runs;
 mod segment;
 mod segment_writer;
 mod sled_threads;
@@ -91,8 +93,10 @@ pub use import::Import;
 pub use inspect::{InspectedLane, Inspection, inspect};
 pub use keys::{KeyId, Keys, add_key};
 pub use loss_log::{Loss, LossReason};
+pub use metadata::RoutesFile;
 pub use offline::{Damage, EventSelection, OfflineOutbox, VerifyReport};
 pub use reader::OutboxReader;
+pub use runs::{Run, RunId, Runs};
 pub use wear::Wear;
 pub use writer::{Batch, OutboxWriter, PendingAppend};
 
@@ -186,6 +190,8 @@ pub struct StoredEvent {
 #[derive(Clone, Debug, Default)]
 pub struct LaneStatus {
     pub lane: String,
+    /// The run of new events, or `None` if the outbox is not open.
+    pub run: Option<RunId>,
     /// Sequence number of the last event on disk, or 0 if there is none yet.
     pub last: Seq,
     /// Sequence number up to which Pulsar has confirmed all events.
@@ -227,6 +233,7 @@ type Lanes = Arc<RwLock<Vec<Arc<OutboxLane>>>>;
 struct OutboxContext {
     dir: PathBuf,
     identity: Identity,
+    node: String,
     durable: bool,
     record_bytes_max: u64,
     window: Duration,
@@ -254,12 +261,13 @@ impl Outbox {
         let codec = Codec::new(&config.outbox)?;
         let letters = DeadLetterDir::of(data, codec.clone());
         let mut identity = Identity::open(&dir)?;
-        inspect::prepare_format(&dir, &mut identity, &codec, &letters)?;
+        inspect::prepare_keys(&dir, &mut identity, &codec, &letters)?;
         let meters = OutboxMetrics::new(metrics);
         let dead = DeadLetters::new(letters, config.outbox.max_dead_letter_bytes, meters.dead_letters_dropped.clone());
         let lanes = Lanes::default();
         let context = OutboxContext {
             identity,
+            node: config.node.id.clone(),
             durable,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
             window: config.outbox.dedup_window,
@@ -418,6 +426,8 @@ impl OutboxContext {
         let settings = Settings {
             dir: self.dir.join(name),
             tag: self.identity.tag(name),
+            node: self.node.clone(),
+            unnamed_run: RunId(u64::from_str_radix(&self.identity.incarnation, 16).unwrap_or_default()),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
             record_bytes_max: self.record_bytes_max,
@@ -470,6 +480,7 @@ impl Inner {
     /// Stops the threads and writes the final checkpoints. Safe to call more than once.
     fn stop(&self) {
         let mut threads = self.threads(); // locked first, so that no lane can be added
+        let was_running = !threads.is_empty();
         self.lanes().iter().for_each(|l| l.queue.close());
         self.context.maintenance.stop();
         for thread in threads.drain(..) {
@@ -482,6 +493,9 @@ impl Inner {
             lane.drop_retired();
             if let Err(e) = lane.sync_checkpoint(true) {
                 tracing::warn!(lane = lane.name, error = %e, "cannot write the lane's checkpoint");
+            }
+            if was_running && lane.state().last >= lane.runs.current().first {
+                lane.save_runs(true);
             }
             lane.metrics.export(&lane.status(), lane.clock.unix_ms());
         }

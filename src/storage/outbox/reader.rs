@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::block_index::{self, BlockIndex};
 use super::lane::{OutboxLane, ReadSource};
 use super::loss_log::{Loss, LossReason};
-use super::{ReadError, Seq, StoredEvent};
+use super::{ReadError, RoutesFile, Runs, Seq, StoredEvent};
 
 /// Minimum bytes read from a segment at a time. The excess is buffered for later calls.
 const AHEAD_BYTES: usize = 256 * 1024;
@@ -47,6 +47,14 @@ impl OutboxReader {
 
     pub fn lane(&self) -> &str {
         &self.lane.name
+    }
+
+    pub fn routes_file(&self) -> RoutesFile {
+        RoutesFile::in_lane(&self.lane.settings.dir)
+    }
+
+    pub fn runs(&self) -> Arc<Runs> {
+        self.lane.runs.clone()
     }
 
     /// Returns the next unconfirmed events at or after `from`, in order: at least one, and up to about `max_bytes`.
@@ -171,6 +179,18 @@ impl OutboxReader {
         let mut state = self.lane.state();
         let confirmed = state.cursor.confirmed();
         state.redelivery.rewind(confirmed);
+    }
+
+    /// Moves the read position back to the event `from`, so that the confirmed events that are still on disk are sent
+    /// again. Returns `false` if no event from there on was delivered.
+    pub fn rewind_to(&self, from: Seq) -> bool {
+        let mut state = self.lane.state();
+        let from = state.loss_log.gaps().fold(from, |from, gap| if gap.0 <= from { from.max(gap.1 + 1) } else { from });
+        let confirmed = state.cursor.confirmed();
+        if from <= confirmed {
+            state.redelivery.rewind_to(from, confirmed);
+        }
+        from <= confirmed
     }
 
     /// Returns the first sequence number to read: the start of a running redelivery, or else the first unconfirmed

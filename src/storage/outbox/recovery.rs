@@ -7,17 +7,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::block_index::BlockIndex;
+use super::block_index::{self, BlockIndex};
 use super::checkpoint::CheckpointFile;
 use super::dedup_window::{DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, age_ms};
 use super::disk_budget::DiskBudget;
 use super::eviction;
 use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
-use super::lane_scan::{LaneScan, scan_lane};
+use super::lane_scan::{LaneScan, is_damage, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::maintenance::KEEP_BYTES_MAX;
-use super::metadata::{LANE_BYTES, SegmentSummary, write_loss_log};
+use super::metadata::{LANE_BYTES, SegmentSummary, read_runs, write_loss_log};
 use super::metrics::LaneMetrics;
+use super::runs::{RunId, Runs};
 use super::segment;
 use super::segment_writer::SPARE;
 use super::usage::{Sampler, SegmentUsage};
@@ -26,7 +27,7 @@ use tidegate_common::event::content::Content;
 use tidegate_common::event::record;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, random};
 
 /// Name prefix of an unreadable segment. One per lane is kept for inspection.
 const DAMAGED: &str = "damaged-";
@@ -70,11 +71,13 @@ pub fn open_lane(
     let state = build_state(&found, now_ms);
     budget.add(LANE_BYTES + state.segments.iter().map(|s| s.disk).sum::<u64>());
     let (window, last) = rebuild_window(&state, &settings, now_ms, fingerprints);
+    let runs = start_run(&settings, &state).map_err(|e| failed("read", e))?;
     let clock = clock.clone();
     let (loss_log_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
     let lane = OutboxLane::new(
         name.to_owned(),
         settings,
+        runs,
         clock,
         budget.clone(),
         metrics,
@@ -86,10 +89,23 @@ pub fn open_lane(
     restore_usage(&lane);
     lane.reconcile_dead_letters().map_err(|e| failed("write the log of lost events in", e))?;
     lane.sync_initial_checkpoint().map_err(|e| failed("write the checkpoint in", e))?;
+    lane.save_runs(false);
     if lane.settings.durable {
         files::sync_dir(&dir).map_err(|e| failed("sync", e))?;
     }
     Ok(RecoveredLane { lane: Arc::new(lane), window, last })
+}
+
+fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
+    let mut segments = Vec::new();
+    for segment in &state.segments {
+        let head = match block_index::any_header(&settings.dir.join(segment::dir_name(segment.first)), settings.tag) {
+            Err(e) if is_damage(&e) => None,
+            head => head?,
+        };
+        segments.extend(head.map(|head| (segment.first, head.run.unwrap_or(settings.unnamed_run))));
+    }
+    Ok(Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.node))
 }
 
 /// Removes the leftovers of segment removals and preparations that a crash interrupted.

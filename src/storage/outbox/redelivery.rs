@@ -61,10 +61,14 @@ impl RedeliveryWindow {
     /// Starts redelivering the retained events up to `confirmed`. Returns the sequence number at which reading resumes.
     pub fn rewind(&mut self, confirmed: Seq) -> Seq {
         if !self.retention.is_zero() {
-            self.from = self.read_start(confirmed + 1).min(self.expired_through() + 1);
-            self.until = confirmed;
+            self.rewind_to(self.expired_through() + 1, confirmed);
         }
         self.read_start(confirmed + 1)
+    }
+
+    /// Starts redelivering the events from `from` up to `confirmed`.
+    pub fn rewind_to(&mut self, from: Seq, confirmed: Seq) {
+        (self.from, self.until) = (self.read_start(confirmed + 1).min(from), confirmed);
     }
 
     /// Records that redelivered events up to `through` are confirmed.

@@ -44,6 +44,8 @@ impl HungLane {
     pub fn new(name: &str) -> Self {
         let (dir, config) = config(&[name]);
         let settings = Settings {
+            node: String::new(),
+            unnamed_run: super::RunId::default(),
             dir: dir.path().join(name),
             tag: 1,
             codec: Arc::default(),

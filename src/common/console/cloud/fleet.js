@@ -144,13 +144,13 @@ export function node(view, [name]) {
       return null;
     });
     const [audit, past] = await Promise.all([ask(`/v1/audit?node=${path}`), ask(`/v1/history?node=${path}&limit=50`)]);
-    const streams = audit.streams.map((s) => [s.lane, number(s.delivered), s.missing ? state("bad", number(s.missing)) : state("ok", "none"), number(s.duplicates_removed), moment(s.last_at, serverNow), h("span", { class: "id" }, s.incarnation)]);
+    const streams = audit.streams.map((s) => [s.lane, number(s.delivered), s.missing ? state("bad", number(s.missing)) : state("ok", "none"), number(s.duplicates_removed), moment(s.last_at, serverNow), number(s.waiting)]);
     show(
       $("one"),
       n ? about(n) : h("section", {}, h("h2", {}, name), state("off", "never seen"), ": this gateway has not sent a report."),
       n && lanes(n),
       n?.models && modelsOf(n),
-      h("section", {}, h("h2", {}, "Received events"), table("Streams", [["Lane"], ["Stored", "num"], ["Missing"], ["Duplicates", "num"], ["Last event"], ["Outbox"]], streams, "No events yet.")),
+      h("section", {}, h("h2", {}, "Received events"), table("Streams", [["Lane"], ["Stored", "num"], ["Missing"], ["Duplicates", "num"], ["Last event"], ["Waiting", "num"]], streams, "No events yet.")),
       h("section", {}, h("h2", {}, "Assignments"), table("Assignments", [["Number"], ["Time"], ["Document"], ["Rollout"], ["Result", "wide"]], past.assignments.map(assignment), "No assignments yet.")),
       h("section", {}, h("h2", {}, "Change history"), changes(past.lines)),
     );

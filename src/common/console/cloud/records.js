@@ -22,14 +22,17 @@ export function audit(view) {
       $("totals"),
       item("Stored", number(t.delivered), `events of ${count(t.streams, "stream")}, in ${sink}`),
       item("Missing", t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–", t.missing ? "sequence numbers not received" : t.streams ? "no gaps" : "no events yet"),
+      item("Waiting", number(t.waiting), "still on gateways"),
+      item("Unchecked", t.unchecked ? state("bad", number(t.unchecked)) : "0", "beyond the audit's limits"),
       item("Lost", number(t.reported_lost), "reported lost by gateways"),
       item("Duplicates", number(t.duplicates_removed), "removed"),
       item("Out of order", number(t.order_violations), "stored anyway"),
     );
-    const ranges = (s) => s.missing_ranges.slice(0, 4).map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`)).join(", ") + (s.missing_ranges.length > 4 ? " …" : "");
+    const gaps = (s) => s.runs.flatMap((run) => run.missing_ranges);
+    const ranges = (s) => gaps(s).slice(0, 4).map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`)).join(", ") + (gaps(s).length > 4 ? " …" : "");
     const lost = (s) => Object.entries(s.lost).map(([reason, events]) => `${number(events)} ${reason}`).join(", ") || "none";
     const row = (s) => ({
-      key: `${s.node}.${s.incarnation}.${s.lane}`,
+      key: `${s.node}.${s.lane}`,
       cells: [
         h("a", { href: `#/nodes/${encodeURIComponent(s.node)}` }, s.node),
         s.lane,

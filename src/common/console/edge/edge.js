@@ -15,7 +15,6 @@ const CERTIFICATE_DAYS = 21;
 const LINK = {
   up: ["ok", "connected"],
   connecting: ["busy", "connecting"],
-  resuming: ["busy", "resuming"],
   down: ["bad", "disconnected"],
   off: ["off", "not configured"],
   held: ["warn", "paused"],
@@ -110,7 +109,7 @@ function numbers(s) {
   // Drain time of the slowest lane; null if a backlog is not shrinking or there is no estimate yet.
   const busy = s.lanes.filter((l) => l.backlog_events);
   const gone = busy.every((l) => l.drained_in_seconds !== undefined) ? Math.max(...busy.map((l) => l.drained_in_seconds)) : null;
-  const worst = ["down", "held", "connecting", "resuming", "off", "up"].find((one) => states.includes(one));
+  const worst = ["down", "held", "connecting", "off", "up"].find((one) => states.includes(one));
   const since = linked === s.lanes.length && Math.max(...s.lanes.map((l) => l.link.since_ms));
   const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   show(

@@ -8,7 +8,7 @@ use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::agent::health;
 use tidegate_downlink::trial::Input;
-use tidegate_fleet::report::{LaneBacklog, LostEvents};
+use tidegate_fleet::report::{LaneBacklog, LaneProgress};
 use tidegate_uplink::AddressAllowlist;
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
@@ -32,8 +32,8 @@ pub trait Reconfigurable: Send + Sync + 'static {
 
     fn backlog(&self) -> Vec<LaneBacklog>;
 
-    /// Returns the events that were lost before delivery to Pulsar, per lane, since the on-disk queue was created.
-    fn lost(&self) -> Vec<LostEvents>;
+    /// Returns the runs, the confirmed position and the losses of each lane.
+    fn progress(&self) -> Vec<LaneProgress>;
 
     /// Returns the index of the active Pulsar cluster in the cluster list of `config`.
     ///

@@ -1,5 +1,5 @@
-//! Sends the gateway's reports to the cloud: decisions (repeated until acknowledged), rejections, lost events and
-//! presence.
+//! Sends the gateway's reports to the cloud: decisions (repeated until acknowledged), rejections, and heartbeats with
+//! the progress of the lanes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tidegate_downlink::agent::report_key::report_key;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
-use tidegate_fleet::report::{GatewayReport, LostEvents, ReportBody};
+use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
 /// are repeated anyway.
@@ -28,8 +28,8 @@ const REJECTIONS_MAX: usize = 16;
 /// Maximum interval between two heartbeats (presence reports) to the cloud.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval for repeating an unchanged report of lost events, in case the cloud has started over with empty state.
-const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval for repeating the whole progress of the lanes, in case a sink has started over with empty state.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,6 @@ pub enum ReportKind {
     /// Resent until acknowledged.
     Model(u64),
     Rejection,
-    LostEvents,
     /// A report of current state, such as a heartbeat. Never retried.
     Transient,
 }
@@ -58,8 +57,8 @@ pub struct Reporter {
     unsent_rejections: VecDeque<GatewayReport>,
     /// Time of the next heartbeat to the cloud. `None` while disconnected.
     presence_due: Option<Instant>,
-    /// Time and contents of the last report of lost events.
-    lost: Option<(Instant, Vec<LostEvents>)>,
+    /// When the whole progress of the lanes was last sent, and what the cloud knows of it now.
+    progress: Option<(Instant, Vec<LaneProgress>)>,
 }
 
 impl Reporter {
@@ -76,7 +75,7 @@ impl Reporter {
                 }
             }
         });
-        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, lost: None }, reported)
+        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, progress: None }, reported)
     }
 
     /// Queues a report for sending. Returns `false` if the queue is full.
@@ -91,8 +90,8 @@ impl Reporter {
     }
 
     fn handle_unsent(&mut self, report: GatewayReport, kind: ReportKind) {
-        if kind == ReportKind::LostEvents {
-            self.lost = None;
+        if !report.progress.is_empty() {
+            self.progress = None;
         }
         if kind != ReportKind::Rejection {
             return;
@@ -118,7 +117,7 @@ impl Reporter {
     /// Handles a new connection to the cloud: sends the queued rejection reports and schedules an immediate heartbeat.
     pub fn link_up(&mut self) {
         self.presence_due = Some(Instant::now());
-        self.lost = None;
+        self.progress = None;
         self.resend_rejections();
     }
 
@@ -157,6 +156,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             committed,
             trial,
             accepted: Some(self.inbox.accepted()),
+            progress: Vec::new(),
             what,
         }
     }
@@ -171,11 +171,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             lanes: self.edge.backlog(),
             models: self.models.status().0,
         });
+        let report = self.with_progress(report);
         self.reporter.send(report, ReportKind::Transient);
         if self.edge.has_duplicate_identity() {
             self.reporter.send(self.report(ReportBody::DuplicateIdentity), ReportKind::Transient);
         }
-        self.report_losses();
         self.report_models();
         self.reporter.resend_rejections();
         self.ensure_report_key();
@@ -185,17 +185,19 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
     }
 
-    /// Reports lost events if the list has changed or [`LOSS_REPORT_INTERVAL`] has passed.
-    fn report_losses(&mut self) {
-        let losses = self.edge.lost();
-        let is_known =
-            |(at, reported): &(Instant, Vec<LostEvents>)| *reported == losses && at.elapsed() < LOSS_REPORT_INTERVAL;
-        if losses.is_empty() || self.reporter.lost.as_ref().is_some_and(is_known) {
-            return;
-        }
-        self.reporter.lost = Some((Instant::now(), losses.clone()));
-        let report = self.report(ReportBody::Lost { losses });
-        self.reporter.send(report, ReportKind::LostEvents);
+    /// Adds the progress that the cloud does not know yet, so that an idle lane costs no bytes.
+    pub(super) fn with_progress(&mut self, report: GatewayReport) -> GatewayReport {
+        let (now, sent) = (self.edge.progress(), self.reporter.progress.take());
+        let (at, known) =
+            sent.filter(|(at, _)| at.elapsed() < PROGRESS_INTERVAL).unwrap_or((Instant::now(), Vec::new()));
+        let news = |lane: &LaneProgress| match known.iter().find(|known| known.lane == lane.lane) {
+            Some(known) => (known != lane).then(|| lane.clone().since(known)),
+            None => Some(lane.clone()),
+        };
+        let progress = now.iter().filter_map(news).collect();
+        // The cloud ignores unsigned reports.
+        self.reporter.progress = self.link.has_signing_key().then_some((at, now));
+        GatewayReport { progress, ..report }
     }
 
     /// Retries loading or creating the key that signs reports to the cloud, if it is missing. The disk may have been
@@ -252,6 +254,7 @@ mod tests {
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
+            progress: Vec::new(),
             what: ReportBody::Leaving,
         };
         // A report that passes the key check reaches the link, which has no Pulsar in this test.

@@ -227,6 +227,8 @@ struct DeviceDiskUsage {
 #[derive(Serialize)]
 struct LaneView {
     name: String,
+    /// The run of the events that this process accepts.
+    run: String,
     last_seq: u64,
     confirmed_seq: u64,
     backlog_events: u64,
@@ -343,6 +345,7 @@ fn lane_view(lane: LaneStatus, link: LinkStatus, rates: Option<[f64; 2]>, now_ms
         name: lane.lane,
         last_seq: lane.last,
         confirmed_seq: lane.confirmed,
+        run: lane.run.unwrap_or_default().to_string(),
         backlog_events: lane.backlog_events,
         backlog_bytes: lane.backlog_bytes,
         oldest_accepted_unix_ms: lane.oldest_ms,

@@ -246,14 +246,14 @@ const SCHEMAS: &Schemas = &[
     ("Refusals", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
     (
         "Lane",
-        "name: string, last_seq, confirmed_seq, backlog_events, backlog_bytes, oldest_accepted_unix_ms*, oldest_age_seconds*: integer, \
+        "name, run: string, last_seq, confirmed_seq, backlog_events, backlog_bytes, oldest_accepted_unix_ms*, oldest_age_seconds*: integer, \
          accepted_per_second*, delivered_per_second*: number, drained_in_seconds*, disk_bytes, dead_letters: integer, \
          largest_devices: [Holder], refusing: string?, lost: {integer}, link: Link",
     ),
     ("Holder", "name: string, disk_bytes: integer"),
     (
         "Link",
-        "state: off|connecting|resuming|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
+        "state: off|connecting|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
          paused_by*, ~held*, duplicate_identity*, ~twin*, \
          cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, warning: string?",
     ),

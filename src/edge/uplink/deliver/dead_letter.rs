@@ -21,7 +21,6 @@ impl DeliverySession<'_> {
     /// returns `error`.
     pub(super) fn handle_send_error(
         &mut self,
-        partition: usize,
         seq: Seq,
         (code, message): (i32, &str),
         error: LinkError,
@@ -29,25 +28,25 @@ impl DeliverySession<'_> {
         let mut effects = Vec::new();
         if is_final(code) {
             let for_size = refusal::is_too_large(code, message);
-            self.core.handle(Input::Rejected { partition, seq, for_size }, &mut effects);
+            self.core.handle(Input::Rejected { seq, for_size }, &mut effects);
         }
-        if !effects.contains(&Effect::DeadLetter { partition, seq }) {
+        if !effects.contains(&Effect::DeadLetter { seq }) {
             return Err(error.into());
         }
         // No receipt will follow the send error, so stop the receipt timeout.
-        self.partitions[partition].sent.clear();
-        self.dead_letter(partition, seq, error.to_string())
+        self.sent.clear();
+        self.dead_letter(seq, error.to_string())
     }
 
     /// Dead-letters a previously rejected event that the broker now reports as a duplicate.
-    pub(super) fn overtaken(&mut self, partition: usize, seq: Seq) -> Result<(), LaneError> {
-        self.dead_letter(partition, seq, OVERTAKEN.to_owned())
+    pub(super) fn overtaken(&mut self, seq: Seq) -> Result<(), LaneError> {
+        self.dead_letter(seq, OVERTAKEN.to_owned())
     }
 
-    fn dead_letter(&mut self, partition: usize, seq: Seq, reason: String) -> Result<(), LaneError> {
+    fn dead_letter(&mut self, seq: Seq, reason: String) -> Result<(), LaneError> {
         // A copy was kept at send time, because the state machine marked the event as suspect.
-        let stored = self.partitions[partition].suspect.take().filter(|stored| stored.seq == seq);
-        let stored = stored.ok_or(StateMismatch::UnexpectedReceipt { partition, got: seq, expected: 0 })?;
+        let stored = self.suspect.take().filter(|stored| stored.seq == seq);
+        let stored = stored.ok_or(StateMismatch::UnexpectedReceipt { got: seq, expected: 0 })?;
         self.start_dead_letter(stored, reason);
         Ok(())
     }

@@ -8,8 +8,8 @@ use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 
 use super::{BrokerConnection, DeliverySession};
 use crate::error::LaneError;
+use crate::open::PRODUCER_ID;
 use crate::pump::BrokerMessage;
-use crate::resume::Input;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::Check;
 use tidegate_pulsar::wire::{LinkError, frame, requests};
@@ -29,25 +29,14 @@ const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 /// Up to this many times more data can be in flight than when that latency was measured.
 const SLOWDOWN_MAX: u32 = 4;
 
-/// This many broker pings within [`PING_BURST_WINDOW`] suggest that another gateway is using the same producer name.
-///
-/// A broker normally pings every 30 seconds. It also pings whenever another client requests the name of a producer on
-/// the connection (`connectionLivenessCheckTimeoutMillis`), and a duplicate gateway retries that every second.
-const PING_BURST_MIN: usize = 4;
-const PING_BURST_WINDOW: Duration = Duration::from_secs(10);
-
-/// How long the duplicate identity warning stays active after a second gateway was last seen using this gateway's name.
-const DUPLICATE_IDENTITY_EXPIRY: Duration = Duration::from_secs(60);
-
 /// Time to wait for outstanding receipts when stopping.
 const STOP_RECEIPTS: Duration = Duration::from_secs(2);
-/// Time to wait for the brokers to confirm that the producers are closed, which frees their names.
+/// Time to wait for the broker to confirm that the producer is closed, which frees its name.
 const STOP_CLOSE: Duration = Duration::from_secs(1);
 
 /// State of a deduplication probe, which closes and reopens a producer to see whether the broker remembers its last
 /// sequence number.
 pub(super) struct DedupProbe {
-    partition: usize,
     request: u64,
     started: Instant,
 }
@@ -78,99 +67,70 @@ impl BrokerConnection {
 }
 
 impl DeliverySession<'_> {
-    /// Starts a test of the broker's deduplication, if one is due. The test closes a producer and then reopens it.
+    /// Starts a test of the broker's deduplication, if one is due. The test closes the producer and then reopens it.
     pub(super) fn start_probe(&mut self) {
-        if self.probe.is_none()
-            && !self.stopping
-            && let Some(partition) = self.core.needs_probe()
-        {
-            let request = self.close(partition);
-            self.probe = Some(DedupProbe { partition, request, started: Instant::now() });
-            self.connections.iter_mut().for_each(BrokerConnection::flush);
+        if self.probe.is_none() && !self.stopping && self.core.needs_probe() {
+            self.probe = Some(DedupProbe { request: self.close(), started: Instant::now() });
         }
     }
 
-    fn close(&mut self, partition: usize) -> u64 {
+    fn close(&mut self) -> u64 {
         self.next_request += 1;
-        let close = requests::close_producer(partition as u64, self.next_request);
-        frame::command(&mut self.connections[self.partitions[partition].wire].out, &close);
+        frame::command(&mut self.connection.out, &requests::close_producer(PRODUCER_ID, self.next_request));
+        self.connection.flush();
         self.next_request
     }
 
     /// Advances the deduplication test when the broker replies. Reopens the closed producer, then checks its
     /// `last_sequence_id`.
-    pub(super) fn reply(&mut self, wire: usize, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
+    pub(super) fn reply(&mut self, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
         let Some(probe) = self.probe.as_mut().filter(|p| p.request == request) else { return Ok(()) };
-        let partition = probe.partition;
-        let topic = &self.partitions[partition].topic;
         if answer.success.is_some() {
             self.next_request += 1;
             probe.request = self.next_request;
             let mode = ProducerAccessMode::Shared;
-            let again = requests::producer(topic, partition as u64, probe.request, &self.producer, mode);
-            frame::command(&mut self.connections[wire].out, &again);
+            let again = requests::producer(&self.topic, PRODUCER_ID, probe.request, &self.producer, mode);
+            frame::command(&mut self.connection.out, &again);
             return Ok(());
         }
-        let last = requests::last_sequence(&self.connections[wire].broker, topic, answer)?;
+        // A copy may have used the name in between.
+        let last_id = requests::last_sequence(&self.connection.broker, &self.topic, answer)?;
+        self.core.probed(last_id.map(|id| self.ids.verify(id)).transpose()?);
         self.probe = None;
-        self.handle(Input::Probed { partition, last })
-    }
-
-    /// Records a ping from the broker. Unusually frequent pings are reported as a sign that another gateway is using
-    /// the same producer name.
-    pub(super) fn handle_ping(&mut self, wire: usize, now: Instant) {
-        let pings = &mut self.connections[wire].broker_pings;
-        pings.push_back(now);
-        pings.retain(|at| now - *at < PING_BURST_WINDOW);
-        if pings.len() >= PING_BURST_MIN {
-            pings.clear();
-            self.duplicate_identity_at = Some(now);
-            self.lane.set_duplicate_identity(true);
-        }
+        self.lane.export_deduplication(self.core);
+        Ok(())
     }
 
     /// Sends due pings, checks the timeouts and updates the link status.
     pub(super) fn tick(&mut self) -> Result<(), LaneError> {
-        let now = Instant::now();
-        if self.duplicate_identity_at.take_if(|at| now - *at > DUPLICATE_IDENTITY_EXPIRY).is_some() {
-            self.lane.set_duplicate_identity(false);
+        let (now, wire) = (Instant::now(), &mut self.connection);
+        let written = wire.pipe.written.load(Ordering::Relaxed);
+        let ping_unsent = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
+        if std::mem::replace(&mut wire.written, written) != written && ping_unsent {
+            // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
+            wire.keep_alive.sent(now, PING_AFTER);
         }
-        for (i, wire) in self.connections.iter_mut().enumerate() {
-            let written = wire.pipe.written.load(Ordering::Relaxed);
-            let ping_unsent = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
-            if std::mem::replace(&mut wire.written, written) != written && ping_unsent {
-                // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
-                wire.keep_alive.sent(now, PING_AFTER);
-            }
-            // Track each partition separately, so that progress on others cannot hide a stuck one.
-            let waiting =
-                self.partitions.iter().filter(|p| p.wire == i && !p.sent.is_empty()).map(|p| p.progress).min();
-            let waits = waiting.is_some();
-            let units = self.partitions.iter().filter(|p| p.wire == i).flat_map(|p| &p.sent);
-            let largest = units.map(|(_, bytes)| *bytes).max().unwrap_or(0);
-            let more = largest.saturating_sub(self.lane.batch_bytes);
-            let limit = self.lane.receipt_timeout + on_slowest_link(more);
-            if waiting.is_some_and(|since| now - since > limit) {
-                return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
-            }
-            let in_flight = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
-            match wire.keep_alive.check(now, PING_AFTER, silence_max(in_flight, more, wire.last_receipt)) {
-                Check::Dead(silence) => {
-                    return Err(LinkError::Silent { broker: wire.broker.clone(), silence }.into());
-                }
-                Check::Ping => wire.ping(now),
-                Check::Alive => {}
-            }
+        let largest = self.sent.iter().map(|(_, bytes)| *bytes).max();
+        let (waits, more) = (largest.is_some(), largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes));
+        let limit = self.lane.receipt_timeout + on_slowest_link(more);
+        if waits && now - self.progress > limit {
+            return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
         }
-        if let Some(probe) = self.probe.as_ref().filter(|p| now - p.started > REQUEST_TIMEOUT) {
-            let broker = self.connections[self.partitions[probe.partition].wire].broker.clone();
+        let in_flight = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
+        match wire.keep_alive.check(now, PING_AFTER, silence_max(in_flight, more, wire.last_receipt)) {
+            Check::Dead(silence) => return Err(LinkError::Silent { broker: wire.broker.clone(), silence }.into()),
+            Check::Ping => wire.ping(now),
+            Check::Alive => {}
+        }
+        if self.probe.as_ref().is_some_and(|probe| now - probe.started > REQUEST_TIMEOUT) {
+            let broker = wire.broker.clone();
             return Err(LinkError::Timeout { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
         }
         self.lane.export_in_flight(self.core);
         Ok(())
     }
 
-    /// Waits for outstanding receipts and then closes the producers, each with a timeout.
+    /// Waits for outstanding receipts and then closes the producer, each with a timeout.
     pub(super) async fn stop(&mut self) {
         self.stopping = true;
         let receipts = async {
@@ -183,25 +143,15 @@ impl DeliverySession<'_> {
             tracing::debug!(lane = self.lane.name, %error, "the connection failed while waiting for the last receipts");
             return;
         }
-        let first = self.next_request + 1;
-        (0..self.partitions.len()).for_each(|p| {
-            self.close(p);
-        });
-        self.connections.iter_mut().for_each(BrokerConnection::flush);
-        let mut open = self.partitions.len();
+        let close = self.close();
         let closed = async {
-            while open > 0 {
-                match self.broker_messages.recv().await {
-                    Some((_, BrokerMessage::Reply(request, _))) if request >= first => open -= 1,
-                    Some(_) => {}
-                    None => return,
-                }
-            }
+            while let Some(message) = self.broker_messages.recv().await
+                && !matches!(message, BrokerMessage::Reply(request, _) if request == close)
+            {}
         };
-        let drivers = async { while self.drivers.next().await.is_some() {} };
         tokio::select! {
             () = closed => {}
-            () = drivers => {}
+            _ = &mut self.driver => {}
             () = tokio::time::sleep(STOP_CLOSE) => {}
         }
     }
@@ -211,8 +161,8 @@ impl DeliverySession<'_> {
         self.fill()?;
         tokio::select! {
             biased;
-            Some(error) = self.drivers.next() => Err(error.into()),
-            Some((wire, answer)) = self.broker_messages.recv() => self.handle_broker_message(wire, answer).await,
+            error = &mut self.driver => Err(error.into()),
+            Some(answer) = self.broker_messages.recv() => self.handle_broker_message(answer).await,
             Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
         }
     }

@@ -13,7 +13,7 @@ use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Compression;
 use tidegate_pulsar::wire::{Address, Connection};
-use tidegate_storage::outbox::testing;
+use tidegate_storage::outbox::{Outbox, testing};
 
 /// Connects to a fake broker that advertises `message_max` as its message size limit, if set.
 async fn connect(lane: &LaneTask, message_max: Option<i32>) -> Connection {
@@ -38,9 +38,10 @@ async fn connect(lane: &LaneTask, message_max: Option<i32>) -> Connection {
     connected.unwrap()
 }
 
-async fn session(lane: &LaneTask, message_max: Option<i32>) -> OpenTopic {
-    let producers = vec![open::Producer { connection: 0, topic: "t".to_owned(), last: None }];
-    OpenTopic { name: "p".to_owned(), connections: vec![connect(lane, message_max).await], producers }
+async fn session(lane: &LaneTask, outbox: &Outbox, message_max: Option<i32>) -> (Producer, SequenceIds) {
+    let connection = connect(lane, message_max).await;
+    let producer = Producer { name: "p".to_owned(), connection, topic: "t".to_owned(), last_id: None };
+    (producer, SequenceIds::new(outbox.reader("telemetry").unwrap().runs(), 0))
 }
 
 fn stored(lane: &LaneTask, seq: Seq, event: &Event) -> StoredEvent {
@@ -63,9 +64,9 @@ async fn a_limit_counts_what_events_become_on_the_link() {
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
-    let session = session(&lane, None).await;
+    let session = session(&lane, &outbox, None).await;
     let mut core = Resume::new(0, lane.limits);
-    core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
+    core.opened(None);
     let (confirmed, _through) = watch::channel(0);
     let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     delivery.queue.extend(readings(&lane, 1000));
@@ -84,15 +85,15 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
-    let session = session(&lane, None).await;
+    let session = session(&lane, &outbox, None).await;
     let mut core = Resume::new(0, lane.limits);
-    core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
+    core.opened(None);
     let (confirmed, _through) = watch::channel(0);
     let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     let event = |seq: Seq, data: Vec<u8>| stored(&lane, seq, &Event { data: data.into(), ..sample("x") });
     delivery.queue.extend(vec![event(1, vec![0; 3000])]);
     while delivery.fill().unwrap() {}
-    let before = delivery.connections[0].queued;
+    let before = delivery.connection.queued;
     assert!((1..1000).contains(&before), "{before} bytes for 3000");
 
     let (left, noise) = (1000, 500);
@@ -106,7 +107,7 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     delivery.queue.extend((2..20).map(picture).collect());
     delivery.update_grant();
     while delivery.fill().unwrap() {}
-    let sent = delivery.connections[0].queued - before;
+    let sent = delivery.connection.queued - before;
     let last = 2 * noise as u64; // with its attributes
     assert!((noise as u64..=left + last).contains(&sent), "{sent} bytes where {left} were left");
 }
@@ -120,13 +121,13 @@ async fn events_are_never_put_together_to_more_than_the_broker_takes() {
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
-    let session = session(&lane, Some(3000)).await;
+    let session = session(&lane, &outbox, Some(3000)).await;
     let mut core = Resume::new(0, lane.limits);
-    core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
+    core.opened(None);
     let (confirmed, _through) = watch::channel(0);
     let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     delivery.queue.extend(readings(&lane, 100));
     delivery.fill().unwrap();
-    let largest = delivery.partitions[0].sent.iter().map(|(_, bytes)| *bytes).max();
+    let largest = delivery.sent.iter().map(|(_, bytes)| *bytes).max();
     assert!(largest.is_some_and(|bytes| bytes <= 3000), "{largest:?}");
 }

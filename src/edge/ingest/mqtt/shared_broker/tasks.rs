@@ -304,7 +304,6 @@ fn link_state_name(state: LinkState) -> &'static str {
     match state {
         LinkState::Off => "off",
         LinkState::Connecting => "connecting",
-        LinkState::Resuming => "resuming",
         LinkState::Up => "up",
         LinkState::Down => "down",
         LinkState::Paused => "held",

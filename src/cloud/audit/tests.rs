@@ -1,0 +1,197 @@
+mod runs;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::stream::RUNS_MAX as RUNS_OF_STREAM_MAX;
+use super::*;
+
+fn arrival(partition: u32) -> EventArrival {
+    EventArrival { partition, at_ms: 5, is_redelivery: false }
+}
+
+/// Reference model of the audit that keeps every sequence number.
+#[derive(Default)]
+struct Model {
+    seen: BTreeMap<String, BTreeSet<u64>>,
+    duplicates: BTreeMap<String, u64>,
+    violations: BTreeMap<String, u64>,
+    /// The partition of the latest event, and the highest number there.
+    latest: BTreeMap<String, (u32, u64)>,
+}
+
+impl Model {
+    fn observe(&mut self, stream: &str, partition: u32, seq: u64, again: bool) -> Verdict {
+        if !self.seen.entry(stream.into()).or_default().insert(seq) {
+            *self.duplicates.entry(stream.into()).or_default() += u64::from(!again);
+            return Verdict::Duplicate;
+        }
+        let latest = self.latest.entry(stream.into()).or_default();
+        if latest.0 == partition && seq < latest.1 {
+            *self.violations.entry(stream.into()).or_default() += 1;
+        } else {
+            *latest = (partition, seq);
+        }
+        Verdict::New
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_audit_agrees_with_one_that_keeps_everything(
+        events in proptest::collection::vec((0u8..3, 0u32..3, 1u64..40, any::<bool>()), 0..200),
+        cut in 0usize..200,
+    ) {
+        let (mut audit, mut model) = (LaneAudit::default(), Model::default());
+        for (i, (stream, partition, seq, is_redelivery)) in events.into_iter().enumerate() {
+            let stream = format!("node{stream}.life.lane");
+            let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery };
+            let expected = model.observe(&stream, partition, seq, is_redelivery);
+            prop_assert_eq!(audit.observe(&stream, seq, arrival), expected);
+            if i == cut {
+                let mut bytes = Vec::new();
+                audit.snapshot(&mut bytes);
+                audit = LaneAudit::restore(&bytes).unwrap();
+            }
+        }
+        for (name, summary) in audit.summaries() {
+            let name = &name.replace('.', ".life.");
+            let seen = &model.seen[name];
+            prop_assert_eq!(summary.delivered, seen.len() as u64);
+            prop_assert_eq!(summary.first, *seen.first().unwrap());
+            prop_assert_eq!(summary.last, *seen.last().unwrap());
+            prop_assert_eq!(summary.missing, summary.last - seen.len() as u64);
+            prop_assert_eq!(summary.duplicates_removed, *model.duplicates.get(name).unwrap_or(&0));
+            prop_assert_eq!(summary.order_violations, *model.violations.get(name).unwrap_or(&0));
+        }
+        prop_assert_eq!(audit.summaries().count(), model.seen.len());
+    }
+
+    #[test]
+    fn how_partitions_interleave_changes_nothing_but_the_way_there(
+        seqs in Just((1u64..80).collect::<Vec<_>>()).prop_shuffle(), partitions in 1u64..5,
+    ) {
+        // Any interleaving of partitions that keeps each one's order.
+        let mut queues: Vec<Vec<u64>> = (0..partitions).map(|p| (1..80).filter(|s| s % partitions == p).rev().collect()).collect();
+        let mut audit = LaneAudit::default();
+        for pick in seqs {
+            let p = (pick % partitions) as usize;
+            if let Some(seq) = queues[p].pop() {
+                prop_assert_eq!(audit.observe("a.b.c", seq, arrival(p as u32)), Verdict::New);
+            }
+        }
+        let (_, summary) = audit.summaries().next().unwrap();
+        prop_assert_eq!((summary.delivered, summary.missing, summary.order_violations), (79, 0, 0));
+    }
+
+    #[test]
+    fn a_damaged_snapshot_is_an_error_or_another_audit_but_never_a_panic(at in 0usize..80, bit in 0u8..8) {
+        let mut audit = LaneAudit::default();
+        for seq in [1, 2, 3, 7, 9, 10] {
+            audit.observe("press.00ff.alarms", seq, arrival((seq % 2) as u32));
+        }
+        let mut bytes = Vec::new();
+        audit.snapshot(&mut bytes);
+        for cut in 0..bytes.len() {
+            prop_assert!(LaneAudit::restore(&bytes[..cut]).is_err());
+        }
+        if let Some(byte) = bytes.get_mut(at) {
+            *byte ^= 1 << bit;
+            let _ = LaneAudit::restore(&bytes);
+        }
+    }
+}
+
+#[test]
+fn a_redelivery_is_removed_but_is_no_duplicate() {
+    let mut audit = LaneAudit::default();
+    assert_eq!(audit.observe("a.b.c", 1, arrival(0)), Verdict::New);
+    let again = EventArrival { is_redelivery: true, ..arrival(0) };
+    assert_eq!(audit.observe("a.b.c", 1, again), Verdict::Duplicate);
+    assert_eq!(audit.summaries().next().unwrap().1.duplicates_removed, 0);
+}
+
+/// One partition was read far ahead of another, and then the process stopped.
+#[test]
+fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
+    let mut audit = LaneAudit::default();
+    for gap in 0..crate::intervals::INTERVALS_MAX as u64 + 2 {
+        audit.observe("a.1.x", 2 * gap + 1, arrival(0));
+    }
+    let delivered = |audit: &LaneAudit| audit.summaries().next().unwrap().1.delivered;
+    let before = delivered(&audit);
+    assert_eq!(audit.observe("a.1.x", 2, arrival(1)), Verdict::Unchecked);
+    assert_eq!(audit.observe("a.1.x", 2, EventArrival { is_redelivery: true, ..arrival(1) }), Verdict::Duplicate);
+    assert_eq!(delivered(&audit), before + 1);
+}
+
+#[test]
+fn only_changed_streams_are_reported_again() {
+    let mut audit = LaneAudit::default();
+    audit.observe("a.b.c", 1, arrival(0));
+    audit.observe("d.e.f", 2, arrival(0));
+    assert_eq!(audit.take_changed().count(), 2);
+    audit.observe("d.e.f", 4, arrival(0));
+    let changed: Vec<_> =
+        audit.take_changed().map(|(name, s)| (name.to_owned(), s.runs[0].missing_ranges.clone())).collect();
+    assert_eq!(changed, [("d.f".to_owned(), vec![(1, 1), (3, 3)])]);
+}
+
+#[test]
+fn streams_with_a_gap_behind_every_event_take_a_bounded_memory_and_nothing_from_others() {
+    let mut audit = LaneAudit::default();
+    let leave_gaps = |audit: &mut LaneAudit, stream: &str| {
+        (0..100).for_each(|n| assert_eq!(audit.observe(stream, 2 * n + 1, arrival(0)), Verdict::New));
+        audit.streams.last().unwrap().runs.last().unwrap().seen.interval_count()
+    };
+    assert_eq!(leave_gaps(&mut audit, "good.b.c"), 100);
+    // Other streams have used up the remaining intervals.
+    audit.intervals = INTERVALS_MAX;
+    for n in 0..10 {
+        assert_eq!(leave_gaps(&mut audit, &format!("odd.{n}.c")), INTERVALS_FAIR);
+    }
+    assert_eq!(audit.intervals, INTERVALS_MAX + 10 * INTERVALS_FAIR);
+    assert_eq!(audit.observe("good.b.c", 1, arrival(0)), Verdict::Duplicate);
+}
+
+#[test]
+fn a_gateway_that_begins_anew_without_end_uses_up_its_own_streams_only() {
+    let mut audit = LaneAudit::default();
+    let unchecked = |audit: &mut LaneAudit| {
+        let bad = |n: usize| format!("bad.{n}.c");
+        (0..2 * STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 1, arrival(0)) == Verdict::Unchecked).count()
+    };
+    assert_eq!(unchecked(&mut audit), 2 * STREAMS_MAX - RUNS_OF_STREAM_MAX);
+    let mut bytes = Vec::new();
+    audit.snapshot(&mut bytes);
+    audit = LaneAudit::restore(&bytes).unwrap();
+    assert_eq!(audit.observe("bad.new.c", 1, arrival(0)), Verdict::Unchecked);
+    for verdict in [Verdict::New, Verdict::Duplicate] {
+        assert_eq!(audit.observe("good.b.c", 1, arrival(0)), verdict);
+    }
+}
+
+#[test]
+fn beyond_the_limit_of_streams_events_are_kept_unchecked() {
+    let mut audit = LaneAudit::default();
+    for i in 0..STREAMS_MAX {
+        audit.observe(&format!("n{i}.b.c"), 1, arrival(0));
+    }
+    assert_eq!(audit.observe("one.too.many", 1, arrival(0)), Verdict::Unchecked);
+    assert_eq!(audit.observe("n7.b.c", 1, arrival(0)), Verdict::Duplicate);
+    assert_eq!(audit.observe(&"x".repeat(STREAM_BYTES_MAX + 1), 1, arrival(0)), Verdict::Unchecked);
+}
+
+#[test]
+fn what_a_new_gateway_repeats_is_found_although_invented_ones_have_used_up_the_streams() {
+    let mut audit = LaneAudit::default();
+    let invent = |audit: &mut LaneAudit, streams: std::ops::Range<usize>| {
+        streams.for_each(|i| assert_ne!(audit.observe(&format!("odd{i}.b.c"), 1, arrival(0)), Verdict::Duplicate));
+    };
+    invent(&mut audit, 0..STREAMS_MAX);
+    (1..=100).for_each(|seq| assert_eq!(audit.observe("new.b.c", seq, arrival(0)), Verdict::Unchecked));
+    invent(&mut audit, STREAMS_MAX..2 * STREAMS_MAX);
+    assert_eq!(audit.observe("new.b.c", 100, arrival(0)), Verdict::Duplicate);
+    assert_eq!(audit.observe("new.b.c", 101, arrival(0)), Verdict::Unchecked);
+}

@@ -1,0 +1,95 @@
+//! Opens a lane's producer on its saved route, and repairs what a copy or a restored broker has left behind.
+
+use std::time::Instant;
+
+use super::LaneTask;
+use crate::error::LaneError;
+use crate::open::{Destination, Producer};
+use crate::resume::Resume;
+use crate::route::{Routes, SequenceIds};
+use tidegate_common::sys::random;
+use tidegate_pulsar::wire::Address;
+use tidegate_storage::outbox::OutboxReader;
+
+/// The state that a lane keeps from one connection to the next.
+pub struct Router<'a> {
+    lane: &'a LaneTask,
+    pub core: Resume,
+    /// The producer name and the successor cluster whose sequence IDs `core` tracks.
+    core_of: (String, Option<Address>),
+    routes: Routes,
+    saved: Routes,
+    /// Since when every attempt has found the producer name in use.
+    busy_since: Option<Instant>,
+}
+
+impl<'a> Router<'a> {
+    pub async fn load(lane: &'a LaneTask, reader: &OutboxReader) -> Self {
+        let file = lane.routes.clone();
+        let routes: Routes = tokio::task::spawn_blocking(move || file.read()).await.unwrap_or_default();
+        let core = Resume::new(reader.read_start() - 1, lane.limits);
+        Self { lane, core, core_of: Default::default(), saved: routes.clone(), routes, busy_since: None }
+    }
+
+    /// Opens the producer at `url` and starts a session of `core`. After the trace of a copy, the next call uses a new
+    /// producer name.
+    pub async fn open(
+        &mut self,
+        reader: &OutboxReader,
+        url: &str,
+        (cluster, successor): (&str, &Option<Address>),
+    ) -> Result<(Producer, SequenceIds), LaneError> {
+        let (lane, next) = (self.lane, reader.first_unconfirmed());
+        let ids = SequenceIds::new(reader.runs(), reader.last_durable());
+        let (name, node) = (ids.name(&lane.incarnation, &lane.name, cluster), &ids.runs().current().node);
+        let route = self.routes.select(&name, next);
+        route.is_dedup_off = self.core.deduplicates().map_or(route.is_dedup_off, |on| !on);
+        let opened = async {
+            let producer = Destination { connector: &lane.connector, url, topic: &lane.topic, node };
+            let producer = producer.open(&name, route).await?;
+            Ok((producer.last_id.map(|id| ids.verify(id)).transpose()?, producer))
+        };
+        let opened: Result<_, LaneError> = opened.await;
+        let is_busy = opened.as_ref().is_err_and(LaneError::is_name_busy);
+        self.busy_since = is_busy.then(|| self.busy_since.unwrap_or_else(Instant::now));
+        let is_held = self.busy_since.take_if(|since| since.elapsed() >= lane.busy_timeout).is_some();
+        if is_held {
+            lane.set_duplicate_identity(true);
+        }
+        if is_held || matches!(opened, Err(LaneError::Copy(_))) {
+            route.rename(random::bits(), next);
+        }
+        let (last, producer) = opened?;
+        let core_of = (producer.name.clone(), successor.clone());
+        if self.core_of != core_of {
+            (self.core, self.core_of) = (Resume::new(reader.read_start() - 1, lane.limits), core_of);
+        }
+        if let Some(from) = route.first_absent(last).filter(|from| reader.rewind_to(*from)) {
+            self.core.rewind(from);
+            tracing::warn!(
+                lane = lane.name,
+                from,
+                "the broker no longer knows events that it confirmed; sending those again that are still on disk"
+            );
+        }
+        self.core.opened(last);
+        self.save().await;
+        Ok((producer, ids))
+    }
+
+    /// Saves the routes if they have changed. Delivery continues after a failure, because a full disk must drain. A
+    /// route that is lost costs duplicates in the topic, never an event.
+    async fn save(&mut self) {
+        if self.routes == self.saved {
+            return;
+        }
+        let (file, routes) = (self.lane.routes.clone(), self.routes.clone());
+        let written = tokio::task::spawn_blocking(move || file.write(&routes).map(|()| routes)).await;
+        match written.map_err(std::io::Error::other).flatten() {
+            Ok(routes) => self.saved = routes,
+            Err(error) => {
+                tracing::warn!(lane = self.lane.name, %error, "cannot save the lane's partition and producer name")
+            }
+        }
+    }
+}

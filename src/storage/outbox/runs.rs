@@ -1,0 +1,152 @@
+//! Tracks which run of the gateway accepted which sequence numbers of a lane. [pure]
+//!
+//! Two copies of a directory assign the same numbers to different events. So every start begins a run with a random
+//! ID, and an event is identified by its run and its number. Each block carries the ID of its run.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::Seq;
+
+/// Number of runs that a lane saves. Older ones are known only as long as they have a segment.
+const SAVED_MAX: usize = 32;
+
+/// The random ID of a run, written as 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunId(pub u64);
+
+impl fmt::Display for RunId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The events that a lane accepted between one start of the gateway and the next.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    pub id: RunId,
+    /// The gateway's name during the run. The events keep it, so that copies with other names deliver the same events.
+    pub node: String,
+    /// Sequence number of the run's first event.
+    pub first: Seq,
+    /// The run that holds the event before `first`, if the gateway had the same name then.
+    pub after: Option<RunId>,
+    /// Whether the outbox was closed cleanly. Otherwise this may be a copy, and the run may have continued elsewhere.
+    pub closed: bool,
+}
+
+/// The runs of a lane, oldest first. Each ends where the next one starts, and the last one is the current run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Runs(Vec<Run>);
+
+impl Runs {
+    /// Starts the run `id` of the gateway `node` after the event `last`.
+    ///
+    /// `segments` has the first sequence number and the run of each segment, oldest first. They overrule `saved`,
+    /// which is stale if a backup was laid over a newer directory.
+    pub fn start(saved: Vec<Run>, segments: &[(Seq, RunId)], last: Seq, id: RunId, node: &str) -> Self {
+        let saved_from = saved.first().map_or(Seq::MAX, |oldest| oldest.first);
+        let (older, newer) = segments.split_at(segments.partition_point(|(first, _)| *first < saved_from));
+        let mut runs = Self(Vec::new());
+        let older_node = saved.first().map_or(node, |oldest| &oldest.node).to_owned();
+        older.iter().for_each(|&(first, id)| runs.insert(first, id, &older_node));
+        runs.0.extend(saved);
+        newer.iter().for_each(|&(first, id)| runs.insert(first, id, node));
+        runs.insert(last + 1, id, node);
+        runs
+    }
+
+    /// Makes `id` the run of the event `first`. If it was not, the runs from there on are dropped.
+    fn insert(&mut self, first: Seq, id: RunId, node: &str) {
+        if self.at(first).is_none_or(|run| run.id != id) {
+            self.0.retain(|run| run.first < first);
+            let after = self.0.last().filter(|before| before.node == node).map(|before| before.id);
+            self.0.push(Run { id, node: node.to_owned(), first, after, closed: false });
+        }
+    }
+
+    /// Returns the run of the event `seq`, or `None` if the event is older than all known runs.
+    pub fn at(&self, seq: Seq) -> Option<&Run> {
+        self.0.get(self.0.partition_point(|run| run.first <= seq).checked_sub(1)?)
+    }
+
+    pub fn current(&self) -> &Run {
+        &self.0[self.0.len() - 1]
+    }
+
+    /// Returns the newest runs that have events under the gateway's current name, oldest first, each with its last
+    /// sequence number. `last` is that of the lane.
+    pub fn recent(&self, last: Seq) -> Vec<(&Run, Seq)> {
+        let (mut end, mut recent) = (last, Vec::new());
+        for run in self.0.iter().rev().take(SAVED_MAX).take_while(|run| run.node == self.current().node) {
+            recent.extend((run.first <= end).then_some((run, end)));
+            end = run.first - 1;
+        }
+        recent.reverse();
+        recent
+    }
+
+    /// Returns the runs to save for the next start. `closed` declares that the current run accepts no more events.
+    pub fn to_save(&self, closed: bool) -> Vec<Run> {
+        let mut saved = self.0[self.0.len().saturating_sub(SAVED_MAX)..].to_vec();
+        saved.last_mut().into_iter().for_each(|current| current.closed = closed);
+        saved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outline(runs: &Runs) -> Vec<(u64, Seq, Option<u64>)> {
+        runs.0.iter().map(|run| (run.id.0, run.first, run.after.map(|id| id.0))).collect()
+    }
+
+    /// Returns runs 1 and 2, which start at events 1 and 51.
+    fn two_runs() -> Runs {
+        let first = Runs::start(Vec::new(), &[], 0, RunId(1), "a");
+        Runs::start(first.to_save(true), &[(1, RunId(1))], 50, RunId(2), "a")
+    }
+
+    #[test]
+    fn run_names_its_predecessor() {
+        let runs = two_runs();
+        assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1))]);
+        assert_eq!([0, 50, 51].map(|seq| runs.at(seq).map(|run| run.id.0)), [None, Some(1), Some(2)]);
+        let ends = |last| runs.recent(last).iter().map(|(run, last)| (run.closed, *last)).collect::<Vec<_>>();
+        assert_eq!((ends(50), ends(60)), (vec![(true, 50)], vec![(true, 50), (false, 60)]));
+    }
+
+    #[test]
+    fn run_without_events_is_dropped() {
+        let runs = Runs::start(two_runs().to_save(true), &[], 50, RunId(3), "a");
+        assert_eq!(outline(&runs), [(1, 1, None), (3, 51, Some(1))]);
+    }
+
+    #[test]
+    fn segments_overrule_a_stale_list() {
+        let segments = [(1, RunId(1)), (51, RunId(7)), (90, RunId(7)), (120, RunId(8))];
+        let runs = Runs::start(two_runs().to_save(false), &segments, 130, RunId(9), "a");
+        assert_eq!(outline(&runs), [(1, 1, None), (7, 51, Some(1)), (8, 120, Some(7)), (9, 131, Some(8))]);
+    }
+
+    #[test]
+    fn renamed_gateway_leaves_waiting_events_their_name() {
+        let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
+        assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().node), ["a", "b"]);
+        assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
+    }
+
+    #[test]
+    fn runs_beyond_the_saved_ones_are_found_in_their_segments() {
+        let (mut saved, mut segments) = (Vec::new(), Vec::new());
+        for n in 1..=100 {
+            saved = Runs::start(saved, &segments, n - 1, RunId(n), "a").to_save(false);
+            segments.push((n, RunId(n)));
+        }
+        assert_eq!(saved.len(), SAVED_MAX);
+        let runs = Runs::start(saved, &segments, 100, RunId(101), "a");
+        assert_eq!(outline(&runs), (1..=101).map(|n| (n, n, (n > 1).then(|| n - 1))).collect::<Vec<_>>());
+    }
+}
