@@ -54,7 +54,7 @@ impl SentEvents {
     /// Checks that a table has all sent events except the `refused` ones, and that each row's data matches its key.
     fn check_table(&self, database: &Postgres, table: &str, refused: impl Fn(u64) -> bool) {
         let rows = database.sql(&format!(
-            "select node || '.' || incarnation || '.' || lane, seq from {table} \
+            "select node || '.' || run || '.' || lane, seq from {table} \
              where (data->'n')::int = seq and device = 'dev-1' and type = 'reading' and time = '2026-01-31 12:00Z'"
         ));
         let mut found: Vec<&str> = rows.lines().collect();

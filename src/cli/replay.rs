@@ -25,7 +25,7 @@ without disturbing live consumption, at no more than --rate events per second.
 
 Times refer to when the gateway sent an event to Pulsar, which is later than the event's own time if the gateway was
 offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: node,
-incarnation, lane and seq (in Pulsar: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
+run, lane and seq (in Pulsar: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
 lane, because the cloud would discard its events as duplicates.
 
 Exit codes: 0 success; 1 the replay failed or was stopped; 64 rejected; 75 the cloud is unreachable, or the connection

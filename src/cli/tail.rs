@@ -330,7 +330,7 @@ mod tests {
     use tidegate_common::security::local_token;
     use tidegate_common::sys::tasks;
 
-    const EVENT: &str = r#"{"node":"press-7","incarnation":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
+    const EVENT: &str = r#"{"node":"press-7","run":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
 
     fn args(cloud: &str) -> TailArgs {
         TailArgs {

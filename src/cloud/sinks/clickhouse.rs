@@ -44,7 +44,7 @@ const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_field
 /// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
 /// of insert tokens that the server remembers.
 const TABLES: [&str; 3] = [
-    "create table if not exists {} (node LowCardinality(String), incarnation LowCardinality(String), lane LowCardinality(String), \
+    "create table if not exists {} (node LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
        seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
        id String, source String, data String, data_base64 String, datacontenttype LowCardinality(String), dataschema String, \
        extensions String, properties String, place String, received_at DateTime64(3, 'UTC') default now64(3)) \
@@ -160,6 +160,9 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     for table in TABLES {
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
+    // Inserts skip unknown fields, so they would not notice.
+    let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
+    server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
     let (number, checkpoint) = load_checkpoint(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
     let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };

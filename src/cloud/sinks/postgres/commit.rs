@@ -125,9 +125,9 @@ impl Committer {
         };
         let texts: [Option<String>; 9] = std::array::from_fn(text);
         let (data, bytes, attributes) = (columns.get(9).cloned().flatten(), text(10), text(11));
-        let [node, incarnation, lane, seq, device, ty, time, id, source] = &texts;
+        let [node, run, lane, seq, device, ty, time, id, source] = &texts;
         let row: [&(dyn ToSql + Sync); 13] =
-            [node, incarnation, lane, seq, device, ty, time, id, source, &data, &bytes, &attributes, &reason];
+            [node, run, lane, seq, device, ty, time, id, source, &data, &bytes, &attributes, &reason];
         client.execute(&self.statements.reject, &row).await?;
         let location = format!("table {}_rejected", self.table);
         done.rejected.get_or_insert(RejectedEvents { events: 0, location, reason }).events += 1;

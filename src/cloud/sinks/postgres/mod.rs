@@ -63,7 +63,8 @@ fn remedy(error: &SessionError) -> &'static str {
         Some("3D000") => "create the database, or correct url",
         Some("42501") => "make the user the owner of the database, or grant the missing privileges",
         Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
-        Some("42P01" | "42703" | "42P10" | "23502") => {
+        Some("42703") => "undo the schema change, or rename the column incarnation of an earlier version to run",
+        Some("42P01" | "42P10" | "23502") => {
             "the table differs from the one that Tidegate created, so undo the schema change"
         }
         _ => GENERAL,

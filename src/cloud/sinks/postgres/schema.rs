@@ -20,17 +20,17 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 /// change.
 const MIGRATIONS: [&str; 1] = [r#"
 create table "{}" (
-  node text not null, incarnation text not null, lane text not null, seq bigint not null,
+  node text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data jsonb, bytes bytea, attributes jsonb,
-  primary key (node, incarnation, lane, seq));
+  primary key (node, run, lane, seq));
 create index "{}_device_time" on "{}" (device, time);
 create index "{}_time" on "{}" using brin (time);
 create table "{}_rejected" (
-  node text not null, incarnation text not null, lane text not null, seq bigint not null,
+  node text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data bytea, bytes bytea, attributes text, reason text not null,
-  primary key (node, incarnation, lane, seq));
+  primary key (node, run, lane, seq));
 create table "{}_streams" (
   subscription text not null, lane text not null, stream text not null,
   delivered bigint not null, missing bigint not null, first_seq bigint not null, last_seq bigint not null,
@@ -107,13 +107,13 @@ impl Statements {
         let copy = format!("copy {STAGING} ({columns}) from stdin");
         let take_over = format!(
             "insert into \"{table}\" ({columns}) select {columns} from {STAGING} \
-             on conflict (node, incarnation, lane, seq) do nothing"
+             on conflict (node, run, lane, seq) do nothing"
         );
         // The caller sanitizes the text columns, so no event content can make this insert fail.
         let reject = format!(
             "insert into \"{table}_rejected\" ({columns}, reason) \
              values ($1, $2, $3, $4::text::bigint, $5, $6, $7::text::timestamptz, $8, $9, $10, $11::text::bytea, $12, $13) \
-             on conflict (node, incarnation, lane, seq) do nothing"
+             on conflict (node, run, lane, seq) do nothing"
         );
         let account = format!(
             "insert into \"{table}_streams\" \
