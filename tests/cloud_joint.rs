@@ -198,7 +198,8 @@ async fn who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_m
     broker.create_partitioned_topic("own/telemetry/telemetry", PARTITIONS);
     let mut gateway = Gateway::connect(&broker, "own", "telemetry").await;
     let pulsar = format!("service = \"{}\"\nadmin = \"{}\"", broker.service_url(), broker.admin_url());
-    let start = |dir: &Path| Cloud::start_at(&pulsar, "own", &["telemetry"], dir, &files_in(&dir.join("events")));
+    let sink = |dir: &Path| files_in(&dir.join("events")) + "separate_dirs = true\n";
+    let start = |dir: &Path| Cloud::start_at(&pulsar, "own", &["telemetry"], dir, &sink(dir));
     for seq in [4, 8] {
         gateway.send("oven.00ff00ff00ff00ff.telemetry", seq).await;
         gateway.flush().await;

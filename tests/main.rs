@@ -15,6 +15,7 @@ mod cloud_bucket;
 mod cloud_clickhouse;
 mod cloud_joint;
 mod cloud_pair;
+mod cloud_restore;
 mod cloud_stream;
 mod cluster_lost;
 mod clusters_chaos;

@@ -175,7 +175,7 @@ fn migrate(
     for topic in &topics.left_out {
         eprintln!("tidegate: warning: {topic} is not copied, because it belongs to no [[lane]]");
     }
-    let stored = migration.stored_positions()?;
+    let mut stored = migration.stored_positions()?;
     if !is_resumed {
         migration.check_target_is_empty()?;
     }
@@ -191,7 +191,7 @@ fn migrate(
     for (index, topic) in topics.to_copy.iter().enumerate() {
         let label = format!("[{}/{}] {}", index + 1, topics.to_copy.len(), topic.trim_start_matches("persistent://"));
         let mut shown = Instant::now();
-        let copied = migration.copy(topic, &stored, &mut |copied| {
+        let copied = migration.copy(topic, &mut stored, &mut |copied| {
             if shown.elapsed() >= PROGRESS_INTERVAL {
                 shown = Instant::now();
                 print(&format!("{label}: {} …\n", describe(copied)));
@@ -199,7 +199,7 @@ fn migrate(
         })?;
         print(&format!("{label}: {}\n", describe(copied)));
     }
-    migration.clear_stored_positions()?;
+    migration.move_stored_positions(&stored)?;
 
     let inbox = names::inbox_topic(&config.pulsar.tenant, "");
     let gateways: Vec<String> =

@@ -87,6 +87,11 @@ impl ChunkJoiner {
         }
     }
 
+    /// Returns the first chunk of the oldest incomplete message.
+    pub fn first_incomplete(&self) -> Option<EntryId> {
+        self.incomplete.iter().map(|message| message.first).min()
+    }
+
     /// Returns whether all entries up to `stored` may be acknowledged, once the sink has stored their messages.
     pub fn may_acknowledge(&mut self, stored: EntryId) -> bool {
         self.forget_through(stored);

@@ -11,67 +11,39 @@
 //! directly from the topic ([`gap_reader`](super::gap_reader)). tests/cloud_joint.rs reproduces this with a real
 //! broker.
 
+use super::checkpoint::Position;
 use super::control::documents::EntryId;
-use super::lane_writer::Position;
 
 /// Detects entries that the broker skipped, by tracking the position up to which a partition was received without a
 /// gap.
 #[derive(Clone, Copy, Debug)]
 pub struct ContiguityTracker {
-    /// The Pulsar entry that should arrive next, or `None` if unknown. All earlier entries were received without a gap.
-    next: Option<EntryId>,
-    /// The first Pulsar entry not yet handed to the storage writer. A new consumer resumes here after a reconnect.
-    sent: Option<EntryId>,
+    /// The Pulsar entry that should arrive next. All earlier entries were received without a gap.
+    next: EntryId,
 }
 
 impl ContiguityTracker {
     /// Creates a tracker for a partition whose messages are stored up to `through`.
-    ///
-    /// The entry at `through` is expected again, because its batch may be only partly stored.
     pub fn new(through: Option<Position>) -> Self {
-        let next = through.map(|through| through.entry);
-        Self { next, sent: next }
+        Self { next: through.map_or(EntryId { ledger: 0, entry: 0 }, |through| through.resume) }
     }
 
-    /// Rewinds to the last position sent to the lane writer. Call this when a new consumer starts.
-    pub fn rewind(&mut self) {
-        self.next = self.sent;
-    }
-
-    /// Returns `false` if the broker may have skipped Pulsar entries before the message at `at`.
-    ///
-    /// Otherwise returns `true`. The last message of an entry also advances the expected position.
-    pub fn accepts(&mut self, at: Position, ends_entry: bool) -> bool {
-        let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
-        if ends_entry && at.entry == next {
-            self.next = Some(EntryId { entry: next.entry + 1, ..next });
+    /// Returns `false` if the broker may have skipped Pulsar entries before `entry`. Otherwise records its arrival.
+    pub fn accepts(&mut self, entry: EntryId) -> bool {
+        let is_contiguous = entry <= self.next;
+        if is_contiguous {
+            self.advance(entry);
         }
-        true
+        is_contiguous
     }
 
-    /// Saves the current position as the point where a new consumer resumes.
-    ///
-    /// Call this after handing all received entries to the storage writer.
-    pub fn mark_sent(&mut self) {
-        self.sent = self.next;
+    /// Records the arrival of `entry`. The caller guarantees that all earlier entries have arrived.
+    pub fn advance(&mut self, entry: EntryId) {
+        self.next = self.next.max(EntryId { entry: entry.entry.saturating_add(1), ..entry });
     }
 
-    pub fn next(&self) -> Option<EntryId> {
+    pub fn next(&self) -> EntryId {
         self.next
-    }
-
-    /// Returns `true` if the topic ends before the stored position, which means that it was replaced.
-    ///
-    /// A recreated topic, or one on another cluster, restarts at low positions.
-    pub fn is_of_another_topic(&self, last: EntryId) -> bool {
-        self.next.is_some_and(|next| {
-            last.ledger < next.ledger || (last.ledger == next.ledger && last.entry.saturating_add(1) < next.entry)
-        })
-    }
-
-    /// Makes `entry` the next expected Pulsar entry. The caller guarantees that all earlier entries are stored.
-    pub fn resume_at(&mut self, entry: EntryId) {
-        self.next = self.next.max(Some(entry));
     }
 }
 
@@ -81,46 +53,19 @@ mod tests {
 
     use super::*;
 
-    const fn at(ledger: u64, entry: u64, index: u32) -> Position {
-        Position { entry: EntryId { ledger, entry }, index }
+    const fn at(ledger: u64, entry: u64) -> EntryId {
+        EntryId { ledger, entry }
     }
 
     #[test]
-    fn only_what_goes_on_is_taken() {
-        let mut joint = ContiguityTracker::new(Some(at(7, 50, 3)));
-        // Entry 50 may contain more messages.
-        assert!(!joint.accepts(at(7, 51, 0), true));
-        assert!(joint.accepts(at(7, 50, 3), false) && !joint.accepts(at(7, 51, 0), true));
-        assert!(joint.accepts(at(7, 50, 4), true) && joint.accepts(at(7, 51, 0), true));
-        assert!(!joint.accepts(at(7, 53, 0), true) && !joint.accepts(at(9, 0, 0), true));
-        assert!(joint.accepts(at(7, 45, 0), true), "what comes again is taken, and removed later");
-        joint.resume_at(EntryId { ledger: 9, entry: 0 });
-        assert!(joint.accepts(at(9, 0, 0), true));
-    }
-
-    #[test]
-    fn a_topic_without_what_is_stored_is_another_one() {
-        let entry = |ledger, entry| EntryId { ledger, entry };
-        let mut joint = ContiguityTracker::new(Some(at(7, 50, 3)));
-        assert!(!joint.is_of_another_topic(entry(7, 50)) && !joint.is_of_another_topic(entry(9, 0)));
-        assert!(joint.is_of_another_topic(entry(7, 48)) && joint.is_of_another_topic(entry(3, 900)));
-        assert!(joint.accepts(at(7, 50, 4), true));
-        assert!(!joint.is_of_another_topic(entry(7, 50)) && joint.is_of_another_topic(entry(7, 49)));
-        assert!(!ContiguityTracker::new(None).is_of_another_topic(entry(0, 0)));
-    }
-
-    /// A message counts only once it is reported as passed to the store. The next consumer resumes from there.
-    #[test]
-    fn a_consumer_that_broke_is_followed_from_what_was_given() {
-        let mut joint = ContiguityTracker::new(None);
-        assert!(!joint.accepts(at(7, 0, 0), true));
-        joint.resume_at(EntryId { ledger: 7, entry: 0 });
-        assert!(joint.accepts(at(7, 0, 0), true) && joint.accepts(at(7, 1, 0), true));
-        joint.mark_sent();
-        assert!(joint.accepts(at(7, 2, 0), true));
-        joint.rewind();
-        assert!(!joint.accepts(at(7, 3, 0), true));
-        assert!(joint.accepts(at(7, 2, 0), true));
+    fn only_contiguous_entries_are_accepted() {
+        assert!(!ContiguityTracker::new(None).accepts(at(7, 0)));
+        let mut joint = ContiguityTracker::new(Some(Position::new(at(7, 50), 3, 0)));
+        assert!(!joint.accepts(at(7, 52)) && joint.accepts(at(7, 51)));
+        assert!(!joint.accepts(at(7, 53)) && !joint.accepts(at(9, 0)));
+        assert!(joint.accepts(at(7, 45)), "what comes again is taken, and removed later");
+        joint.advance(at(9, 0));
+        assert!(joint.accepts(at(9, 1)));
     }
 
     #[derive(Clone, Debug)]
@@ -133,9 +78,8 @@ mod tests {
         /// The latest messages did not reach the store, and a new consumer takes over.
         Break,
         Given,
-        /// Another process stores and acknowledges the next entries.
-        Other(usize),
-        Acknowledge,
+        /// The sink is restored from a backup that ends before this entry.
+        Restore(usize),
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -143,8 +87,7 @@ mod tests {
             4 => (0..40usize, 1..12usize).prop_map(|(from, count)| Step::Deliver { from, count }),
             1 => Just(Step::Break),
             3 => Just(Step::Given),
-            1 => (0..6usize).prop_map(Step::Other),
-            2 => Just(Step::Acknowledge),
+            1 => (0..40usize).prop_map(Step::Restore),
         ]
     }
 
@@ -162,7 +105,6 @@ mod tests {
     struct World {
         log: Vec<EntryId>,
         joint: ContiguityTracker,
-        acknowledged: usize,
         /// Entries received but not yet passed to the store.
         taken: Vec<usize>,
         /// The last entry passed to the store, which acknowledges it cumulatively.
@@ -172,21 +114,18 @@ mod tests {
     }
 
     impl World {
-        fn message(&mut self, index: usize) {
-            let place = Position { entry: self.log[index], index: 0 };
-            if !self.joint.accepts(place, true) {
-                self.gap(index);
-                assert!(self.joint.accepts(place, true));
+        /// Mirrors `partition_consumer`.
+        fn message(&mut self, to: usize) {
+            if !self.joint.accepts(self.log[to]) {
+                self.taken.extend((0..to).filter(|index| self.log[*index] >= self.joint.next()));
+                self.joint.advance(self.log[to]);
             }
-            self.taken.push(index);
+            self.taken.push(to);
         }
 
-        /// Mirrors `super::gap`.
-        fn gap(&mut self, to: usize) {
-            let unacknowledged = self.log.get(self.acknowledged).copied();
-            let from = self.joint.next().max(unacknowledged);
-            self.taken.extend((0..to).filter(|index| Some(self.log[*index]) >= from));
-            self.joint.resume_at(self.log[to]);
+        fn reconnect(&mut self) {
+            self.taken.clear();
+            self.joint = ContiguityTracker::new(self.log[..self.last].last().map(|entry| Position::new(*entry, 0, 0)));
         }
 
         fn step(&mut self, step: &Step) {
@@ -194,25 +133,20 @@ mod tests {
                 Step::Deliver { from, count } => {
                     (from..self.log.len()).take(count).for_each(|index| self.message(index))
                 }
-                Step::Break => {
-                    self.taken.clear();
-                    self.joint.rewind();
-                }
+                Step::Break => self.reconnect(),
                 Step::Given => {
                     for index in std::mem::take(&mut self.taken) {
                         self.stored[index] = true;
                         self.last = self.last.max(index + 1);
                     }
-                    self.joint.mark_sent();
                 }
-                Step::Other(count) => {
-                    let to = (self.acknowledged + count).min(self.log.len());
-                    self.stored[self.acknowledged..to].fill(true);
-                    self.acknowledged = to;
+                Step::Restore(end) => {
+                    self.last = self.last.min(end);
+                    self.stored[self.last..].fill(false);
+                    self.reconnect();
                 }
-                Step::Acknowledge => self.acknowledged = self.acknowledged.max(self.last),
             }
-            let lost = self.stored[..self.acknowledged].iter().position(|is_stored| !is_stored);
+            let lost = self.stored[..self.last].iter().position(|is_stored| !is_stored);
             assert_eq!(lost, None, "acknowledged and not stored, of {:?}", self.log);
         }
     }
@@ -225,7 +159,7 @@ mod tests {
         fn nothing_is_acknowledged_that_was_passed_over(log in log(), steps in prop::collection::vec(step(), 0..40)) {
             let stored = vec![false; log.len()];
             let joint = ContiguityTracker::new(None);
-            let mut world = World { log, joint, acknowledged: 0, taken: Vec::new(), last: 0, stored };
+            let mut world = World { log, joint, taken: Vec::new(), last: 0, stored };
             for step in &steps {
                 world.step(step);
             }

@@ -1,93 +1,68 @@
-//! Reads entries that Pulsar skipped directly from the topic. These lie between the stored position and the entry that
-//! the consumer received (see [`contiguity`](super::contiguity)).
+//! Reads entries directly from the topic that a subscription does not deliver although the sink lacks them. Pulsar has
+//! skipped them (see [`contiguity`](super::contiguity)), or they were acknowledged before the sink was restored.
 //!
 //! A gap is usually empty: the subscription is new, a ledger has ended, or an entry is a geo-replication marker without
 //! a message.
 
-use serde_json::Value;
-use tidegate_pulsar::wire::{EntryError, Payload};
+use std::ops::Range;
 
-use super::control::wire::{self, Cluster, EntryId, Start, TopicError, TopicRange, UNNAMED, unacknowledged};
+use serde_json::Value;
+
+use super::checkpoint::{Position, fingerprint};
+use super::control::wire::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at, unacknowledged};
 use tidegate_config::cloud;
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
 
-#[derive(Debug, thiserror::Error)]
-pub enum GapError {
-    #[error(transparent)]
-    Topic(#[from] TopicError),
-    #[error("cannot read topic {topic} up to entry {}:{}: the broker delivered that entry, but now reports that the \
-         topic ends before it", to.ledger, to.entry)]
-    TopicTooShort { topic: String, to: EntryId },
+/// Returns whether `topic` has the entry of `position`, and not another one with the same ID.
+pub async fn contains(cluster: &Cluster, topic: &str, position: Position) -> Result<bool, TopicError> {
+    Ok(entry_at(cluster, topic, position.entry).await?.as_ref().map(fingerprint) == Some(position.fingerprint))
 }
 
-/// Returns the ID of the newest Pulsar entry in `topic`, or `None` if the topic is empty.
-///
-/// Uses a separate connection, because on the consumer's connection the response would queue behind entries. If the
-/// broker does not report the ID, returns any entry that shows whether the topic extends to `next`.
-pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: EntryId) -> Result<Option<EntryId>, GapError> {
-    let cluster = Cluster::of(pulsar)?;
-    let mut place = wire::newest(&cluster, topic).await?;
-    if place == Some(UNNAMED) {
-        // If the position does not exist, the broker starts at the topic's first entry, or sends nothing if the topic
-        // ends just before it.
-        let before = EntryId { ledger: next.ledger, entry: next.entry.saturating_sub(1) };
-        let found = TopicRange::open(&cluster, topic, Start::At(before)).await?.next().await?;
-        place = Some(found.map_or(EntryId { ledger: 0, entry: 0 }, |(place, _)| place));
-    }
-    Ok(place)
-}
-
-/// Reader for a range of skipped entries in one partition.
+/// Reader for a range of entries in one partition.
 pub struct GapReader {
     part: Option<TopicRange>,
-    topic: String,
-    from: EntryId,
-    to: EntryId,
+    range: Range<EntryId>,
 }
 
 impl GapReader {
-    /// Opens a reader for the Pulsar entries that the broker skipped before `to`.
-    ///
-    /// Entries that are already stored are left out. This process stored those before `next`, and another process
-    /// stored the acknowledged ones. If the acknowledged position is unavailable, the latter are read too, because
-    /// duplicates are better than loss.
-    pub async fn open(
-        pulsar: &cloud::Pulsar,
-        topic: &str,
-        next: Option<EntryId>,
-        to: EntryId,
-    ) -> Result<Self, GapError> {
-        let cluster = Cluster::of(pulsar)?;
-        let first = EntryId { ledger: 0, entry: 0 };
-        let next = next.unwrap_or(first);
-        let acknowledged = match unacknowledged(&cluster, topic, &pulsar.subscription).await? {
-            None => unacknowledged_by_admin(pulsar, topic, to).await,
-            place => place,
+    pub async fn open(pulsar: &cloud::Pulsar, topic: &str, range: Range<EntryId>) -> Result<Self, TopicError> {
+        let part = match range.is_empty() {
+            true => None,
+            false => Some(TopicRange::open(&Cluster::of(pulsar)?, topic, Start::At(range.start)).await?),
         };
-        let from = next.max(acknowledged.unwrap_or(first));
-        let part = match from < to {
-            true => Some(TopicRange::open(&cluster, topic, Start::At(from)).await?),
-            false => None,
-        };
-        Ok(Self { part, topic: topic.to_owned(), from, to })
+        Ok(Self { part, range })
     }
 
-    /// Returns the next entry (a message or a batch), or `None` at the end of the gap. Must not be called again after
-    /// an error or a cancellation.
-    pub async fn next(&mut self) -> Result<Option<(EntryId, Result<Payload, EntryError>)>, GapError> {
-        let Some(part) = &mut self.part else { return Ok(None) };
-        while let Some((entry, payload)) = part.next().await? {
-            if entry >= self.to {
-                self.part = None;
-                return Ok(None);
-            }
-            if entry >= self.from {
-                return Ok(Some((entry, payload)));
+    /// Returns the next entry (a message or a batch), or `None` at the end of the range or of the topic. Must not be
+    /// called again after an error or a cancellation.
+    pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
+        while let Some(part) = &mut self.part {
+            match part.next().await? {
+                Some((entry, _)) if entry >= self.range.end => self.part = None,
+                Some((entry, _)) if entry < self.range.start => {}
+                next => return Ok(next),
             }
         }
-        Err(GapError::TopicTooShort { topic: self.topic.clone(), to: self.to })
+        Ok(None)
+    }
+
+    /// Returns whether the range was read to its end.
+    pub fn is_finished(&self) -> bool {
+        self.part.is_none()
+    }
+}
+
+/// Returns the first entry that no process has acknowledged, if the broker can tell. The topic must have the entry `to`.
+pub async fn first_unacknowledged(
+    pulsar: &cloud::Pulsar,
+    topic: &str,
+    to: EntryId,
+) -> Result<Option<EntryId>, TopicError> {
+    match unacknowledged(&Cluster::of(pulsar)?, topic, &pulsar.subscription).await? {
+        None => Ok(unacknowledged_by_admin(pulsar, topic, to).await),
+        found => Ok(found),
     }
 }
 

@@ -12,10 +12,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::checkpoint::Position;
 use super::control::wire::{Cluster, TopicError};
 use super::lane_monitor::LaneMonitor;
-use super::lane_writer::{LaneWriter, MessageChunk, Position};
-use super::partition_consumer;
+use super::lane_writer::{LaneWriter, MessageChunk};
+use super::partition_consumer::{self, Purpose};
 use super::readings::Readings;
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
 use super::stream::LiveStream;
@@ -29,8 +30,8 @@ use tidegate_pulsar::wire::LinkError;
 /// channel holds about 10 MB, enough to keep the writer busy.
 pub const CHUNKS: usize = 8;
 
-/// Interval between queries of the topic's partition count, which can grow.
-const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between queries of the topic's partition count, which can grow. Events in a new partition wait this long.
+const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
 /// the lock.
@@ -225,6 +226,12 @@ pub async fn run_consumers(
             Some(()) = running.next() => {}
             answer = &mut query, if chunks.is_some() => {
                 let wait = match answer {
+                    // The broker was restored from a backup with fewer partitions, so the lane starts again.
+                    Ok(partitions) if partitions < known && lane.purpose != Purpose::LiveStream => {
+                        (partitions..known).for_each(|index| lane.monitor.clear_problem(&format!("partition {index}")));
+                        store_failed.cancel();
+                        PARTITION_POLL_INTERVAL
+                    }
                     Ok(partitions) => {
                         lane.monitor.clear_problem("topic");
                         lane.monitor.set_partitions(partitions);

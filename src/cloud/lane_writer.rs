@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::audit::{EventArrival, Summary, Verdict};
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, Position};
 use super::control::documents::EntryId;
 use super::lane_monitor::LaneMonitor;
 use super::metrics::LaneMetrics;
@@ -37,14 +37,6 @@ const BUSY_BYTES: u64 = 2 << 20;
 
 /// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Position of a message in its partition, ordered as in the topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
-    pub entry: EntryId,
-    /// Index of the message within its entry.
-    pub index: u32,
-}
 
 /// Channel on which the writer publishes the last committed entry of a partition.
 pub type Acks = Arc<watch::Sender<Option<EntryId>>>;
@@ -250,10 +242,10 @@ impl LaneWriter {
         partition.acks = Some(chunk.acks);
         if chunk.topic_replaced {
             self.checkpoint.through.remove(&chunk.partition);
+            partition.complete = None;
         }
         for message in chunk.messages {
-            let through = self.checkpoint.through.get(&chunk.partition).copied();
-            let again = through.is_some_and(|through| message.at <= through);
+            let again = !message.at.is_after(self.checkpoint.through.get(&chunk.partition));
             self.handle(chunk.partition, &message, again)?;
             if !again {
                 self.checkpoint.through.insert(chunk.partition, message.at);

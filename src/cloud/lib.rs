@@ -118,6 +118,7 @@ pub fn start(
             let consume = partition_consumer::LaneContext {
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
                 purpose: Purpose::store(),
+                has_separate_dirs: matches!(sink, Sink::Files(files) if files.separate_dirs),
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
                 monitor,
                 metrics: cloud_metrics.of((&*lane.name, sink.name())),

@@ -12,7 +12,11 @@
 //!   so an idle consumer requests redelivery of everything unacknowledged.
 //! - The broker accepts any payload from a client with write access to the topic. Unreadable entries are skipped
 //!   immediately.
+//!
+//! The sink's checkpoint decides where reading continues, not the subscription, because either the sink or the broker
+//! may have been restored from a backup.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,12 +27,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::checkpoint::{Position, fingerprint};
 use super::chunked::ChunkJoiner;
 use super::contiguity::ContiguityTracker;
-use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, failover};
-use super::gap_reader::{self, GapError, GapReader};
+use super::control::wire::{
+    Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged,
+};
+use super::gap_reader::{self, GapReader};
 use super::lane_monitor::LaneMonitor;
-use super::lane_writer::{Acks, MessageChunk, Position, ReceivedMessage};
+use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::unpack;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -58,7 +65,7 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Whether a lane is consumed for storage or only for the live stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Consumes events for storage, starting at the subscription's position.
+    /// Consumes events for storage, starting at the sink's checkpoint.
     ///
     /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
     Store(i32),
@@ -78,6 +85,8 @@ impl Purpose {
 pub struct LaneContext {
     pub pulsar: cloud::Pulsar,
     pub purpose: Purpose,
+    /// Whether other processes store acknowledged entries in directories of their own, so that this sink must skip them.
+    pub has_separate_dirs: bool,
     pub topic: String,
     pub monitor: LaneMonitor,
     pub metrics: LaneMetrics,
@@ -91,8 +100,11 @@ pub struct LaneContext {
 enum ConsumeError {
     #[error("cannot subscribe to {topic} as {subscription}: {reason}")]
     Subscribe { topic: String, subscription: String, reason: String },
-    #[error("Pulsar skipped some messages during delivery, and reading them directly from the topic failed: {0}")]
-    Gap(#[from] GapError),
+    #[error("cannot read the topic from the position of the sink: {0}")]
+    Gap(#[from] TopicError),
+    #[error("cannot read topic {topic} up to entry {}:{}: the broker delivered that entry, but now reports that the \
+         topic ends before it", to.ledger, to.entry)]
+    TopicTooShort { topic: String, to: EntryId },
     #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
     /// The task that writes to the sink has failed. It logs the cause itself, so consumers exit silently.
@@ -143,10 +155,11 @@ struct PartitionConsumer {
     /// shutdown so that it closes when the writer is done.
     acks: Option<Acks>,
     stored: watch::Receiver<Option<EntryId>>,
-    /// Detects Pulsar entries that the broker skipped. `None` for the live stream, where gaps do not matter.
-    contiguity: Option<ContiguityTracker>,
-    /// Set when the Pulsar topic was recreated. Cleared once the sink's writer has been told to discard its stored
-    /// position.
+    /// The last message that the sink has stored or the lane writer has received.
+    through: Option<Position>,
+    contiguity: ContiguityTracker,
+    /// Set when the topic no longer has the entry of `through`. Cleared once the lane writer has been told to discard
+    /// its stored position.
     topic_replaced: bool,
     joiner: ChunkJoiner,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
@@ -166,7 +179,6 @@ impl PartitionConsumer {
     fn new(lane: LaneContext, index: u32, through: Option<Position>, chunks: mpsc::Sender<MessageChunk>) -> Self {
         let (acks, stored) = watch::channel(None);
         let topic = tidegate_pulsar::names::partition(&lane.topic, index);
-        let contiguity = matches!(lane.purpose, Purpose::Store(_)).then(|| ContiguityTracker::new(through));
         let (chunks, acks) = (Some(chunks), Some(Arc::new(acks)));
         Self {
             lane,
@@ -175,7 +187,8 @@ impl PartitionConsumer {
             chunks,
             acks,
             stored,
-            contiguity,
+            through,
+            contiguity: ContiguityTracker::new(through),
             topic_replaced: false,
             joiner: ChunkJoiner::default(),
             unreadable: LogThrottle::default(),
@@ -191,9 +204,11 @@ impl PartitionConsumer {
         };
         self.lane.monitor.set_connected(self.index, true);
         self.lane.monitor.clear_problem(&format!("partition {}", self.index));
-        self.contiguity.iter_mut().for_each(ContiguityTracker::rewind);
         let topic = self.topic.clone();
         let work = async {
+            // Nothing may be acknowledged before this check, not even at shutdown.
+            let Some(checked) = stopping.run_until_cancelled(Box::pin(self.rewind())).await else { return Ok(()) };
+            checked?;
             self.read(&mut consumer, backoff).await?;
             self.finish(&mut consumer).await;
             Ok::<(), ConsumeError>(())
@@ -228,7 +243,7 @@ impl PartitionConsumer {
 
     async fn read(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) -> Result<(), ConsumeError> {
         let stopping = self.lane.stopping.clone();
-        let mut is_first = true;
+        let mut is_active = consumer.is_active.clone();
         let mut waited = Duration::ZERO;
         loop {
             self.expire_chunks(std::mem::take(&mut waited), consumer).await;
@@ -242,19 +257,16 @@ impl PartitionConsumer {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
+                Ok(()) = is_active.changed() => if *is_active.borrow_and_update() {
+                    stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
+                },
                 came = next => match came {
-                    Err(_) => if self.contiguity.is_some() {
+                    Err(_) => if self.is_storing() {
                         consumer.redeliver().await;
                     },
                     // The connection has closed, and its driver returns the error.
                     Ok(None) => std::future::pending().await,
                     Ok(Some(came)) => {
-                        if std::mem::take(&mut is_first) {
-                            // The check can be slow. It is safe to cancel, because no entry has been accepted yet.
-                            let known = Box::pin(self.detect_replaced_topic(came.0));
-                            let Some(known) = stopping.run_until_cancelled(known).await else { return Ok(()) };
-                            known?;
-                        }
                         let (gathered, ahead) = self.gather(came, consumer);
                         self.send(gathered, consumer).await?;
                         if let Some(ahead) = ahead {
@@ -269,20 +281,37 @@ impl PartitionConsumer {
         }
     }
 
-    /// Checks whether the Pulsar topic was recreated or moved to another cluster since the last checkpoint.
-    ///
-    /// If so, the stored position is meaningless, and the whole topic is read.
-    async fn detect_replaced_topic(&mut self, first: EntryId) -> Result<(), ConsumeError> {
-        let Some(tracker) = self.contiguity else { return Ok(()) };
-        let Some(next) = tracker.next().filter(|next| first < *next) else { return Ok(()) };
-        let newest = gap_reader::newest(&self.lane.pulsar, &self.topic, next).await?;
-        if newest.is_some_and(|newest| tracker.is_of_another_topic(newest)) {
-            tracing::warn!(
+    /// Returns `false` for the live stream, where gaps do not matter.
+    fn is_storing(&self) -> bool {
+        self.lane.purpose != Purpose::LiveStream
+    }
+
+    /// Continues after the last message that the lane writer has. If the topic no longer has that message, IDs prove
+    /// nothing, and the whole topic is read.
+    async fn rewind(&mut self) -> Result<(), ConsumeError> {
+        if let Some(through) = self.through.filter(|_| self.is_storing())
+            && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
+        {
+            tracing::info!(
                 topic = self.topic,
-                "the Pulsar topic was recreated or now belongs to a different cluster; reading it from the beginning"
+                "the last stored entry has expired, or the broker was restored or replaced; reading the topic from its \
+                 beginning"
             );
-            (self.contiguity, self.topic_replaced) = (Some(ContiguityTracker::new(None)), true);
-            self.joiner = ChunkJoiner::default();
+            // Commits of earlier messages must not acknowledge the entries that have their IDs now.
+            let (acks, stored) = watch::channel(None);
+            (self.acks, self.stored) = (Some(Arc::new(acks)), stored);
+            (self.through, self.topic_replaced, self.joiner) = (None, true, ChunkJoiner::default());
+        }
+        self.contiguity = ContiguityTracker::new(self.through);
+        Ok(())
+    }
+
+    /// Reads the acknowledged entries that the sink lacks. No later entry may ever arrive to reveal that gap.
+    async fn catch_up(&mut self, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        if self.is_storing() && !self.lane.has_separate_dirs {
+            let pulsar = &self.lane.pulsar;
+            let to = unacknowledged(&Cluster::of(pulsar)?, &self.topic, &pulsar.subscription).await?;
+            self.read_gap(self.contiguity.next()..to.unwrap_or(UNNAMED), consumer).await?;
         }
         Ok(())
     }
@@ -294,6 +323,10 @@ impl PartitionConsumer {
             return Ok(());
         }
         let (chunks, acks) = self.chunks.clone().zip(self.acks.clone()).ok_or(ConsumeError::WriterFailed)?;
+        let mut through = self.through;
+        for message in &messages {
+            through = if message.at.is_after(through.as_ref()) { Some(message.at) } else { through };
+        }
         let chunk = MessageChunk { partition: self.index, topic_replaced: self.topic_replaced, acks, messages, empty };
         let mut sent = std::pin::pin!(chunks.send(chunk));
         loop {
@@ -301,7 +334,7 @@ impl PartitionConsumer {
                 biased;
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
                 sent = &mut sent => {
-                    self.contiguity.iter_mut().for_each(ContiguityTracker::mark_sent);
+                    self.through = through;
                     self.topic_replaced &= sent.is_err();
                     return sent.map_err(|_| ConsumeError::WriterFailed);
                 }
@@ -312,34 +345,46 @@ impl PartitionConsumer {
     /// Fetches the Pulsar entries that the broker skipped before `ahead`. Sends them to the sink's writer, followed by
     /// `ahead`.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
-        let Some(mut tracker) = self.contiguity else { return Ok(()) };
         let (to, payload) = ahead;
-        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, tracker.next(), to).await?;
+        let mut from = self.contiguity.next();
+        if self.lane.has_separate_dirs {
+            // If the position is unavailable, duplicates are better than loss.
+            from =
+                from.max(gap_reader::first_unacknowledged(&self.lane.pulsar, &self.topic, to).await?.unwrap_or(from));
+        }
+        if !self.read_gap(from..to, consumer).await? {
+            return Err(ConsumeError::TopicTooShort { topic: self.topic.clone(), to });
+        }
+        self.send_entry((to, payload), consumer).await.map(drop)
+    }
+
+    /// Sends the entries in `range` to the lane writer. Returns `false` if the topic ends within the range.
+    async fn read_gap(&mut self, range: Range<EntryId>, consumer: &mut Consumer) -> Result<bool, ConsumeError> {
+        let EntryId { ledger, entry } = range.start;
+        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, range).await?;
         let mut count = 0;
-        while let Some((entry, payload)) = gap.next().await? {
-            let mut gathered = ChunkBuilder::default();
-            self.unpack_entry(entry, payload, &mut gathered);
-            count += gathered.messages.len();
-            tracker.resume_at(EntryId { entry: entry.entry + 1, ..entry });
-            self.contiguity = Some(tracker);
-            self.send(gathered, consumer).await?;
+        while let Some(entry) = gap.next().await? {
+            count += self.send_entry(entry, consumer).await?;
         }
         if count > 0 {
-            let EntryId { ledger, entry } = to;
             tracing::info!(
                 topic = self.topic,
                 ledger,
                 entry,
                 count,
-                "recovered messages that Pulsar had skipped during delivery"
+                "recovered messages that Pulsar had skipped during delivery, or that a restored sink lacked"
             );
         }
-        tracker.resume_at(to);
-        tracker.accepts(Position { entry: to, index: 0 }, true);
-        self.contiguity = Some(tracker);
+        Ok(gap.is_finished())
+    }
+
+    /// Sends the next entry of the topic to the lane writer, and returns its number of messages.
+    async fn send_entry(&mut self, (entry, payload): RawEntry, consumer: &mut Consumer) -> Result<usize, ConsumeError> {
         let mut gathered = ChunkBuilder::default();
-        self.unpack_entry(to, payload, &mut gathered);
-        self.send(gathered, consumer).await
+        self.unpack_entry(entry, payload, &mut gathered);
+        self.contiguity.advance(entry);
+        let count = gathered.messages.len();
+        self.send(gathered, consumer).await.map(|()| count)
     }
 
     /// Builds a chunk from `first` and any further Pulsar entries that have already arrived. Stops at a possible gap,
@@ -347,7 +392,7 @@ impl PartitionConsumer {
     fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
         let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
         while let Some((entry, payload)) = next {
-            if self.contiguity.as_mut().is_some_and(|tracker| !tracker.accepts(Position { entry, index: 0 }, true)) {
+            if self.is_storing() && !self.contiguity.accepts(entry) {
                 return (gathered, Some((entry, payload)));
             }
             self.unpack_entry(entry, payload, &mut gathered);
@@ -360,17 +405,19 @@ impl PartitionConsumer {
     /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
     /// redelivery would block the lane.
     fn unpack_entry(&mut self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+        let mut at = Position::new(entry, 0, payload.as_ref().map_or(0, fingerprint));
         let Some(payload) = payload.map(|payload| self.joiner.join(entry, payload)).transpose() else {
             gathered.empty = Some(entry);
             return;
         };
-        if self.lane.purpose == Purpose::LiveStream {
+        at.resume = at.resume.min(self.joiner.first_incomplete().unwrap_or(UNNAMED));
+        if !self.is_storing() {
             self.joiner.forget_through(entry);
         }
         let why = match payload.and_then(unpack::messages) {
             Ok(messages) if !messages.is_empty() => {
                 gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
-                gathered.messages.extend(in_order(entry, messages));
+                gathered.messages.extend(in_order(at, messages));
                 return;
             }
             Ok(_) => "the batch has no messages".to_owned(),
@@ -425,10 +472,10 @@ impl PartitionConsumer {
     }
 }
 
-fn in_order(entry: EntryId, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
+fn in_order(first: Position, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
     let last = messages.len().saturating_sub(1);
     let received = move |(index, payload)| ReceivedMessage {
-        at: Position { entry, index },
+        at: Position { index, ..first },
         ends_entry: index as usize == last,
         payload,
     };

@@ -203,6 +203,9 @@ section! {
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
         /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
         level: i32 = 3, key(Count(1, 19));
+        /// Whether several cloud processes store this sink, each in a directory of its own. A process then skips the
+        /// events that another one has stored, so a restored directory does not catch up by itself. See docs/sinks.md.
+        separate_dirs: bool = false, key(Flag);
         /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
         /// Completed files are uploaded there and then deleted locally. See docs/sinks.md.
         bucket: Option<String> = None,

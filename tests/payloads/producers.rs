@@ -26,7 +26,10 @@ fn wait_stored(cloud: &mut Cloud, events: u64) {
 }
 
 fn stored(cloud: &Cloud) -> Vec<Value> {
-    cloud.stored("telemetry").into_iter().map(|(_, line)| line).collect()
+    let mut lines: Vec<Value> = cloud.stored("telemetry").into_iter().map(|(_, line)| line).collect();
+    // Only files have this field.
+    lines.iter_mut().for_each(|line| assert!(line.as_object_mut().unwrap().remove("position").is_some()));
+    lines
 }
 
 #[test]

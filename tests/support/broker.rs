@@ -177,6 +177,11 @@ impl Broker {
         self.admin_token.is_some().then(|| self.dir.path().join(ADMIN_TOKEN_FILE))
     }
 
+    /// Returns the directory that a backup of the broker copies.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
     pub fn cluster(&self) -> &str {
         &self.name
     }

@@ -88,7 +88,7 @@ fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -> ReceivedM
         seq % 37,
         "simulated reading of a machine on the shop floor ".repeat(4)
     );
-    let at = Position { entry: EntryId { ledger: 1, entry }, index };
+    let at = Position::new(EntryId { ledger: 1, entry }, index, 0);
     ReceivedMessage { at, ends_entry: index + 1 == of, payload: Payload { metadata, data: data.into_bytes().into() } }
 }
 
@@ -217,6 +217,18 @@ fn what_came_from_no_gateway_is_told_by_its_place_as_long_as_the_topic_is_the_sa
 }
 
 #[test]
+fn entry_of_a_replaced_topic_is_not_acknowledged_in_the_new_one() {
+    let bench = Bench::new();
+    let mut store = bench.open();
+    store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message("", 1, 9, 0, 1)])).unwrap();
+    let (acks, stored) = watch::channel(None);
+    let first = chunk(&Arc::new(acks), vec![message("", 2, 3, 0, 1)]);
+    store.handle_chunk(MessageChunk { topic_replaced: true, ..first }).unwrap();
+    store.commit().unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 3 }));
+}
+
+#[test]
 fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stream() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
@@ -322,7 +334,7 @@ fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_mo
     let acks = Arc::new(watch::channel(None).0);
     let rows = Arc::new(AtomicU64::new(0));
     // The store had continued past the gap before the subscription was rewound.
-    let through = Position { entry: EntryId { ledger: 1, entry: 9 }, index: 0 };
+    let through = Position::new(EntryId { ledger: 1, entry: 9 }, 0, 0);
     let account = Checkpoint { through: [(0, through)].into(), ..Checkpoint::default() };
     let mut store = bench.open_table(Table { rows: rows.clone(), ..Table::default() }, account);
     store.handle_chunk(chunk(&acks, vec![message("", 1, 5, 0, 1)])).unwrap();

@@ -28,7 +28,7 @@ pub struct TopicCopy<'a> {
     pub from: Option<EntryId>,
     /// Whether retention may have removed entries from the source that an earlier run has copied.
     pub expires: bool,
-    pub subscriptions: Vec<Subscription>,
+    pub subscriptions: &'a mut [Subscription],
 }
 
 /// The source's entries, as they are written to the target.
@@ -64,7 +64,7 @@ impl TopicCopy<'_> {
         if originals.next.is_some() {
             return Err(MigrateError::Incomplete { topic: self.topic.to_owned() });
         }
-        for subscription in &self.subscriptions {
+        for subscription in &*self.subscriptions {
             self.subscribe(subscription).await?;
         }
         Ok(Copied { unreadable: originals.unreadable, ..copied })

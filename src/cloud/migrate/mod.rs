@@ -4,7 +4,7 @@
 //! a message ID: assignments are numbered by their place in the rollout log, and packs number their own messages.
 //! Message IDs persist in only two places:
 //! - Subscriptions. Each is moved to the copy of its last handled entry.
-//! - The sinks' checkpoints. Their positions are removed at the end, so the cloud never compares IDs of two brokers.
+//! - The sinks' checkpoints. Their positions are moved to the same copies at the end.
 
 mod copy;
 mod rules;
@@ -17,8 +17,9 @@ use tokio_util::sync::CancellationToken;
 pub use self::copy::Copied;
 use self::copy::TopicCopy;
 use self::rules::Subscription;
-use super::checkpoint::Checkpoint;
-use super::control::wire::{Cluster, EntryId, TopicError, newest, unacknowledged};
+use super::checkpoint::{Checkpoint, Position, fingerprint};
+use super::control::wire::{Cluster, EntryId, TopicError, entry_at, newest, unacknowledged};
+use super::gap_reader::contains;
 use super::sinks::{self, LaneLock, LaneSink, OpenOutcome, SinkError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
@@ -74,7 +75,7 @@ struct Endpoint {
     admin: Admin,
 }
 
-/// The last stored entry of each partition and subscription.
+/// The last stored entry of each partition and subscription. Copying a partition replaces them by their copies.
 #[derive(Debug, Default)]
 pub struct StoredPositions(BTreeMap<String, BTreeMap<String, Option<EntryId>>>);
 
@@ -121,8 +122,10 @@ impl Migration {
         self.for_each_checkpoint(|sink, lane, _, checkpoint| {
             let topic = names::lane_topic(&self.config.pulsar.tenant, &lane.name);
             for index in 0..lane.partitions {
-                let of_partition = positions.0.entry(names::partition(&topic, index)).or_default();
-                of_partition.insert(self.config.subscription(sink), checkpoint.through.get(&index).map(|at| at.entry));
+                let partition = names::partition(&topic, index);
+                let stored = self.position_in(&self.source, &partition, checkpoint.through.get(&index))?;
+                let of_partition = positions.0.entry(partition).or_default();
+                of_partition.insert(self.config.subscription(sink), stored.map(|at| at.entry));
             }
             Ok(())
         })?;
@@ -133,11 +136,11 @@ impl Migration {
     pub fn copy(
         &self,
         topic: &str,
-        stored: &StoredPositions,
+        positions: &mut StoredPositions,
         progress: &mut dyn FnMut(Copied),
     ) -> Result<Copied, MigrateError> {
         let (source, target) = (&self.source.cluster, &self.target.cluster);
-        let mut stored = stored.0.get(topic).cloned().unwrap_or_default();
+        let mut stored = positions.0.get(topic).cloned().unwrap_or_default();
         for name in self.source.subscriptions(topic)? {
             stored.entry(name).or_default();
         }
@@ -148,23 +151,48 @@ impl Migration {
         }
         let from = subscriptions.iter().map(|each| each.unacknowledged).min().filter(|_| self.is_queue(topic));
         let expires = topic == names::reports_topic(&self.config.pulsar.tenant);
-        let copy = TopicCopy { source, target, topic, from, expires, subscriptions };
-        self.runtime.block_on(Box::pin(copy.run(progress)))
+        let copy = TopicCopy { source, target, topic, from, expires, subscriptions: &mut subscriptions };
+        let copied = self.runtime.block_on(Box::pin(copy.run(progress)))?;
+        positions.0.insert(topic.to_owned(), subscriptions.into_iter().map(|s| (s.name, s.acknowledge)).collect());
+        Ok(copied)
     }
 
-    /// Removes the source's positions from the checkpoints of all sinks. The audit in them stays.
-    pub fn clear_stored_positions(&self) -> Result<(), MigrateError> {
-        self.for_each_checkpoint(|_, _, writer, mut checkpoint| {
-            if !std::mem::take(&mut checkpoint.through).is_empty() && writer.commit(&checkpoint)?.is_none() {
+    /// Writes the positions of the copies to the checkpoints of all sinks. The audit in them stays.
+    pub fn move_stored_positions(&self, copies: &StoredPositions) -> Result<(), MigrateError> {
+        self.for_each_checkpoint(|sink, lane, writer, mut checkpoint| {
+            let before = std::mem::take(&mut checkpoint.through);
+            for index in 0..lane.partitions {
+                let topic = names::partition(&names::lane_topic(&self.config.pulsar.tenant, &lane.name), index);
+                // An interrupted run may have moved the position already.
+                let mut moved = self.position_in(&self.target, &topic, before.get(&index))?;
+                let copy = copies.0.get(&topic).and_then(|of| *of.get(&self.config.subscription(sink))?);
+                if let (None, Some(copy)) = (moved, copy) {
+                    let entry = self.runtime.block_on(entry_at(&self.target.cluster, &topic, copy))?;
+                    moved = entry.map(|entry| Position::new(copy, u32::MAX, fingerprint(&entry)));
+                }
+                checkpoint.through.extend(moved.map(|at| (index, at)));
+            }
+            if checkpoint.through != before && writer.commit(&checkpoint)?.is_none() {
                 writer.finish_commit()?;
             }
             Ok(())
         })
     }
 
+    /// Returns `at` if it is a position in the topic of this `broker`.
+    fn position_in(
+        &self,
+        broker: &Endpoint,
+        topic: &str,
+        at: Option<&Position>,
+    ) -> Result<Option<Position>, TopicError> {
+        let Some(&at) = at else { return Ok(None) };
+        Ok(self.runtime.block_on(contains(&broker.cluster, topic, at))?.then_some(at))
+    }
+
     fn for_each_checkpoint(
         &self,
-        mut visit: impl FnMut(&Sink, &cloud::Lane, &mut dyn LaneSink, Checkpoint) -> Result<(), SinkError>,
+        mut visit: impl FnMut(&Sink, &cloud::Lane, &mut dyn LaneSink, Checkpoint) -> Result<(), MigrateError>,
     ) -> Result<(), MigrateError> {
         let (clock, never) = (Clock::system(), CancellationToken::new());
         for sink in &self.config.sinks {

@@ -69,7 +69,6 @@ impl Subscription {
         if is_chunk && original >= self.unacknowledged {
             self.stored = None;
         }
-        // Only an exact match counts, because a checkpoint can be from an earlier topic of the same name.
         if original < self.unacknowledged || Some(original) == self.stored {
             self.acknowledge = Some(copy);
         }

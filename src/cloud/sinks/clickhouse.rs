@@ -1,7 +1,7 @@
 //! Stores events in a ClickHouse table through the HTTP interface.
 //!
 //! ClickHouse has no transactions, so a commit inserts the rows first and the checkpoint second. After a crash in
-//! between, the events are redelivered and inserted twice. Duplicate rows have the same Pulsar position, which is part
+//! between, the events are redelivered and inserted twice. Duplicate rows have the same `place`, which is part
 //! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
 //! carries a deduplication token, so an insert that a proxy repeats counts once.
 //!
@@ -69,8 +69,8 @@ pub enum ClickHouseError {
     #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
     #[error(
-        "ClickHouse at {url}: another process has written this lane's events to table {table}; resuming from that \
-         process's checkpoint"
+        "ClickHouse at {url}: another process has written this lane's events to table {table}, or the table was \
+         restored; resuming from the checkpoint in it"
     )]
     Overtaken { url: String, table: String },
     #[error(
@@ -202,11 +202,12 @@ impl Table {
     ///
     /// This can happen when Pulsar moves the subscription to another process while this one is idle.
     fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
+        if self.newest()? == Some(self.number) { Ok(()) } else { Err(self.overtaken()) }
+    }
+
+    fn overtaken(&self) -> ClickHouseError {
         let ClickHouseSink { url, table, .. } = &self.server.config;
-        match self.newest()? == Some(self.number) {
-            true => Ok(()),
-            false => Err(ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }),
-        }
+        ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
     }
 
     fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
@@ -254,10 +255,10 @@ impl Table {
         #[derive(Deserialize)]
         struct Key<'l> {
             lane: &'l str,
-            place: &'l str,
+            place: String,
         }
         let line = String::from_utf8_lossy(line);
-        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: "" });
+        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: String::new() });
         let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
         let query =
             format!("insert into {}_rejected settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
@@ -305,10 +306,12 @@ impl LaneSink for Table {
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
         let before = self.lines.len();
         let (partition, at) = event.at;
-        let place = format!("{{\"place\":\"{partition}:{}:{}:{}\",", at.entry.ledger, at.entry.entry, at.index);
-        self.lines.extend_from_slice(place.as_bytes());
-        // Drop the line's opening brace: a line is always a non-empty JSON object.
-        self.lines.extend_from_slice(event.line.get(1..).unwrap_or_default());
+        // A gateway sends an event again if a restored broker has lost it, so its position does not identify it.
+        let place = match event.place.stream {
+            Some(stream) => format!("{stream}:{}", event.place.seq),
+            None => at.name(partition),
+        };
+        event.write_line_with(("place", &place), &mut self.lines);
         self.ends.push(self.lines.len());
         Ok((self.lines.len() - before) as u64)
     }
@@ -321,8 +324,10 @@ impl LaneSink for Table {
     ///
     /// Before this process can commit again, it must reopen the lane and its consumers from that checkpoint.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
-        if self.newest()? == Some(self.reported) {
-            return Ok(None);
+        match self.newest()? {
+            Some(newest) if newest == self.reported => return Ok(None),
+            Some(newest) if newest < self.reported => return Err(self.overtaken().into()),
+            _ => {}
         }
         let (number, checkpoint) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
         self.reported = number;
@@ -362,8 +367,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
+    use crate::checkpoint::Position;
     use crate::control::documents::EntryId;
-    use crate::lane_writer::Position;
     use crate::ndjson::{Attributes, EventOrigin};
 
     #[test]
@@ -389,7 +394,7 @@ mod tests {
             let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {
-                at: (0, Position { entry: EntryId { ledger: 1, entry: 1 }, index: 0 }),
+                at: (0, Position::new(EntryId { ledger: 1, entry: 1 }, 0, 0)),
                 place: EventOrigin { lane: "lane", stream: None, seq: 0 },
                 attributes: &Attributes::default(),
                 payload: &payload,

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::files::{FilesError, LaneFiles, failed, read_state};
-use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, state};
+use super::files::{FilesError, LaneFiles, failed};
+use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, recovery, state};
 use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
@@ -20,7 +20,6 @@ const BUFFER_BYTES: usize = 128 << 10;
 struct FileSink {
     files: LaneFiles,
     buffer: Vec<u8>,
-    snapshot: Vec<u8>,
 }
 
 /// Exclusive lock on a lane's directory. Clones share the lock.
@@ -55,20 +54,13 @@ impl LaneLock {
 /// Opens the output directory of `lane` and loads the checkpoint from which to resume writing.
 pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let dir = &config.dir.join(lane);
-    let path = dir.join(state::FILE);
-    let restore = |snapshot: Option<Vec<u8>>| {
-        let checkpoint = snapshot.map_or_else(|| Ok(Checkpoint::default()), |snapshot| Checkpoint::restore(&snapshot));
-        let wrong = |e| format!("cannot be loaded ({e}), so run the Tidegate version that wrote it if possible");
-        checkpoint.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
-    };
     files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
     if !lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
-        let (_, kept) = read_state(dir)?;
-        return Ok(OpenOutcome::OwnedByOther(restore(kept)?));
+        let theirs = recovery::read_state(&dir.join(state::FILE))?.unwrap_or_default();
+        return Ok(OpenOutcome::OwnedByOther(theirs.1));
     }
-    let (files, snapshot) = LaneFiles::open(config, lane, clock)?;
-    let buffer = Vec::with_capacity(2 * BUFFER_BYTES);
-    Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer, snapshot: Vec::new() }), restore(snapshot)?))
+    let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
+    Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer: Vec::with_capacity(2 * BUFFER_BYTES) }), checkpoint))
 }
 
 impl FileSink {
@@ -89,7 +81,12 @@ impl LaneSink for FileSink {
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
-        self.buffer.extend_from_slice(event.line);
+        let (partition, at) = event.at;
+        match event.place.stream {
+            Some(_) => self.buffer.extend_from_slice(event.line),
+            // Nothing else identifies such an event if the state is lost.
+            None => event.write_line_with(("position", &at.name(partition)), &mut self.buffer),
+        }
         if self.buffer.len() >= BUFFER_BYTES {
             self.write()?;
         }
@@ -104,11 +101,15 @@ impl LaneSink for FileSink {
         self.files.rotate_at()
     }
 
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+        self.files.ensure_unchanged()?;
+        Ok(None)
+    }
+
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         self.write()?;
-        self.snapshot.clear();
-        checkpoint.save(&mut self.snapshot);
-        let done = self.files.commit(&self.snapshot)?;
+        self.files.ensure_unchanged()?;
+        let done = self.files.commit(checkpoint)?;
         Ok(Some(CommitStats { bytes: done.bytes, files: done.rotated.into(), ..CommitStats::default() }))
     }
 }

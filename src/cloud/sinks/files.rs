@@ -1,18 +1,21 @@
 //! Writes events to compressed NDJSON files, with one directory per lane.
 //!
 //! A file is a sequence of zstd frames, which `zstdcat` reads as one stream. Its name ends in `.partial` until it is
-//! complete. A commit ends the frame, syncs the file, and then replaces the state file, which records the committed
-//! length. Bytes beyond that length were never acknowledged to Pulsar and will be redelivered, so they are truncated at
-//! the next start.
+//! complete. A commit writes the new state to a temporary file, ends the frame, syncs the file, and then renames the
+//! state. So a crash leaves no complete frame without its state, and an incomplete frame was never acknowledged to
+//! Pulsar. [`recovery`] handles everything else that a start can find.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 
+use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, StateError};
+use crate::checkpoint::Checkpoint;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -20,8 +23,6 @@ use tidegate_config::cloud::FilesSink;
 
 /// Suffix of a file that is still being written.
 pub const PARTIAL: &str = ".partial";
-/// Suffix added to a file whose content could not be validated during recovery.
-const DAMAGED: &str = ".damaged";
 /// Extension of a completed file.
 pub const EXTENSION: &str = ".ndjson.zst";
 
@@ -34,11 +35,12 @@ pub enum FilesError {
     #[error("file sink error: {action} {}: {source}; nothing is lost because Pulsar keeps the events until a retry \
          succeeds", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    /// The state file exists but is damaged or has an unsupported format.
     #[error(
-        "cannot load {}: {reason}; restore it from a backup, or remove it (some events may then be stored twice)", path.display()
+        "cannot load {}: {reason}; run the version that wrote it, or remove it to rebuild it from the files", path.display()
     )]
-    State { path: PathBuf, reason: String },
+    State { path: PathBuf, reason: StateError },
+    #[error("files in {} were restored, removed or damaged while in use; checking them again", dir.display())]
+    Changed { dir: PathBuf },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct LaneFiles {
     config: FilesSink,
     clock: Clock,
     state: FileSinkState,
+    /// Inode and modification time of the state file, as this process left it.
+    state_stamp: Option<(u64, i64, i64)>,
     open: Option<OpenFile>,
     encoder: Encoder<'static>,
     in_frame: bool,
@@ -66,92 +70,51 @@ struct OpenFile {
     path: PathBuf,
     /// File length in bytes, including uncommitted data.
     length: u64,
+    /// CRC-32 of those bytes.
+    crc: crc32fast::Hasher,
     rotate_at: Instant,
 }
 
+impl OpenFile {
+    fn add(&mut self, bytes: &[u8]) {
+        self.length += bytes.len() as u64;
+        self.crc.update(bytes);
+    }
+}
+
 impl LaneFiles {
-    /// Opens the lane's directory under `config.dir` and discards any data written after the last commit.
-    ///
-    /// Also returns the snapshot of that commit, or `None` if nothing has been committed.
-    pub fn open(config: &FilesSink, lane: &str, clock: &Clock) -> Result<(Self, Option<Vec<u8>>), FilesError> {
+    /// Opens the lane's directory under `config.dir`. Also returns the checkpoint that matches the files in it.
+    pub fn open(config: &FilesSink, lane: &str, clock: &Clock) -> Result<(Self, Checkpoint), FilesError> {
         let dir = config.dir.join(lane);
         files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
-        let (state, snapshot) = read_state(&dir)?;
-        let (has_state, state) = (state.is_some(), state.unwrap_or_default());
+        let (state, checkpoint) = recovery::recover(&dir)?;
         let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
-        let (config, clock) = (config.clone(), clock.clone());
+        let (config, clock, state_stamp) = (config.clone(), clock.clone(), state_stamp(&dir));
         let out = Vec::with_capacity(OUT_BYTES);
-        let mut lane = Self { dir, config, clock, state, open: None, encoder, in_frame: false, out };
-        lane.recover(has_state)?;
-        if !has_state {
-            // Once a state file exists, any partial file that it does not name is known to be uncommitted.
-            lane.write_state(&[])?;
-        }
-        Ok((lane, snapshot))
+        let mut lane = Self { dir, config, clock, state, state_stamp, open: None, encoder, in_frame: false, out };
+        lane.open = lane.state.current.as_ref().map(|current| lane.reopen(current)).transpose()?;
+        Ok((lane, checkpoint))
     }
 
-    fn recover(&mut self, has_state: bool) -> Result<(), FilesError> {
-        let mut highest = 0;
-        let listing = fs::read_dir(&self.dir).map_err(failed("cannot list", &self.dir))?;
-        let current = self.state.current.as_ref().map(|c| format!("{}{PARTIAL}", c.name));
-        for entry in listing {
-            let entry = entry.map_err(failed("cannot list", &self.dir))?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            highest = highest.max(number_of(&name).unwrap_or(0));
-            let Some(complete) = name.strip_suffix(PARTIAL).filter(|_| Some(&name) != current.as_ref()) else {
-                continue;
-            };
-            if !has_state {
-                // Without the state file, the acknowledged length is unknown. Keep the file, because Pulsar will not
-                // redeliver that part.
-                let aside = self.dir.join(format!("{complete}{DAMAGED}"));
-                tracing::warn!(file = %aside.display(), "the sink's state file is missing, so an unfinished output file is being set aside as damaged; \
-                     its events might be stored twice");
-                fs::rename(entry.path(), &aside).map_err(failed("cannot rename", &entry.path()))?;
-            } else {
-                tracing::info!(file = %entry.path().display(), "removing an unfinished output file whose events were never committed");
-                fs::remove_file(entry.path()).map_err(failed("cannot remove", &entry.path()))?;
-            }
-        }
-        self.state.next = self.state.next.max(highest + 1);
-        match self.state.current.clone() {
-            Some(current) => self.reopen(current),
-            None => Ok(()),
-        }
-    }
-
-    /// Reopens the partial file and truncates it to its committed length.
-    fn reopen(&mut self, current: CurrentFile) -> Result<(), FilesError> {
+    fn reopen(&self, current: &CurrentFile) -> Result<OpenFile, FilesError> {
         let path = self.partial(&current.name);
-        let file = match OpenOptions::new().append(true).open(&path) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                // The process stopped after renaming the completed file but before updating the state file. If a bucket
-                // is configured, the file may already have been uploaded and deleted.
-                if self.config.bucket.is_none() && !self.dir.join(&current.name).exists() {
-                    tracing::error!(file = %path.display(), bytes = current.committed,
-                        "a sink output file is missing; its events were already acknowledged, so Pulsar will not \
-                         redeliver them");
-                }
-                self.state.current = None;
-                return Ok(());
-            }
-            Err(e) => return Err(failed("cannot open", &path)(e)),
-        };
-        let length = file.metadata().map_err(failed("cannot read the size of", &path))?.len();
-        if length < current.committed {
-            tracing::error!(file = %path.display(), length, committed = current.committed,
-                "a sink output file was truncated and has lost events; setting it aside as damaged");
-            let aside = self.dir.join(format!("{}{DAMAGED}", current.name));
-            fs::rename(&path, &aside).map_err(failed("cannot rename", &path))?;
-            self.state.current = None;
-            return Ok(());
-        }
-        file.set_len(current.committed).map_err(failed("cannot truncate", &path))?;
+        let file = OpenOptions::new().append(true).open(&path).map_err(failed("cannot open", &path))?;
         let age = u64::try_from(self.clock.unix_ms().saturating_sub(current.opened_ms)).unwrap_or(0);
-        let left = self.config.rotate_after.saturating_sub(Duration::from_millis(age));
-        self.open = Some(OpenFile { file, path, length: current.committed, rotate_at: Instant::now() + left });
-        Ok(())
+        let rotate_at = Instant::now() + self.config.rotate_after.saturating_sub(Duration::from_millis(age));
+        let crc = crc32fast::Hasher::new_with_initial(current.crc);
+        Ok(OpenFile { file, path, length: current.committed, crc, rotate_at })
+    }
+
+    /// Fails if somebody has replaced the state or the open file, as restoring a backup does.
+    pub fn ensure_unchanged(&self) -> Result<(), FilesError> {
+        let is_ours = |open: &OpenFile| {
+            let both = fs::metadata(&open.path).ok().zip(open.file.metadata().ok());
+            both.is_some_and(|(named, ours)| named.ino() == ours.ino() && named.len() == open.length)
+        };
+        match state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours) {
+            true => Ok(()),
+            false => Err(FilesError::Changed { dir: self.dir.clone() }),
+        }
     }
 
     /// Appends complete lines. They become durable with the next [`LaneFiles::commit`].
@@ -175,20 +138,28 @@ impl LaneFiles {
         Ok(())
     }
 
-    /// Syncs the written data to disk and saves the serialized checkpoint `snapshot` with it. Rotates the output file
-    /// if it has reached its size or age limit.
-    pub fn commit(&mut self, snapshot: &[u8]) -> Result<FileCommit, FilesError> {
-        self.end_frame()?;
+    /// Syncs the written data to disk and saves `checkpoint` with it. Rotates the output file if it has reached its size
+    /// or age limit.
+    pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<FileCommit, FilesError> {
+        let frame_end = self.end_frame()?;
         let mut done = FileCommit::default();
-        if let (Some(open), Some(current)) = (&self.open, &mut self.state.current) {
-            open.file.sync_data().map_err(failed("cannot sync", &open.path))?;
-            done.bytes = open.length - current.committed;
-            current.committed = open.length;
+        let committed = self.state.current.as_ref().map_or(0, |current| current.committed);
+        if let (Some(open), Some(current)) = (&mut self.open, &mut self.state.current) {
+            open.add(&frame_end);
+            (current.committed, current.crc) = (open.length, open.crc.clone().finalize());
+            done.bytes = open.length - committed;
         }
-        self.write_state(snapshot)?;
+        let path = self.dir.join(state::FILE);
+        files::stage(&path, &state::encode(&self.state, checkpoint)).map_err(failed("cannot replace", &path))?;
+        if let Some(OpenFile { file, path, .. }) = &mut self.open {
+            file.write_all(&frame_end).map_err(failed("cannot write", path))?;
+            // After a failed sync, the frame may be readable although it never reaches the disk.
+            file.sync_data().inspect_err(|_| _ = file.set_len(committed)).map_err(failed("cannot sync", path))?;
+        }
+        files::install(&path).map_err(failed("cannot replace", &path))?;
+        self.state_stamp = state_stamp(&self.dir);
         if self.open.as_ref().is_some_and(|o| o.length >= self.config.rotate_bytes || Instant::now() >= o.rotate_at) {
-            self.complete_file()?;
-            self.write_state(snapshot)?;
+            self.complete_file(checkpoint)?;
             done.rotated = true;
         }
         Ok(done)
@@ -208,40 +179,44 @@ impl LaneFiles {
         let file = file.map_err(failed("cannot create", &path))?;
         files::sync_dir(&self.dir).map_err(failed("cannot sync directory", &self.dir))?;
         self.state.next += 1;
-        self.state.current = Some(CurrentFile { name, committed: 0, opened_ms: now });
+        self.state.current = Some(CurrentFile { name, committed: 0, crc: 0, opened_ms: now });
         let rotate_at = Instant::now() + self.config.rotate_after;
-        self.open = Some(OpenFile { file, path, length: 0, rotate_at });
+        self.open = Some(OpenFile { file, path, length: 0, crc: crc32fast::Hasher::new(), rotate_at });
         Ok(())
     }
 
-    fn complete_file(&mut self) -> Result<(), FilesError> {
+    fn complete_file(&mut self, checkpoint: &Checkpoint) -> Result<(), FilesError> {
         let (Some(open), Some(current)) = (self.open.take(), self.state.current.take()) else { return Ok(()) };
+        // Completed files are not checked again.
+        if !recovery::is_intact(&open.path, &current)? {
+            return Err(FilesError::Changed { dir: self.dir.clone() });
+        }
+        // The base state comes first, because a completed file may be moved away at once.
+        recovery::write_state(&self.dir, state::BASE_FILE, &self.state, checkpoint)?;
         fs::rename(&open.path, self.dir.join(&current.name)).map_err(failed("cannot rename", &open.path))?;
         files::sync_dir(&self.dir).map_err(failed("cannot sync directory", &self.dir))
     }
 
-    fn end_frame(&mut self) -> Result<(), FilesError> {
+    /// Returns the bytes that complete the frame, without writing them.
+    fn end_frame(&mut self) -> Result<Vec<u8>, FilesError> {
+        let mut end = Vec::new();
         while self.in_frame {
             let mut output = OutBuffer::around_pos(&mut self.out, 0);
             let left =
                 self.encoder.finish(&mut output, false).map_err(failed("cannot compress events for", &self.dir))?;
-            self.write_output()?;
+            end.append(&mut self.out);
             self.in_frame = left > 0;
         }
-        Ok(())
+        Ok(end)
     }
 
     fn write_output(&mut self) -> Result<(), FilesError> {
         if let Some(open) = &mut self.open {
             open.file.write_all(&self.out).map_err(failed("cannot write", &open.path))?;
-            open.length += self.out.len() as u64;
+            open.add(&self.out);
         }
         self.out.clear();
         Ok(())
-    }
-
-    fn write_state(&self, snapshot: &[u8]) -> Result<(), FilesError> {
-        state::write(&self.dir, &self.state, snapshot).map_err(failed("cannot replace", &self.dir.join(state::FILE)))
     }
 
     fn partial(&self, name: &str) -> PathBuf {
@@ -266,17 +241,8 @@ pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Reads the state file in `dir` and the serialized checkpoint stored in it. Either is `None` if it has not been
-/// written yet.
-pub(super) fn read_state(dir: &Path) -> Result<(Option<FileSinkState>, Option<Vec<u8>>), FilesError> {
-    let path = dir.join(state::FILE);
-    match state::read(dir) {
-        // An empty snapshot is the initial state that `LaneFiles::open` writes, with no commit since.
-        Ok(Some((state, snapshot))) => Ok((Some(state), Some(snapshot).filter(|s| !s.is_empty()))),
-        Ok(None) => Ok((None, None)),
-        Err(StateError::Io(source)) => Err(FilesError::Io { action: "cannot read", path, source }),
-        Err(e @ StateError::Damaged(_)) => Err(FilesError::State { path, reason: e.to_string() }),
-    }
+fn state_stamp(dir: &Path) -> Option<(u64, i64, i64)> {
+    fs::metadata(dir.join(state::FILE)).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
 }
 
 fn encoder(level: i32) -> io::Result<Encoder<'static>> {
@@ -284,11 +250,6 @@ fn encoder(level: i32) -> io::Result<Encoder<'static>> {
     // Frame checksums let readers detect a corrupted file.
     encoder.set_parameter(CParameter::ChecksumFlag(true))?;
     Ok(encoder)
-}
-
-/// Extracts the file number from a name such as `2026-11-23T06-00-00Z-000001.ndjson.zst`, with or without a suffix.
-fn number_of(name: &str) -> Option<u64> {
-    name.split_once(EXTENSION)?.0.rsplit('-').next()?.parse().ok()
 }
 
 pub(super) fn failed<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> FilesError + 'a {

@@ -9,6 +9,7 @@ mod file_sink;
 pub mod files;
 mod http;
 pub mod postgres;
+mod recovery;
 pub mod state;
 
 use std::time::{Duration, Instant};
@@ -22,9 +23,8 @@ use self::clickhouse::ClickHouseError;
 pub use self::file_sink::{LaneLock, open as open_files};
 use self::files::FilesError;
 use self::postgres::PostgresError;
-use super::checkpoint::Checkpoint;
-use super::lane_writer::Position;
-use super::ndjson::{Attributes, EventOrigin};
+use super::checkpoint::{Checkpoint, Position};
+use super::ndjson::{self, Attributes, EventOrigin};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
 
@@ -40,6 +40,19 @@ pub struct Event<'a> {
     pub payload: &'a Payload,
     /// The event as a newline-terminated NDJSON line, if the sink needs lines.
     pub line: &'a [u8],
+}
+
+impl Event<'_> {
+    /// Appends the event's line with one more field at its start.
+    fn write_line_with(&self, (name, value): (&str, &str), out: &mut Vec<u8>) {
+        out.push(b'{');
+        ndjson::string(out, name);
+        out.push(b':');
+        ndjson::string(out, value);
+        out.push(b',');
+        // Drop the line's opening brace: a line is always a non-empty JSON object.
+        out.extend_from_slice(self.line.get(1..).unwrap_or_default());
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,9 +88,14 @@ pub enum SinkError {
 }
 
 impl SinkError {
-    /// Returns whether the write failed only because another process has taken over writing to the sink.
+    /// Returns whether the write failed only because another process has taken over the sink, or has restored it.
     pub fn is_overtaken(&self) -> bool {
-        matches!(self, Self::ClickHouse(ClickHouseError::Overtaken { .. }))
+        matches!(
+            self,
+            Self::Files(FilesError::Changed { .. })
+                | Self::Postgres(PostgresError::Changed { .. })
+                | Self::ClickHouse(ClickHouseError::Overtaken { .. })
+        )
     }
 }
 
@@ -109,7 +127,7 @@ pub trait LaneSink {
         None
     }
 
-    /// Checks that an idle sink is still reachable.
+    /// Checks that an idle sink is still reachable, and was not restored from a backup.
     ///
     /// If another process has written to the sink in the meantime, returns its checkpoint for display.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {

@@ -1,21 +1,21 @@
-//! Reads and writes the state file of a lane in the file sink.
+//! Encodes the state of a lane in the file sink. [pure]
 //!
-//! The state names the file being written and its committed length, and includes the lane writer's checkpoint. Every
-//! commit replaces the whole file.
+//! The state names the file being written and its committed bytes, and includes the lane writer's checkpoint. Every
+//! commit replaces the whole state file.
 //!
 //! ```text
 //! "TGSTATE1" · crc32 u32 · header length u32 · header (JSON) · snapshot (the rest)
 //! ```
 //! All numbers are little-endian. `crc32` (IEEE) covers all bytes after it.
 
-use std::io;
-use std::path::Path;
-
 use serde::{Deserialize, Serialize};
 
-use tidegate_common::sys::files;
+use crate::checkpoint::Checkpoint;
 
+/// Name of the file with the state of the last commit.
 pub const FILE: &str = "state";
+/// Name of the file with the state that covers only completed files. It applies if the open file is damaged.
+pub const BASE_FILE: &str = "state.base";
 
 const MAGIC: &[u8; 8] = b"TGSTATE1";
 const HEAD: usize = MAGIC.len() + 8;
@@ -37,61 +37,45 @@ pub struct CurrentFile {
     pub name: String,
     /// Committed length in bytes, always at a zstd frame boundary.
     pub committed: u64,
+    /// CRC-32 of the committed bytes.
+    pub crc: u32,
     /// Creation time, in milliseconds since the Unix epoch.
     pub opened_ms: i64,
 }
 
-#[derive(Debug, thiserror::Error)]
+impl FileSinkState {
+    /// Returns a key that is higher for a later state.
+    pub fn progress(&self) -> (u64, u64) {
+        (self.next, self.current.as_ref().map_or(u64::MAX, |current| current.committed))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    #[error("the sink's state file cannot be read: {0}")]
-    Io(#[from] io::Error),
-    #[error("the sink's state file is damaged: {0}")]
-    Damaged(&'static str),
+    #[error("the sink's state file is damaged")]
+    Damaged,
+    #[error("the sink's state file is from another version of Tidegate")]
+    OtherVersion,
 }
 
-/// Reads the state file in `dir` and returns its header and the serialized checkpoint. Returns `Ok(None)` if there is
-/// no state file.
-pub fn read(dir: &Path) -> Result<Option<(FileSinkState, Vec<u8>)>, StateError> {
-    let mut bytes = match std::fs::read(dir.join(FILE)) {
-        Ok(bytes) => bytes,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e.into()),
-    };
-    let (state, snapshot) = decode(&bytes).map_err(StateError::Damaged)?;
-    bytes.drain(..snapshot);
-    Ok(Some((state, bytes)))
-}
-
-fn decode(bytes: &[u8]) -> Result<(FileSinkState, usize), &'static str> {
-    let word = |at: usize| {
-        let raw: [u8; 4] = bytes.get(at..at + 4)?.try_into().ok()?;
-        Some(u32::from_le_bytes(raw))
-    };
-    if !bytes.starts_with(MAGIC) {
-        return Err("unknown file signature or format version");
+pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
+    let word = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
+    let (crc, length) = word(MAGIC.len()).zip(word(MAGIC.len() + 4)).ok_or(StateError::Damaged)?;
+    if !bytes.starts_with(MAGIC) || crc32fast::hash(&bytes[MAGIC.len() + 4..]) != crc {
+        return Err(StateError::Damaged);
     }
-    let (crc, length) = word(MAGIC.len()).zip(word(MAGIC.len() + 4)).ok_or("the file is truncated")?;
-    if crc32fast::hash(&bytes[MAGIC.len() + 4..]) != crc {
-        return Err("checksum mismatch");
-    }
-    let snapshot = HEAD.saturating_add(length as usize);
-    let header = bytes.get(HEAD..snapshot).ok_or("the header length exceeds the file size")?;
-    let state = serde_json::from_slice(header).map_err(|_| "the header is not valid")?;
-    Ok((state, snapshot))
+    let (header, snapshot) = bytes[HEAD..].split_at_checked(length as usize).ok_or(StateError::Damaged)?;
+    serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)
 }
 
-/// Atomically and durably replaces the state file in `dir`.
-pub fn write(dir: &Path, state: &FileSinkState, snapshot: &[u8]) -> io::Result<()> {
-    let header = serde_json::to_vec(state)?;
-    let mut bytes = Vec::with_capacity(HEAD + header.len() + snapshot.len());
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&[0; 4]);
-    bytes.extend_from_slice(&u32::try_from(header.len()).unwrap_or(u32::MAX).to_le_bytes());
-    bytes.extend_from_slice(&header);
-    bytes.extend_from_slice(snapshot);
+pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
+    // Serializing these numbers and strings cannot fail.
+    let header = serde_json::to_vec(state).unwrap_or_default();
+    let mut bytes = [MAGIC, &[0; 4][..], &(header.len() as u32).to_le_bytes(), &header].concat();
+    checkpoint.save(&mut bytes);
     let crc = crc32fast::hash(&bytes[MAGIC.len() + 4..]);
     bytes[MAGIC.len()..MAGIC.len() + 4].copy_from_slice(&crc.to_le_bytes());
-    files::replace(&dir.join(FILE), &bytes)
+    bytes
 }
 
 #[cfg(test)]
@@ -100,20 +84,16 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_and_every_damage_is_seen() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(read(dir.path()).unwrap().is_none());
-        let current = CurrentFile { name: "x".into(), committed: 7, opened_ms: -1 };
+        let current = CurrentFile { name: "x".into(), committed: 7, crc: 9, opened_ms: -1 };
         let state = FileSinkState { next: 3, current: Some(current) };
-        write(dir.path(), &state, b"snapshot").unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some((state, b"snapshot".to_vec())));
-        let good = std::fs::read(dir.path().join(FILE)).unwrap();
+        let checkpoint = Checkpoint { without_stream: 5, ..Checkpoint::default() };
+        let good = encode(&state, &checkpoint);
+        assert_eq!(decode(&good), Ok((state, checkpoint)));
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 4;
-            std::fs::write(dir.path().join(FILE), &bad).unwrap();
-            assert!(matches!(read(dir.path()), Err(StateError::Damaged(_))), "byte {at}");
-            std::fs::write(dir.path().join(FILE), &good[..at]).unwrap();
-            assert!(matches!(read(dir.path()), Err(StateError::Damaged(_))), "cut at {at}");
+            assert_eq!(decode(&bad), Err(StateError::Damaged), "byte {at}");
+            assert_eq!(decode(&good[..at]), Err(StateError::Damaged), "cut at {at}");
         }
     }
 }

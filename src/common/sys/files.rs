@@ -92,16 +92,30 @@ fn create_with_mode(dir: &Path, mode: u32) -> io::Result<()> {
 ///
 /// Writes a temporary file, syncs it, renames it and syncs the directory.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    stage(path, bytes)?;
+    install(path)
+}
+
+/// Returns the path of the temporary file that replaces `path`.
+pub fn staged(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
-    let temporary = path.with_file_name(name);
+    path.with_file_name(name)
+}
+
+/// Performs the first half of [`replace`]: writes and syncs the temporary file.
+pub fn stage(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = staged(path);
     // The directory's owner may have put a link there.
     let no_link = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).custom_flags(no_link).open(&temporary)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&temporary, path)?;
+    file.sync_all()
+}
+
+/// Performs the second half of [`replace`]: renames the temporary file and syncs the directory.
+pub fn install(path: &Path) -> io::Result<()> {
+    fs::rename(staged(path), path)?;
     sync_dir(&parent_of(path))
 }
 

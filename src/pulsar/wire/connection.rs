@@ -167,6 +167,8 @@ pub struct Connection {
     credentials: Credentials,
     /// Whether the broker has sent an auth challenge that still needs a response.
     is_challenged: bool,
+    /// Whether the broker serves this connection's Failover consumer. It may say so before it confirms the subscription.
+    pub is_active_consumer: bool,
     keep_alive: KeepAlive,
     last_request: u64,
 }
@@ -303,6 +305,7 @@ impl Connection {
             message_max: MESSAGE_MAX_DEFAULT,
             credentials,
             is_challenged: false,
+            is_active_consumer: false,
             keep_alive: KeepAlive::new(now()),
             last_request: 0,
         }
@@ -434,7 +437,14 @@ impl Connection {
                     self.keep_alive.pong(now());
                 }
                 Event::Frame(Frame::Command(command)) if command.auth_challenge.is_some() => self.is_challenged = true,
-                Event::Frame(frame) => return Ok(frame),
+                Event::Frame(frame) => {
+                    if let Frame::Command(command) = &frame
+                        && let Some(change) = &command.active_consumer_change
+                    {
+                        self.is_active_consumer = change.is_active();
+                    }
+                    return Ok(frame);
+                }
             }
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use pulsar::message::proto::{BaseCommand, CommandSubscribe, MessageIdData};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::permits::Permits;
 use super::reader::{CONSUMER, EntryId, acknowledgment, start_subscription};
@@ -44,6 +44,8 @@ pub struct Consumer {
     permits: Permits,
     /// Request ID reserved for closing the consumer.
     closing: u64,
+    /// Whether the broker serves this consumer, of all those of a Failover subscription.
+    pub is_active: watch::Receiver<bool>,
 }
 
 /// Performs the I/O of a [`Consumer`], and keeps the connection alive while the consumer is busy.
@@ -53,6 +55,7 @@ pub struct ConsumerDriver {
     entries: mpsc::UnboundedSender<BufferedEntry>,
     memory: Arc<Semaphore>,
     commands: mpsc::Receiver<BaseCommand>,
+    is_active: watch::Sender<bool>,
 }
 
 impl Consumer {
@@ -75,8 +78,10 @@ impl Consumer {
         let (entries, waiting) = mpsc::unbounded_channel();
         let (commands, ordered) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let memory = Arc::new(Semaphore::new(WAITING_KIB_MAX));
-        let driver = ConsumerDriver { connection, topic: topic.to_owned(), entries, memory, commands: ordered };
-        (Self { waiting, commands, permits: Permits::new(permits), closing }, driver)
+        let (sender, is_active) = watch::channel(false);
+        let topic = topic.to_owned();
+        let driver = ConsumerDriver { connection, topic, entries, memory, commands: ordered, is_active: sender };
+        (Self { waiting, commands, permits: Permits::new(permits), closing, is_active }, driver)
     }
 
     /// Returns the next entry, or `None` if the connection has closed. Cancel safe.
@@ -132,6 +137,9 @@ impl ConsumerDriver {
     /// Drives the connection until it ends. Returns `Ok` if the consumer was closed or dropped.
     pub async fn run(mut self) -> Result<(), TopicError> {
         loop {
+            if *self.is_active.borrow() != self.connection.is_active_consumer {
+                self.is_active.send_replace(self.connection.is_active_consumer);
+            }
             let frame = tokio::select! {
                 order = self.commands.recv() => {
                     let Some(order) = order else { return Ok(()) };

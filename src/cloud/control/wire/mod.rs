@@ -23,5 +23,5 @@ pub use pipelined_writer::PipelinedWriter;
 pub use read_back::{READ_BACK_MAX, ReadBackWriter};
 pub use reader::{Entry, EntryId, Start, TopicEvent, UNNAMED, failover, fetch, tail, unacknowledged};
 pub use topic::{Cluster, RawEntry, TopicError};
-pub use topic_range::{TopicRange, newest, read_all};
+pub use topic_range::{TopicRange, entry_at, newest, read_all};
 pub use writer::{WriteError, Writer};

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use super::reader::{Entry, EntryId, EntryReader, SILENT_MAX, Start, entry};
 use super::topic::{Cluster, RawEntry, TopicError};
+use tidegate_pulsar::wire::Payload;
 
 /// Number of messages that the broker may send ahead (Pulsar flow permits).
 ///
@@ -18,6 +19,12 @@ const PERMITS: u32 = 1000;
 /// Returns [`UNNAMED`](super::UNNAMED) if the broker cannot report the position.
 pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
     Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
+}
+
+/// Returns the entry with the ID `position`, or `None` if the topic has no such entry or it is unreadable.
+pub async fn entry_at(cluster: &Cluster, topic: &str, position: EntryId) -> Result<Option<Payload>, TopicError> {
+    let mut range = TopicRange::of(EntryReader::open(cluster, topic, Start::At(position), 1).await?).await?;
+    Ok(range.next().await?.filter(|(found, _)| *found == position).and_then(|(_, payload)| payload.ok()))
 }
 
 /// Calls `take` for each message currently in `topic`, stopping early if it returns `Break`. Prefetches up to `permits`

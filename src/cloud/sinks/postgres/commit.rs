@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use futures_util::SinkExt;
-use futures_util::future::{try_join, try_join3};
+use futures_util::future::try_join3;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, CopyInSink, Error, Statement};
@@ -28,40 +28,48 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Stores `batch` and the checkpoint in one transaction.
-    pub async fn run(&self, client: &Client, batch: &Batch, checkpoint: &CheckpointRows) -> Result<CommitStats, Error> {
+    /// Stores `batch` and the checkpoint in one transaction. Returns `None` and commits nothing if the checkpoint in the
+    /// database is not the previous one, because the tables were restored.
+    pub async fn run(
+        &self,
+        client: &Client,
+        batch: &Batch,
+        checkpoint: &CheckpointRows,
+        previous: Option<&[u8]>,
+    ) -> Result<Option<CommitStats>, Error> {
         let mut done = CommitStats { bytes: batch.bytes(), ..CommitStats::default() };
         if batch.len() > 0 {
-            match self.commit_pipelined(client, batch.part(0..batch.len()), checkpoint).await? {
-                Ok(()) => return Ok(done),
+            // Two round trips instead of eight, for the usual case that the table accepts every row. The client sends
+            // requests in the order in which they are first polled, and after a failed statement the server executes and
+            // commits nothing.
+            let (begin, copy) = (client.batch_execute(BEGIN), client.copy_in(&self.statements.store));
+            let ((), is_unchanged, copy) = try_join3(begin, self.has_head(client, previous), copy).await?;
+            if !is_unchanged {
+                return Ok(None);
+            }
+            let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
+            copy.send(batch.part(0..batch.len())).await?;
+            let (store, commit) = (self.store_checkpoint(client, checkpoint), client.batch_execute("commit"));
+            match try_join3(copy.finish(), store, commit).await {
+                Ok(_) => return Ok(Some(done)),
                 Err(e) if is_row_error(&e) => client.batch_execute("rollback").await?,
                 Err(e) => return Err(e),
             }
         }
         client.batch_execute(BEGIN).await?;
+        if !self.has_head(client, previous).await? {
+            return Ok(None);
+        }
         self.store(client, batch, &mut done).await?;
         self.store_checkpoint(client, checkpoint).await?;
         client.batch_execute("commit").await?;
-        Ok(done)
+        Ok(Some(done))
     }
 
-    /// Commits in two round trips instead of seven, for the usual case that the table accepts every row.
-    ///
-    /// This relies on pipelining: the client sends requests in the order in which they are first polled, and after a
-    /// failed statement the server executes and commits nothing. The outer error is a failure before any row was sent,
-    /// so no row can have caused it.
-    async fn commit_pipelined(
-        &self,
-        client: &Client,
-        rows: Bytes,
-        checkpoint: &CheckpointRows,
-    ) -> Result<Result<(), Error>, Error> {
-        let ((), copy) = try_join(client.batch_execute(BEGIN), client.copy_in(&self.statements.store)).await?;
-        let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
-        copy.send(rows).await?;
-        Ok(try_join3(copy.finish(), self.store_checkpoint(client, checkpoint), client.batch_execute("commit"))
-            .await
-            .map(|_| ()))
+    /// Returns whether the checkpoint in the database has this head.
+    pub async fn has_head(&self, client: &Client, head: Option<&[u8]>) -> Result<bool, Error> {
+        let row = client.query_opt(&self.statements.head, &[&self.subscription, &self.lane]).await?;
+        Ok(row.as_ref().map(|row| row.try_get::<_, &[u8]>(0)).transpose()? == head)
     }
 
     /// Inserts all rows of `batch`. If PostgreSQL rejects a row, bisects the batch to isolate that row.
@@ -152,6 +160,10 @@ pub struct CheckpointRows {
 }
 
 impl CheckpointRows {
+    pub fn head(&self) -> Option<Vec<u8>> {
+        self.states.first().cloned()
+    }
+
     pub fn of(checkpoint: &Checkpoint) -> Self {
         let mut head = Vec::new();
         checkpoint.save_head(&mut head);

@@ -52,6 +52,8 @@ pub enum PostgresError {
          or delete this lane's rows from that table to reset the checkpoint"
     )]
     Checkpoint { url: String, table: String, source: SnapshotError },
+    #[error("PostgreSQL at {url}: table {table}_streams was restored or changed; resuming from the checkpoint in it")]
+    Changed { url: String, table: String },
 }
 
 /// Returns the remedy to show with a database error, chosen by its SQLSTATE.
@@ -64,9 +66,8 @@ fn remedy(error: &SessionError) -> &'static str {
         Some("42501") => "make the user the owner of the database, or grant the missing privileges",
         Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
         Some("42703") => "undo the schema change, or rename the column incarnation of an earlier version to run",
-        Some("42P01" | "42P10" | "23502") => {
-            "the table differs from the one that Tidegate created, so undo the schema change"
-        }
+        Some("42P10") => "give the table a primary key that includes node, run, lane and seq",
+        Some("42P01" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
         _ => GENERAL,
     }
 }
@@ -79,7 +80,9 @@ fn failed(config: &PostgresSink, action: &'static str) -> impl FnOnce(SessionErr
 struct Table {
     /// The database connection. It is `None` while a background commit is using it, and after a failure.
     session: Option<DbSession>,
-    committing: Option<RunningQuery<CommitStats>>,
+    committing: Option<RunningQuery<Option<CommitStats>>>,
+    /// Head of the checkpoint that the database has once the running commit ends.
+    head: Option<Vec<u8>>,
     commit: Arc<Committer>,
     config: PostgresSink,
     rows: Rows,
@@ -88,6 +91,10 @@ struct Table {
 impl Table {
     fn session(&mut self) -> Result<DbSession, PostgresError> {
         self.session.take().ok_or(SessionError::Closed).map_err(failed(&self.config, "cannot use the connection"))
+    }
+
+    fn changed(&self) -> SinkError {
+        PostgresError::Changed { url: self.config.url.clone(), table: self.config.table.clone() }.into()
     }
 }
 
@@ -133,6 +140,7 @@ pub fn open(
     };
     let read = session.wait(async |client| schema::load_checkpoint(client, &table, subscription, lane).await);
     let kept = read.map_err(failed("cannot read the checkpoint"))?;
+    let head = kept.as_ref().map(|(head, _)| head.clone());
     let checkpoint = kept.map_or(Ok(Checkpoint::default()), |(head, streams)| Checkpoint::from_parts(head, &streams));
     let checkpoint = checkpoint.map_err(|source| PostgresError::Checkpoint { url, table: table.clone(), source })?;
     if !is_ours {
@@ -142,7 +150,7 @@ pub fn open(
     let statements = statements.map_err(failed("cannot prepare the statements"))?;
     let commit = Committer { statements, table, subscription: subscription.to_owned(), lane: lane.to_owned() };
     let (commit, config) = (Arc::new(commit), config.clone());
-    let sink = Table { session: Some(session), committing: None, commit, config, rows: Rows::default() };
+    let sink = Table { session: Some(session), committing: None, head, commit, config, rows: Rows::default() };
     Ok(OpenOutcome::Owned(Box::new(sink), checkpoint))
 }
 
@@ -163,12 +171,13 @@ impl LaneSink for Table {
         self.rows.len() >= self.config.batch as usize
     }
 
-    /// Pings the database. If the connection is lost, so is the advisory lock, and another process can take over
-    /// writing.
+    /// If the connection is lost, so is the advisory lock, and another process can take over writing.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         let mut session = self.session()?;
-        let ping = session.wait(async |client| client.batch_execute("").await);
-        ping.map_err(failed(&self.config, "cannot ping the server"))?;
+        let read = session.wait(async |client| self.commit.has_head(client, self.head.as_deref()).await);
+        if !read.map_err(failed(&self.config, "cannot read the checkpoint"))? {
+            return Err(self.changed());
+        }
         self.session = Some(session);
         Ok(None)
     }
@@ -176,9 +185,10 @@ impl LaneSink for Table {
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         let (session, commit) = (self.session()?, self.commit.clone());
         let (batch, checkpoint) = (self.rows.take(), CheckpointRows::of(checkpoint));
-        let committing =
-            session.spawn(move |client| async move { commit.run(client, &batch, &checkpoint).await }.boxed());
-        self.committing = Some(committing);
+        let previous = std::mem::replace(&mut self.head, checkpoint.head());
+        self.committing = Some(session.spawn(move |client| {
+            async move { commit.run(client, &batch, &checkpoint, previous.as_deref()).await }.boxed()
+        }));
         Ok(None)
     }
 
@@ -197,6 +207,7 @@ impl LaneSink for Table {
     fn finish_commit(&mut self) -> Result<CommitStats, SinkError> {
         let Some(committing) = self.committing.take() else { return Ok(CommitStats::default()) };
         let (session, done) = committing.wait().map_err(failed(&self.config, "cannot store events"))?;
+        let done = done.ok_or_else(|| self.changed())?;
         self.session = Some(session);
         Ok(done)
     }

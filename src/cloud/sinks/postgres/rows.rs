@@ -75,8 +75,8 @@ impl Rows {
 
     /// Writes the primary key columns, which are unique per event and stable across redeliveries.
     ///
-    /// The key is the stream and sequence number. Events without them use their Pulsar position plus the publish time,
-    /// because positions repeat in other clusters.
+    /// The key is the stream and sequence number. Events without them use their Pulsar position plus the publish time
+    /// and the fingerprint, because positions repeat in other clusters and after a restore.
     fn key(&mut self, event: &Event<'_>) {
         let place = event.place;
         if let Some(stream) = place.stream.filter(|stream| stream.len() <= STREAM_BYTES_MAX) {
@@ -86,7 +86,7 @@ impl Rows {
         let (partition, at) = event.at;
         self.text(Some(""));
         let published = event.payload.metadata.publish_time;
-        self.text(Some(&format!("{published}:{partition}:{}:{}", at.entry.ledger, at.entry.entry)));
+        self.text(Some(&format!("{published}:{}", at.name(partition))));
         self.text(Some(place.lane));
         self.text(Some(&at.index.to_string()));
     }
@@ -168,8 +168,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
+    use crate::checkpoint::Position;
     use crate::control::documents::EntryId;
-    use crate::lane_writer::Position;
     use crate::ndjson::{Attributes, EventOrigin};
 
     fn row(properties: &[(&str, &str)], data: &[u8]) -> Vec<Option<String>> {
@@ -179,7 +179,7 @@ mod tests {
         let attributes = Attributes::of(&payload);
         let (stream, seq) = attributes.position().unzip();
         let place = EventOrigin { lane: "telemetry", stream, seq: seq.unwrap_or(0) };
-        let at = (3, Position { entry: EntryId { ledger: 7, entry: 8 }, index: 9 });
+        let at = (3, Position::new(EntryId { ledger: 7, entry: 8 }, 9, 55));
         let mut rows = Rows::default();
         let event = Event { at, place, attributes: &attributes, payload: &payload, line: b"" };
         let (first, second) = (rows.add(&event), rows.add(&event));
@@ -235,11 +235,11 @@ mod tests {
         let data = r#""21 °C\n""#;
         assert_eq!(
             columns,
-            texts(["", "1700000000000:3:7:8", "telemetry", "9", "-", "-", time, "-", "-", data, "-", more])
+            texts(["", "1700000000000:3:7:8:9:55", "telemetry", "9", "-", "-", time, "-", "-", data, "-", more])
         );
         assert_eq!(row(&[("content-type", "x/y")], b"\x00\xff")[9..11], texts(["-", "\\x00ff"]));
         let long = format!("{}.b.c", "a".repeat(STREAM_BYTES_MAX));
-        assert_eq!(row(&[("tg_stream", &long), ("tg_seq", "1")], b"")[..2], texts(["", "1700000000000:3:7:8"]));
+        assert_eq!(row(&[("tg_stream", &long), ("tg_seq", "1")], b"")[..2], texts(["", "1700000000000:3:7:8:9:55"]));
     }
 
     proptest! {

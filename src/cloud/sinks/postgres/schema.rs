@@ -90,6 +90,8 @@ pub struct Statements {
     pub reject: Statement,
     /// Upserts the checkpoint rows in the `_streams` table.
     pub checkpoint: Statement,
+    /// Reads the head of the checkpoint.
+    pub head: Statement,
 }
 
 pub const CLEAR_STAGING: &str = "delete from tidegate_arrived";
@@ -105,15 +107,15 @@ impl Statements {
             .await?;
         let store = format!("copy \"{table}\" ({columns}) from stdin");
         let copy = format!("copy {STAGING} ({columns}) from stdin");
+        let key = unique_key(client, table).await?;
         let take_over = format!(
-            "insert into \"{table}\" ({columns}) select {columns} from {STAGING} \
-             on conflict (node, run, lane, seq) do nothing"
+            "insert into \"{table}\" ({columns}) select {columns} from {STAGING} on conflict ({key}) do nothing"
         );
         // The caller sanitizes the text columns, so no event content can make this insert fail.
         let reject = format!(
             "insert into \"{table}_rejected\" ({columns}, reason) \
              values ($1, $2, $3, $4::text::bigint, $5, $6, $7::text::timestamptz, $8, $9, $10, $11::text::bytea, $12, $13) \
-             on conflict (node, run, lane, seq) do nothing"
+             on conflict do nothing"
         );
         let account = format!(
             "insert into \"{table}_streams\" \
@@ -126,7 +128,10 @@ impl Statements {
                duplicates_removed = excluded.duplicates_removed, order_violations = excluded.order_violations, \
                last_at = excluded.last_at, state = excluded.state"
         );
+        let head =
+            format!("select state from \"{table}_streams\" where subscription = $1 and lane = $2 and stream = ''");
         Ok(Self {
+            head: client.prepare(&head).await?,
             store: client.prepare(&store).await?,
             copy: client.prepare(&copy).await?,
             merge: client.prepare(&take_over).await?,
@@ -134,6 +139,19 @@ impl Statements {
             checkpoint: client.prepare(&account).await?,
         })
     }
+}
+
+/// Returns the columns of the key that identifies an event in `table`. The key of a partitioned table also has the
+/// columns by which it is partitioned.
+///
+/// `on conflict` needs this key, or it would silently drop rows that violate another unique constraint.
+async fn unique_key(client: &Client, table: &str) -> Result<String, Error> {
+    let query = "select string_agg(quote_ident(attname), ', ') from pg_index join pg_attribute on attrelid = indrelid \
+         and attnum = any ((indkey::int2[])[:indnkeyatts - 1]) \
+         where indrelid = to_regclass(quote_ident($1)) and indisunique and indpred is null and indexprs is null \
+         group by indexrelid having array_agg(attname::text) @> '{node, run, lane, seq}' order by count(*) limit 1";
+    let found = client.query_opt(query, &[&table]).await?;
+    found.map_or_else(|| Ok("node, run, lane, seq".to_owned()), |row| row.try_get(0))
 }
 
 /// Acquires the advisory lock that makes this session the only writer of the lane. Waits for up to `lock_timeout`.
