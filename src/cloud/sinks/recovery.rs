@@ -57,10 +57,13 @@ pub fn recover(dir: &Path) -> Result<State, FilesError> {
     // The number of the first file that the checkpoint does not cover completely.
     let mut expected = recovery.state.next.max(1) - u64::from(recovery.state.current.is_some());
     let next = found.iter().map(|file| file.number.saturating_add(1)).fold(next.max(1), u64::max);
+    // Two files with one number are from before and after a restore. The numbers then say nothing about gaps.
+    let is_mixed = found.windows(2).any(|pair| pair[0].number == pair[1].number);
     found.retain(|file| file.is_partial || file.number >= expected);
     for file in &found {
-        let is_whole = recovery.scan(file, file.number == expected)?;
-        expected += u64::from(is_whole && file.number == expected);
+        let is_contiguous = file.number == expected && !is_mixed;
+        let is_whole = recovery.scan(file, is_contiguous)?;
+        expected += u64::from(is_whole && is_contiguous);
     }
     let Recovery { mut state, checkpoint, is_crash } = recovery;
     if !is_crash || state.current.is_none() {
@@ -145,7 +148,8 @@ impl Recovery {
         let unreadable = failed("cannot read", &file.path);
         let mut reader = BufReader::new(File::open(&file.path).map_err(&unreadable)?);
         let metadata = reader.get_ref().metadata().map_err(&unreadable)?;
-        let arrival = EventArrival { partition: u32::MAX, at_ms: metadata.mtime() * 1000, is_redelivery: true };
+        let is_redelivery = current.is_none() && file.number < self.state.next;
+        let arrival = EventArrival { partition: u32::MAX, at_ms: metadata.mtime().saturating_mul(1000), is_redelivery };
         let (mut intact, mut events, mut is_torn) = (covered, 0, true);
         reader.seek(SeekFrom::Start(covered)).map_err(&unreadable)?;
         while intact < metadata.len() {

@@ -165,6 +165,23 @@ fn backup_laid_over_the_directory_stores_each_event_once() {
 }
 
 #[test]
+fn files_from_before_a_restore_leave_no_gap_in_the_audit() {
+    let mut lane = LaneFixture::new();
+    lane.complete(2);
+    let first = lane.backup();
+    lane.complete(4);
+    let second = lane.backup();
+    fs::remove_file(lane.newest()).unwrap();
+    lane.lay_over(&first);
+    lane.hand.fetch_add(1000, Ordering::Relaxed);
+    lane.complete(8);
+    lane.complete(10);
+    lane.lay_over(&second);
+    lane.store(10);
+    assert_eq!(lane.counted(), 10);
+}
+
+#[test]
 fn file_without_a_commit_is_removed() {
     let lane = LaneFixture::new();
     let (mut files, mut checkpoint) = lane.open();
