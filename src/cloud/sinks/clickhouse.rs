@@ -1,7 +1,7 @@
 //! Stores events in a ClickHouse table through the HTTP interface.
 //!
 //! ClickHouse has no transactions, so a commit inserts the rows first and the checkpoint second. After a crash in
-//! between, the events are redelivered and inserted twice. Duplicate rows have the same Pulsar position, which is part
+//! between, the events are redelivered and inserted twice. Duplicate rows have the same `place`, which is part
 //! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
 //! carries a deduplication token, so an insert that a proxy repeats counts once.
 //!
@@ -44,7 +44,7 @@ const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_field
 /// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
 /// of insert tokens that the server remembers.
 const TABLES: [&str; 3] = [
-    "create table if not exists {} (node LowCardinality(String), incarnation LowCardinality(String), lane LowCardinality(String), \
+    "create table if not exists {} (node LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
        seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
        id String, source String, data String, data_base64 String, datacontenttype LowCardinality(String), dataschema String, \
        extensions String, properties String, place String, received_at DateTime64(3, 'UTC') default now64(3)) \
@@ -69,8 +69,8 @@ pub enum ClickHouseError {
     #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
     #[error(
-        "ClickHouse at {url}: another process has written this lane's events to table {table}; resuming from that \
-         process's checkpoint"
+        "ClickHouse at {url}: another process has written this lane's events to table {table}, or the table was \
+         restored; resuming from the checkpoint in it"
     )]
     Overtaken { url: String, table: String },
     #[error(
@@ -160,6 +160,9 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     for table in TABLES {
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
+    // Inserts skip unknown fields, so they would not notice.
+    let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
+    server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
     let (number, checkpoint) = load_checkpoint(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
     let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };
@@ -199,11 +202,12 @@ impl Table {
     ///
     /// This can happen when Pulsar moves the subscription to another process while this one is idle.
     fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
+        if self.newest()? == Some(self.number) { Ok(()) } else { Err(self.overtaken()) }
+    }
+
+    fn overtaken(&self) -> ClickHouseError {
         let ClickHouseSink { url, table, .. } = &self.server.config;
-        match self.newest()? == Some(self.number) {
-            true => Ok(()),
-            false => Err(ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }),
-        }
+        ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
     }
 
     fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
@@ -251,10 +255,10 @@ impl Table {
         #[derive(Deserialize)]
         struct Key<'l> {
             lane: &'l str,
-            place: &'l str,
+            place: String,
         }
         let line = String::from_utf8_lossy(line);
-        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: "" });
+        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: String::new() });
         let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
         let query =
             format!("insert into {}_rejected settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
@@ -306,10 +310,12 @@ impl LaneSink for Table {
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
         let before = self.lines.len();
         let (partition, at) = event.at;
-        let place = format!("{{\"place\":\"{partition}:{}:{}:{}\",", at.entry.ledger, at.entry.entry, at.index);
-        self.lines.extend_from_slice(place.as_bytes());
-        // Drop the line's opening brace: a line is always a non-empty JSON object.
-        self.lines.extend_from_slice(event.line.get(1..).unwrap_or_default());
+        // A gateway sends an event again if a restored broker has lost it, so its position does not identify it.
+        let place = match event.place.stream {
+            Some(stream) => format!("{stream}:{}", event.place.seq),
+            None => at.name(partition),
+        };
+        event.write_line_with(("place", &place), &mut self.lines);
         self.ends.push(self.lines.len());
         Ok((self.lines.len() - before) as u64)
     }
@@ -322,8 +328,10 @@ impl LaneSink for Table {
     ///
     /// Before this process can commit again, it must reopen the lane and its consumers from that checkpoint.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
-        if self.newest()? == Some(self.reported) {
-            return Ok(None);
+        match self.newest()? {
+            Some(newest) if newest == self.reported => return Ok(None),
+            Some(newest) if newest < self.reported => return Err(self.overtaken().into()),
+            _ => {}
         }
         let (number, checkpoint) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
         self.reported = number;
@@ -363,8 +371,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
+    use crate::checkpoint::Position;
     use crate::control::documents::EntryId;
-    use crate::lane_writer::Position;
     use crate::ndjson::{Attributes, EventOrigin};
 
     #[test]
@@ -390,7 +398,7 @@ mod tests {
             let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {
-                at: (0, Position { entry: EntryId { ledger: 1, entry: 1 }, index: 0 }),
+                at: (0, Position::new(EntryId { ledger: 1, entry: 1 }, 0, 0)),
                 place: EventOrigin { lane: "lane", stream: None, seq: 0 },
                 attributes: &Attributes::default(),
                 payload: &payload,
