@@ -15,7 +15,7 @@ use crate::support::provision::config_for;
 
 const TENANT: &str = "forged";
 
-fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
+pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
     GatewayReport {
         node: node.to_owned(),
         incarnation: "00ff".into(),

@@ -9,6 +9,7 @@ mod numbers;
 mod openapi;
 mod orders;
 mod real;
+mod released;
 mod rollouts;
 mod site;
 mod startup;

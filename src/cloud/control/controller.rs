@@ -256,7 +256,9 @@ impl Control {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
         let SharedState { state, topics, .. } = &mut *shared;
-        let mut due = process_reports(state, watch, REJECTION_TIMEOUT.min(self.0.config.absent_after));
+        let timeout = REJECTION_TIMEOUT.min(self.0.config.absent_after);
+        // Until the reports are read, the fleet may include gateways that were removed later.
+        let mut due = if topics[REPORTS].is_read { process_reports(state, watch, timeout) } else { Vec::new() };
         let reports_current = topics[REPORTS].is_current;
         due.extend(state.decide(lead_ms, reports_current));
         if reports_current {

@@ -122,7 +122,7 @@ impl Control {
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
             ("DELETE", ["nodes", node, "key"]) => {
-                self.release(valid_node_name(node)?, by).await?;
+                self.release(valid_node_name(node)?, by, false).await?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
             _ => Err(no_handler(request)),

@@ -7,8 +7,9 @@ use tokio_util::sync::CancellationToken;
 use super::keys::Event;
 use super::operator_requests::RequestError;
 use super::wire::{OutgoingMessage, WriteError};
-use super::{AppendError, BY, Control, KEYS};
+use super::{AppendError, BY, Control, KEYS, RELEASE_MARK, REPORTS};
 use crate::rollout::NodeId;
+use tidegate_common::sys::random;
 
 /// Interval at which the leader writes the public keys of new gateways to Pulsar.
 ///
@@ -40,7 +41,8 @@ impl Control {
     async fn pin(&self) -> Result<(), WriteError> {
         let nodes = {
             let shared = self.lock();
-            if !(shared.is_leader && shared.topics[KEYS].is_read) {
+            // Until the reports are read, a key may be from before a release.
+            if !(shared.is_leader && shared.topics[KEYS].is_read && shared.topics[REPORTS].is_read) {
                 return Ok(());
             }
             shared.state.keys.to_pin()
@@ -54,8 +56,14 @@ impl Control {
     /// Removes the pinned public key of `node`, so that the gateway can register a new key.
     ///
     /// Returns once Pulsar has stored the change. It takes effect shortly afterward.
-    pub(super) async fn release(&self, node: &str, by: &str) -> Result<(), RequestError> {
-        let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes: vec![NodeId::from(node)] };
+    pub(super) async fn release(&self, node: &str, by: &str, is_removal: bool) -> Result<(), RequestError> {
+        // The mark comes first, because it has no effect without its release.
+        let mark = random::hex16();
+        let properties = vec![(RELEASE_MARK, mark.clone())];
+        let message = OutgoingMessage { key: node.to_owned(), properties, payload: "{}".into() };
+        self.0.release_marks.write(message).await.map_err(AppendError::from)?;
+        let nodes = vec![NodeId::from(node)];
+        let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes, mark, is_removal };
         self.write_key("released", by, &event).await.map_err(|e| AppendError::from(e).into())
     }
 

@@ -3,6 +3,10 @@
 //! Pins are stored in the topic `rollouts/keys`, which only cloud processes write, so all readers at the same position
 //! agree. A gateway's first pin holds until an operator releases it. This also resolves two processes pinning at the
 //! same time.
+//!
+//! A process that starts reads the retained reports again, also those from before a release. Each release therefore
+//! leaves a *mark* in the reports topic, at which the process repeats it. Times cannot give that order, because they
+//! come from the gateways' clocks. Retention removes a mark only after all earlier reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +42,10 @@ pub enum Event {
         by: String,
         /// The gateways whose pinned keys are removed, at most [`BATCH_MAX`] per message.
         nodes: Vec<NodeId>,
+        /// Random ID of this release's mark in the reports topic. A gateway cannot guess it, so it cannot forge a mark.
+        mark: String,
+        /// Whether the gateways are also removed from the fleet.
+        is_removal: bool,
     },
 }
 
@@ -62,6 +70,8 @@ pub struct Keys {
     /// Keys that were accepted on first use but are not stored in the keys topic yet.
     first: BTreeMap<NodeId, PublicKey>,
     conflicts: BTreeMap<NodeId, KeyConflict>,
+    /// The gateways and `is_removal` of each release whose mark has not been read. Only operators add entries.
+    marks: BTreeMap<String, (Vec<NodeId>, bool)>,
 }
 
 impl Keys {
@@ -82,13 +92,30 @@ impl Keys {
                     self.pinned.insert(node, key);
                 }
             }
-            Event::Released { nodes, .. } => nodes.iter().take(BATCH_MAX).for_each(|node| {
-                self.pinned.remove(node);
-                self.first.remove(node);
-                self.conflicts.remove(node);
-            }),
+            Event::Released { mut nodes, mark, is_removal, .. } => {
+                nodes.truncate(BATCH_MAX);
+                for node in &nodes {
+                    self.pinned.remove(node);
+                    self.forget_reports(node);
+                }
+                self.marks.insert(mark, (nodes, is_removal));
+            }
         }
         wrong
+    }
+
+    /// Repeats a release for the reports before its mark, and returns the gateways that it removed from the fleet.
+    ///
+    /// An unknown mark has no effect: it is forged, or its release follows in the keys topic.
+    pub fn apply_mark(&mut self, mark: &str) -> Vec<NodeId> {
+        let (nodes, is_removal) = self.marks.remove(mark).unwrap_or_default();
+        nodes.iter().for_each(|node| self.forget_reports(node));
+        if is_removal { nodes } else { Vec::new() }
+    }
+
+    fn forget_reports(&mut self, node: &NodeId) {
+        self.first.remove(node);
+        self.conflicts.remove(node);
     }
 
     /// Checks that `key` is the public key known for `node`, or trusts it on first use if none is known. The caller
@@ -146,6 +173,22 @@ mod tests {
         SecretKey::from_seed(&[n; 32]).unwrap().public().clone()
     }
 
+    fn released() -> Event {
+        let nodes = vec![NodeId::from("press-7")];
+        Event::Released { at_ms: 5, by: "anna".into(), nodes, mark: "00ff".into(), is_removal: true }
+    }
+
+    #[test]
+    fn only_the_real_mark_repeats_a_release_and_only_once() {
+        let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
+        keys.apply(released());
+        keys.check(&node, &key(1), 1).unwrap();
+        assert_eq!((keys.apply_mark("guess"), keys.of(&node)), (vec![], Some(&key(1))));
+        assert_eq!((keys.apply_mark("00ff"), keys.of(&node)), (vec![node.clone()], None));
+        keys.check(&node, &key(2), 2).unwrap();
+        assert_eq!((keys.apply_mark("00ff"), keys.of(&node)), (vec![], Some(&key(2))));
+    }
+
     #[test]
     fn the_first_key_speaks_for_a_gateway_until_it_is_released() {
         let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
@@ -161,16 +204,13 @@ mod tests {
         assert_eq!(keys.check(&node, &key(1), 4), Err(ReportRejection::KeyConflict { key: key(1).id() }));
         let seen = keys.conflict(&node).unwrap();
         assert_eq!((seen.key.id(), seen.reports, seen.last_seen_ms), (key(1).id(), 2, 4));
-        keys.apply(Event::Released { at_ms: 5, by: "anna".into(), nodes: vec![node.clone()] });
+        keys.apply(released());
         assert_eq!((keys.check(&node, &key(1), 6), keys.conflict(&node)), (Ok(()), None));
     }
 
     #[test]
     fn an_event_is_read_back() {
-        for event in [
-            Event::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), key(1))] },
-            Event::Released { at_ms: 2, by: "anna".into(), nodes: vec![NodeId::from("press-7")] },
-        ] {
+        for event in [Event::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), key(1))] }, released()] {
             let text = serde_json::to_string(&event).unwrap();
             assert_eq!(serde_json::from_str::<Event>(&text).unwrap(), event, "{text}");
         }

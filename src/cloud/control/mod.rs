@@ -80,6 +80,9 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
+/// Message property with the ID of a release's mark in the reports topic. See [`keys`].
+const RELEASE_MARK: &str = "tg_release";
+
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot use control.controller_key {}: {why}", path.display())]
@@ -111,6 +114,7 @@ struct Inner {
     log: ReadBackWriter<ApplyResult>,
     documents: ReadBackWriter<Result<(), String>>,
     keys: Writer,
+    release_marks: Writer,
     /// Publishes to each gateway's own Pulsar topics: one for its desired state and one for device commands.
     inboxes: FanoutWriter,
     /// Locks that allow one command at a time per gateway. Several gateways share each lock.
@@ -198,7 +202,9 @@ impl Control {
         let (log, log_work) = writer(names::rollouts_topic(&tenant));
         let (documents, documents_work) = writer(names::documents_topic(&tenant));
         let (keys, keys_work) = writer(names::keys_topic(&tenant));
+        let (release_marks, marks_work) = writer(names::reports_topic(&tenant));
         tasks.spawn_contained("control keys", keys_work);
+        tasks.spawn_contained("control release marks", marks_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
         let shared = SharedState { state: ControlState::new(trust), ..SharedState::default() };
@@ -216,6 +222,7 @@ impl Control {
             log: ReadBackWriter::new(log),
             documents: ReadBackWriter::new(documents),
             keys,
+            release_marks,
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
@@ -420,15 +427,18 @@ impl Control {
     fn handle_report(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[REPORTS].problem = None;
+        if let Some(mark) = entry.property(RELEASE_MARK) {
+            return shared.state.apply_release_mark(mark);
+        }
         let now = self.now_ms();
         // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
         let received_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
         if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), received_ms) {
-            // Reports from before this process started were counted when they arrived.
+            // Reports from before this process started were counted and logged when they arrived.
             if shared.topics[REPORTS].is_read {
                 self.0.metrics.dropped(dropped.code());
+                shared.log_rejected_report(entry.key.as_deref(), &dropped);
             }
-            shared.log_rejected_report(entry.key.as_deref(), &dropped);
         }
         let lost = std::mem::take(&mut shared.state.lost);
         drop(shared);

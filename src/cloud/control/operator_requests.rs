@@ -372,6 +372,9 @@ impl Control {
     /// before anything is stored.
     fn resolve_nodes(&self, request: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
         let (id, audience) = (request.id(), request.audience());
+        if !audience.is_empty() {
+            self.require_read(REPORTS, "the reports topic")?;
+        }
         self.with(|state| {
             let named: BTreeSet<NodeId> = request.nodes.iter().map(|name| NodeId::from(name.as_str())).collect();
             let never_reported = named.iter().filter(|node| state.fleet.get(node).is_none()).count();
@@ -482,7 +485,7 @@ impl Control {
         }
         let nodes = vec![NodeId::from(node)];
         // A later gateway with the same name will have a different key.
-        self.release(node, by).await?;
+        self.release(node, by, true).await?;
         self.append_as_operator(by, EventKind::Departed { nodes }).await?.map_err(rejection_error)
     }
 

@@ -113,6 +113,11 @@ impl ControlState {
         Ok(())
     }
 
+    /// Discards what a gateway reported before an operator reset its key or removed it.
+    pub fn apply_release_mark(&mut self, mark: &str) {
+        self.keys.apply_mark(mark).iter().for_each(|node| self.fleet.forget(node));
+    }
+
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
     ///
     /// The rollout log and the keys topic must be read first, because the report is checked against them.
