@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pulsar::message::proto::ProducerAccessMode;
 use serde_json::{Value, json};
 
 use super::live::{site, stream_of};
@@ -11,6 +12,8 @@ use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::gateway::Gateway;
 use crate::support::process;
+use crate::support::provision::config_for;
+use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, PipelinedWriter};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
@@ -160,4 +163,29 @@ async fn a_copy_goes_on_when_its_target_moves() {
     events.sort();
     events.dedup();
     assert_eq!(events.len(), 998);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_clock_hides_no_event_of_another_gateway() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (cloud, _gateway) = site(&broker, "clocks", dir.path(), "").await;
+    let cluster = Cluster::of(&config_for(&broker, "clocks").pulsar).unwrap();
+    broker.admin("PUT", "persistent/clocks/telemetry/mixed", "");
+    let topic = "persistent://clocks/telemetry/mixed";
+    let mut writer = PipelinedWriter::open(&cluster, topic, ProducerAccessMode::Shared).await.unwrap();
+    // Gateways with a wrong clock deliver their backlog between the events of a healthy one.
+    let now = Clock::system().unix_ms_or_zero();
+    for (published_ms, events) in [(now, 100), (now - HOUR_MS, 5400), (now, 50), (now + HOUR_MS, 5100), (now, 50)] {
+        let message = OutgoingMessage { key: "dev-1".into(), properties: Vec::new(), payload: "1".into() };
+        for _ in 0..events {
+            writer.write(published_ms, &message).await.unwrap();
+        }
+    }
+    writer.flush().await.unwrap();
+
+    let [from, to] = [now - 60_000, now + 60_000].map(|ms| Timestamp::from_unix_ms(ms.cast_signed()).to_string());
+    let count = |range: &[&str]| replay(&cloud, &[&["read", "--topic", topic], range].concat()).1.lines().count();
+    let counts = [count(&["--from", &from]), count(&["--to", &to]), count(&["--from", &from, "--to", &to])];
+    assert_eq!(counts, [200 + 5100, 200 + 5400, 200]);
 }

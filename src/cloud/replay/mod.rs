@@ -4,7 +4,8 @@
 //! request ─► plan ─► read each partition ─► unpack ─► filter ─► target: count, download or topic
 //! ```
 //! A replay reads through its own temporary subscription and acknowledges nothing. Its only effect on live consumers is
-//! broker load, which is bounded by its rate and by the number of running replays. Replays are not persisted. After a
+//! broker load: the number of running replays is limited, and so is the rate within a replay's range.
+//! Replays are not persisted. After a
 //! restart, request the replay again from its last reported position.
 
 pub mod http;
@@ -203,8 +204,8 @@ impl Replays {
                 Sink::Topic(Box::new(Copier::new(cluster.clone(), clock.clone(), topic.clone(), job.id.clone())))
             }
         };
-        let run = ReplayTask { job: job.clone(), cluster, clock, sink };
-        self.0.tasks.spawn_contained("replay", run_replay(run));
+        let run = ReplayTask { job: job.clone(), cluster, sink };
+        self.0.tasks.spawn_contained("replay", run_replay(run, clock));
         Some((job, download))
     }
 
@@ -218,8 +219,8 @@ impl Replays {
     }
 }
 
-async fn run_replay(mut run: ReplayTask) {
-    let (job, clock) = (run.job.clone(), run.clock.clone());
+async fn run_replay(mut run: ReplayTask, clock: Clock) {
+    let job = run.job.clone();
     let ended = job.stop.run_until_cancelled(run.run()).await;
     let (state, problem) = match ended {
         Some(Ok(())) => ("done", None),

@@ -1,8 +1,8 @@
 //! Runs one replay: reads each partition in order, at a limited rate, up to the end of the requested range.
 //!
-//! Publish times come from the producers' clocks, which differ, but the broker's search by time assumes that they are
-//! in order. Reading therefore starts somewhat before the requested time and continues until only later entries arrive.
-//! Each entry is then filtered by its own publish time.
+//! A time range costs a read of the whole partition, and each entry is filtered by its own publish time. Those times come
+//! from the producers' clocks, so they are in no order. The search by time of Pulsar 4.0.7 and of the embedded broker
+//! assumes an order: one gateway whose clock is behind makes it skip the entries of all others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,12 @@ use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
 use crate::chunked::ChunkJoiner;
-use crate::control::wire::{Cluster, EntryId, Start, TopicError, TopicRange};
+use crate::control::wire::{Cluster, EntryId, TopicError, TopicRange};
 use crate::ndjson::{self, Attributes};
 use crate::stream::FilterInput;
 use crate::unpack;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::names;
-
-/// Assumed maximum difference between producers' clocks. A time range is widened by this much when reading.
-const SKEW_MS: i64 = 300_000;
-
-/// Number of consecutive entries past the end of the time range after which a replay stops.
-///
-/// A smaller number could be reached by a single gateway whose clock is ahead.
-const LATE_MAX: u32 = 5000;
 
 /// Number of events after which a replay flushes its output and saves its resume position. It also does so every
 /// [`FLUSH_INTERVAL`].
@@ -57,7 +48,6 @@ pub enum ReplayError {
 pub struct ReplayTask {
     pub job: Arc<ReplayJob>,
     pub cluster: Cluster,
-    pub clock: Clock,
     pub sink: Sink,
 }
 
@@ -141,33 +131,20 @@ impl ReplayTask {
             RangeBound::Position(entry_id) => at.last.max(Some(entry_id)),
             _ => at.last,
         };
-        let start = match (after, plan.from) {
-            (Some(entry_id), _) => Start::At(entry_id),
-            (None, RangeBound::Time(from)) => {
-                let ago = self.clock.unix_ms().saturating_sub(from).saturating_add(SKEW_MS).max(0);
-                Start::Ago(ago.unsigned_abs().div_ceil(1000))
-            }
-            (None, _) => Start::First,
-        };
-        let mut part = TopicRange::open(&self.cluster, topic, start).await.map_err(ReplayError::Source)?;
+        let mut part = TopicRange::open(&self.cluster, topic, after.into()).await.map_err(ReplayError::Source)?;
         if !std::mem::replace(&mut at.is_open, true) {
             at.end = part.end;
         }
         job.update_progress(|progress| progress.problem = None);
         let mut pace = RateLimiter::new(plan.rate);
-        let (mut flushed_at, mut since, mut late) = (Instant::now(), 0, 0);
+        let (mut flushed_at, mut since) = (Instant::now(), 0);
         while at.last < at.end
             && let Some((entry_id, entry)) = part.next().await.map_err(ReplayError::Source)?
         {
             if Some(entry_id) <= after {
                 continue;
             }
-            let is_past_end = match plan.to {
-                RangeBound::Position(end) => entry_id > end,
-                RangeBound::Time(to) => entry.as_ref().is_ok_and(|entry| is_past(to, published_ms(entry), &mut late)),
-                RangeBound::Open => false,
-            };
-            if is_past_end {
+            if matches!(plan.to, RangeBound::Position(end) if entry_id > end) {
                 break;
             }
             // A copy keeps the chunks, because the whole message is too large for a topic.
@@ -263,11 +240,6 @@ fn encode_and_match(line: &mut Vec<u8>, plan: &ReplayPlan, message: &Payload) ->
     })
 }
 
-fn is_past(to: i64, published_ms: i64, late: &mut u32) -> bool {
-    *late = if published_ms >= to.saturating_add(SKEW_MS) { *late + 1 } else { 0 };
-    *late > LATE_MAX
-}
-
 fn published_ms(entry: &Payload) -> i64 {
     i64::try_from(entry.metadata.publish_time).unwrap_or(i64::MAX)
 }
@@ -306,17 +278,6 @@ mod tests {
             encode_and_match(&mut Vec::new(), &order.plan("t", &["telemetry"]).unwrap(), &message)
         };
         assert!(is_wanted("dev-2") && !is_wanted("dev-1"));
-    }
-
-    #[test]
-    fn a_gateway_whose_clock_is_ahead_ends_no_replay() {
-        let (to, mut late) = (1_000_000, 0);
-        let ahead = to + 3 * 3_600_000;
-        for _ in 0..3 {
-            assert!((0..LATE_MAX).all(|_| !is_past(to, ahead, &mut late)));
-            assert!(!is_past(to, to - 1, &mut late), "another one's event");
-        }
-        assert!((0..=LATE_MAX).any(|_| is_past(to, ahead, &mut late)), "the topic is not read to its end");
     }
 
     #[tokio::test(start_paused = true)]

@@ -77,8 +77,6 @@ pub enum Start {
     /// The oldest message that the topic still holds.
     First,
     At(EntryId),
-    /// Starts this many seconds in the past, as measured by the broker's clock and the messages' publish times.
-    Ago(u64),
 }
 
 impl From<Option<EntryId>> for Start {
@@ -272,7 +270,6 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
     let start = match start {
         Start::First => requests::Start::First,
         Start::At(place) => requests::Start::At(id(place)),
-        Start::Ago(seconds) => requests::Start::Ago(seconds),
     };
     let name = format!("tidegate-reader-{}", random::hex16());
     let reader = |id| requests::reader(topic, name, CONSUMER, id, start);

@@ -1,4 +1,4 @@
-//! Reads raw entries of any topic, from a position or time up to the end that the topic had when reading started.
+//! Reads raw entries of any topic, from a position up to the end that the topic had when reading started.
 //!
 //! The subscription is non-durable and leaves no state at the broker.
 
