@@ -44,6 +44,35 @@ fn a_server_and_a_standalone_move_to_pulsar_with_every_event_once() {
     standalone_moves(&pulsar);
 }
 
+/// Any cluster serves as the target here, so this test needs no real Pulsar.
+#[test]
+fn topics_that_stay_behind_are_named_and_stop_no_migration() {
+    let (site, target) = (Site::new(), Broker::start());
+    let mut cloud = site.cloud(EMBEDDED, &SINKS);
+    let admin = |method: &str, path: &str, body: &str| {
+        let url = format!("http://127.0.0.1:{}/admin/v2/persistent/{path}", site.broker_port);
+        ureq::run(ureq::http::Request::builder().method(method).uri(url).body(body).unwrap()).unwrap();
+    };
+    admin("PUT", "plant/models/split/partitions", "1");
+    admin("PUT", "plant/telemetry/old", "");
+    let unread = ["plant/models/a b", "plant/models/split-partition-0", "plant/telemetry/old", "public/default/a?b#c"];
+    for name in unread.iter().chain(&["public/default/read", "plant/models/mine"]) {
+        topic::send(&site.embedded_url(), &format!("persistent://{name}"), "", &["one", "two"]);
+    }
+    admin("PUT", "public/default/read/subscription/app", "\"latest\"");
+    admin("PUT", "plant/telemetry/old/subscription/app", "\"earliest\"");
+    admin("PUT", "plant/models/mine/subscription/my%20app%2F1", "\"earliest\"");
+    assert_eq!(cloud.terminate(PATIENCE), Some(0));
+
+    // A repeated command names them again.
+    for _ in 0..2 {
+        let out = site.migrate(&target).unwrap();
+        let named: Vec<_> = out.lines().filter_map(|line| line.strip_prefix("  persistent://")).collect();
+        assert_eq!(named, unread.map(|name| format!("{name}: 2 unread")), "{out}");
+    }
+    assert_eq!(topic::read(&target.service_url(), "persistent://plant/models/mine", 0).len(), 2);
+}
+
 fn server_moves(pulsar: &Broker) {
     let site = Site::new();
     let mut gateway = site.gateway("press-7", &site.embedded_url());

@@ -3,6 +3,7 @@
 //! The command runs the embedded broker itself, on a port that nobody else knows. So the source cannot change while it
 //! is copied, and the lock on its directory proves that the server has stopped.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,8 +32,9 @@ Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running,
   tidegate migrate --to pulsar+ssl://pulsar.example --token-file token --ca-file ca.pem
 
 The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the events
-that a sink has not stored yet. Then it prints what to change on the cloud and the gateways. Once the copy has begun,
-the embedded broker no longer starts. If the command is interrupted, run it again. See docs/migrate.md.
+that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on the cloud
+and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is interrupted, run it
+again. See docs/migrate.md.
 
 Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 75 temporary failure (run it again).";
 
@@ -72,8 +74,16 @@ fn service_url(url: &str) -> Result<Address, String> {
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     to: String,
-    /// The gateways that have an inbox. `None` until the migration is complete.
-    gateways: Option<Vec<String>>,
+    /// `None` until the copy is finished.
+    outcome: Option<Outcome>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Outcome {
+    /// The gateways that have an inbox.
+    gateways: Vec<String>,
+    /// The number of unread entries in each topic that was not copied.
+    left_behind: BTreeMap<String, u64>,
 }
 
 pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
@@ -81,21 +91,25 @@ pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
     let _service = act_as_service(&config.broker.dir)?;
     check_source(&config)?;
     let target = args.target(&config.pulsar)?;
-    let gateways = match Record::read(&config.broker.dir)? {
-        Some(Record { to, gateways: Some(gateways) }) if to == target.service => {
-            print("The migration is already complete.\n");
-            gateways
-        }
-        Some(Record { to, gateways: Some(_) }) => {
-            let dir = config.broker.dir.display();
+    let dir = config.broker.dir.display();
+    let (outcome, state) = match Record::read(&config.broker.dir)? {
+        Some(Record { to, outcome: Some(outcome) }) if to == target.service => (outcome, "already complete"),
+        Some(Record { to, outcome: Some(_) }) => {
             return Err(CliError::usage(format!("the broker in {dir} has already moved to {to}; use that cluster")));
         }
         earlier => {
             let is_resumed = earlier.is_some_and(|earlier| earlier.to == target.service);
-            with_source(&config, &target, |migration| migrate(migration, &config, &target, is_resumed))?
+            (with_source(&config, &target, |migration| migrate(migration, &config, &target, is_resumed))?, "complete")
         }
     };
-    print(&next_steps(&config, &target, &gateways));
+    if outcome.left_behind.is_empty() {
+        print(&format!("The migration is {state}.\n"));
+    } else {
+        print(&format!("The migration is {state} for Tidegate's topics. These topics were NOT copied:\n"));
+        outcome.left_behind.iter().for_each(|(topic, unread)| print(&format!("  {topic}: {unread} unread\n")));
+        print(&format!("Their messages exist only in {dir}. docs/migrate.md says how to read them.\n"));
+    }
+    print(&next_steps(&config, &target, &outcome.gateways));
     Ok(())
 }
 
@@ -164,16 +178,15 @@ fn with_source<T>(
     done
 }
 
-/// Returns the names of the gateways.
 fn migrate(
     migration: &Migration,
     config: &CloudConfig,
     target: &cloud::Pulsar,
     is_resumed: bool,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Outcome, CliError> {
     let topics = migration.source_topics()?;
-    for topic in &topics.left_out {
-        eprintln!("tidegate: warning: {topic} is not copied, because it belongs to no [[lane]]");
+    for (topic, unread) in &topics.left_behind {
+        eprintln!("tidegate: warning: {topic} will not be copied, and has unread messages ({unread})");
     }
     let stored = migration.stored_positions()?;
     if !is_resumed {
@@ -183,11 +196,15 @@ fn migrate(
     let how = ProvisionArgs { config: None, dry_run: false, grow_partitions: false, wait: 0 };
     provision::run(&how, &at_target, &mut io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
-    migration.check_target_is_provisioned()?;
+    migration.check_target_accepts(&topics.to_copy)?;
 
     let (dir, to) = (&config.broker.dir, target.service.clone());
-    Record { to: to.clone(), gateways: None }.write(dir)?;
-    print("\nThe embedded broker is now closed. If the copy is interrupted, run this command again.\n");
+    Record { to: to.clone(), outcome: None }.write(dir)?;
+    print(&format!(
+        "\nThe embedded broker is now closed. If the copy is interrupted, run this command again.\n\
+         To go back to the embedded broker instead, delete {}, and the tenant in the cluster.\n",
+        dir.join(tidegate_broker::MIGRATED_FILE).display()
+    ));
     for (index, topic) in topics.to_copy.iter().enumerate() {
         let label = format!("[{}/{}] {}", index + 1, topics.to_copy.len(), topic.trim_start_matches("persistent://"));
         let mut shown = Instant::now();
@@ -204,9 +221,10 @@ fn migrate(
     let inbox = names::inbox_topic(&config.pulsar.tenant, "");
     let gateways: Vec<String> =
         topics.to_copy.iter().filter_map(|t| Some(t.strip_prefix(&inbox)?.to_owned())).collect();
-    Record { to, gateways: Some(gateways.clone()) }.write(dir)?;
-    print("\nThe migration is complete. Every copy was read back and compared.\n");
-    Ok(gateways)
+    let outcome = Outcome { gateways, left_behind: topics.left_behind };
+    Record { to, outcome: Some(outcome.clone()) }.write(dir)?;
+    print("\nEvery copy was read back and compared.\n");
+    Ok(outcome)
 }
 
 fn describe(Copied { earlier, entries, bytes, unreadable }: Copied) -> String {

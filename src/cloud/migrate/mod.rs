@@ -11,12 +11,13 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 pub use self::copy::Copied;
 use self::copy::TopicCopy;
-use self::rules::Subscription;
+use self::rules::{Subscription, is_plain};
 use super::checkpoint::Checkpoint;
 use super::control::wire::{Cluster, EntryId, TopicError, newest, unacknowledged};
 use super::sinks::{self, LaneLock, LaneSink, OpenOutcome, SinkError};
@@ -56,8 +57,8 @@ pub enum MigrateError {
 #[derive(Debug, Default)]
 pub struct SourceTopics {
     pub to_copy: Vec<String>,
-    /// Topics of lanes that are no longer configured. The target does not have them.
-    pub left_out: Vec<String>,
+    /// The topics of any tenant that are not copied although they have unread entries, with the number of those.
+    pub left_behind: BTreeMap<String, u64>,
 }
 
 /// A migration between two brokers. Its methods block, so do not call them from async code.
@@ -93,10 +94,11 @@ impl Migration {
         Ok(())
     }
 
-    /// Fails unless the target's service URL leads to a provisioned cluster.
-    pub fn check_target_is_provisioned(&self) -> Result<(), MigrateError> {
-        for lane in &self.config.lanes {
-            let topic = names::partition(&names::lane_topic(&self.config.pulsar.tenant, &lane.name), 0);
+    /// Fails unless the target's service URL leads to a provisioned cluster that has or creates each of `topics`.
+    pub fn check_target_accepts(&self, topics: &[String]) -> Result<(), MigrateError> {
+        let tenant = &self.config.pulsar.tenant;
+        let lanes = self.config.lanes.iter().map(|lane| names::partition(&names::lane_topic(tenant, &lane.name), 0));
+        for topic in lanes.chain(topics.iter().cloned()) {
             self.runtime.block_on(newest(&self.target.cluster, &topic))?;
         }
         Ok(())
@@ -110,9 +112,14 @@ impl Migration {
             configured.extend((0..lane.partitions).map(|index| names::partition(&topic, index)));
             configured.insert(names::dead_topic(tenant, &lane.name));
         }
-        let is_copied = |topic: &String| !self.is_lane(topic) || configured.contains(topic);
-        let (to_copy, left_out) = self.source.topics(tenant)?.into_iter().partition(is_copied);
-        Ok(SourceTopics { to_copy, left_out })
+        let mut to_copy = self.source.topics(tenant)?;
+        to_copy.retain(|topic| if self.is_lane(topic) { configured.contains(topic) } else { is_plain(topic) });
+        let (copied, mut left_behind) = (BTreeSet::from_iter(&to_copy), BTreeMap::new());
+        for topic in self.source.topics_of_all_tenants()?.into_iter().filter(|topic| !copied.contains(topic)) {
+            let unread = self.source.unread_entries(&topic)?;
+            left_behind.extend((unread > 0).then_some((topic, unread)));
+        }
+        Ok(SourceTopics { to_copy, left_behind })
     }
 
     /// Reads the positions in the checkpoints of all sinks.
@@ -138,7 +145,7 @@ impl Migration {
     ) -> Result<Copied, MigrateError> {
         let (source, target) = (&self.source.cluster, &self.target.cluster);
         let mut stored = stored.0.get(topic).cloned().unwrap_or_default();
-        for name in self.source.subscriptions(topic)? {
+        for name in self.source.list(&admin_path(topic, "subscriptions"))? {
             stored.entry(name).or_default();
         }
         let mut subscriptions = Vec::new();
@@ -204,14 +211,40 @@ impl Endpoint {
     fn topics(&self, tenant: &str) -> Result<Vec<String>, AdminError> {
         let mut all = Vec::new();
         for namespace in NAMESPACES {
-            let path = format!("persistent/{}/{namespace}", encode(tenant));
-            let topics: BTreeSet<String> = self.admin.get(&path)?.unwrap_or_default();
+            let topics = self.list(&format!("persistent/{}/{namespace}", encode(tenant)))?;
             all.extend(topics.into_iter().filter(|topic| !topic.contains("/__")));
         }
         Ok(all)
     }
 
-    fn subscriptions(&self, topic: &str) -> Result<Vec<String>, AdminError> {
-        Ok(self.admin.get(&format!("{}/subscriptions", topic.replacen("://", "/", 1)))?.unwrap_or_default())
+    fn topics_of_all_tenants(&self) -> Result<Vec<String>, AdminError> {
+        let mut all = Vec::new();
+        for tenant in self.list("tenants")? {
+            for namespace in self.list(&format!("namespaces/{tenant}"))? {
+                all.extend(self.list(&format!("persistent/{namespace}"))?);
+            }
+        }
+        Ok(all)
     }
+
+    /// Returns the largest backlog of the topic's subscriptions. Without a subscription, every entry is unread.
+    fn unread_entries(&self, topic: &str) -> Result<u64, AdminError> {
+        let get = |what| self.admin.get::<Value>(&admin_path(topic, what)).map(Option::unwrap_or_default);
+        let stats = get("stats")?;
+        let subscriptions = stats["subscriptions"].as_object().into_iter().flatten();
+        match subscriptions.filter_map(|(_, subscription)| subscription["msgBacklog"].as_u64()).max() {
+            Some(backlog) => Ok(backlog),
+            None => Ok(get("internalStats")?["numberOfEntries"].as_u64().unwrap_or(0)),
+        }
+    }
+
+    fn list(&self, path: &str) -> Result<BTreeSet<String>, AdminError> {
+        Ok(self.admin.get(path)?.unwrap_or_default())
+    }
+}
+
+/// Returns the admin API's path for the resource `what` of `topic`.
+fn admin_path(topic: &str, what: &str) -> String {
+    let segments: Vec<String> = topic.replacen("://", "/", 1).split('/').map(encode).collect();
+    format!("{}/{what}", segments.join("/"))
 }

@@ -1,4 +1,4 @@
-//! Decides under which producer name an entry is copied, and which copies a subscription acknowledges. [pure]
+//! Decides which topics are copied, under which producer name, and which copies a subscription acknowledges. [pure]
 
 use std::collections::HashMap;
 
@@ -14,6 +14,16 @@ const PRODUCER: &str = "tidegate-migrate";
 ///
 /// A further gateway may send its unconfirmed events once more, and the cloud removes those duplicates.
 const PRODUCERS_MAX: usize = 1000;
+
+/// Returns whether the target can create `topic` on first use, as it can all of Tidegate's topics besides the lanes.
+///
+/// A partition needs its partitioned topic. Other characters need escapes, which brokers and their admin APIs apply
+/// in different places.
+pub fn is_plain(topic: &str) -> bool {
+    let name = topic.rsplit('/').next().unwrap_or_default();
+    let is_partition = name.rsplit_once("-partition-").is_some_and(|(_, index)| index.parse::<u32>().is_ok());
+    !is_partition && !name.starts_with('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
 
 /// Assigns producer names and sequence IDs to the entries of one topic. Every run of a migration gets the same result,
 /// so Pulsar's deduplication drops an entry that an interrupted run still had in flight.
