@@ -75,7 +75,8 @@ class Broker:
 class Tidegate(Broker):
     def start(self):
         log = self.directory / "tidegate.log"
-        environment = {"TIDEGATE_BROKER_LISTEN": f"127.0.0.1:{self.port}"}
+        # The clients send no token, as with the Pulsar that it is compared with.
+        environment = {"TIDEGATE_BROKER_LISTEN": f"127.0.0.1:{self.port}", "TIDEGATE_BROKER_ANONYMOUS_ROLE": "admin"}
         with log.open("a") as output:
             command = [options.binary.resolve(), "standalone"]
             self.process = subprocess.Popen(command, cwd=self.directory, env=environment, stdout=output, stderr=output)

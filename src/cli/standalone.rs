@@ -2,6 +2,7 @@
 //!
 //! The parts read an ordinary `edge.toml` and `cloud.toml`, so the same files can later run as separate processes.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -11,6 +12,7 @@ use super::server::Server;
 use super::{CliError, embedded, endpoint, print, print_warnings, standalone_files};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::files::{self, LockHolder};
+use tidegate_common::sys::random;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_config::cloud::Sink;
@@ -26,11 +28,15 @@ Run the other commands from the same directory:
   tidegate tail                       follows events as they arrive
   tidegate audit                      checks that no event is missing
   tidegate doctor                     finds problems and suggests fixes
+  tidegate access token admin         prints a token with which your own Pulsar client may use the broker
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
 key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/standalone.md.
 
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
+
+/// The file in the data directory that the generated `cloud.toml` names as `broker.secret_file`.
+const SECRET_FILE: &str = "broker.secret";
 
 #[derive(Args, Clone, Debug)]
 pub struct StandaloneArgs {
@@ -61,8 +67,9 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
         let look = local_url(endpoint::cloud_scheme(&cloud), server.cloud.http);
         print(&format!(
             "Post:  curl -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \
-             {post}/v1/devices/sensor-1/events\nLook:  {look}/#/devices\nData:  {}\nStop:  Ctrl-C\n",
-            data_dirs(&edge, &cloud)
+             {post}/v1/devices/sensor-1/events\nLook:  {look}/#/devices\nData:  {}\n{}Stop:  Ctrl-C\n",
+            data_dirs(&edge, &cloud),
+            token_line(&cloud, &cloud_file).unwrap_or_default()
         ));
         let tasks = [gateway.tasks().to_vec(), server.tasks()].concat();
         let (of_gateway, of_cloud) = (gateway.status_line(), server.cloud.status_line());
@@ -93,6 +100,7 @@ impl Setup {
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
         let env = Env::of_process().for_standalone_cloud();
         let (mut cloud, mut warnings) = CloudConfig::load(Some(&cloud_file), &env).map_err(config_error)?;
+        create_missing_secret(&cloud, &cloud_file)?;
         embedded::authorize(&mut cloud)?;
         if let Some(lane) = edge.lanes.iter().find(|lane| cloud.lanes.iter().all(|known| known.name != lane.name)) {
             let (lane, file) = (&lane.name, cloud_file.display());
@@ -132,8 +140,12 @@ fn given_or_created(
     mode: Mode,
     text: impl FnOnce() -> String,
 ) -> Result<PathBuf, CliError> {
-    let file = given.map_or_else(|| standalone_files::path(data_dir, mode), Path::to_owned);
-    if given.is_none() && !file.exists() {
+    if let Some(given) = given {
+        return Ok(given.to_owned());
+    }
+    let file = standalone_files::path(data_dir, mode);
+    check_owner(data_dir, rustix::process::geteuid().as_raw())?;
+    if !file.exists() {
         let written = files::create_data_dir(data_dir).and_then(|()| files::replace(&file, text().as_bytes()));
         written.map_err(|e| {
             let remedy = "start in a directory that this user may write to, or set TIDEGATE_NODE_DATA_DIR";
@@ -141,6 +153,42 @@ fn given_or_created(
         })?;
     }
     Ok(file)
+}
+
+/// Fails if `dir` or an entry in it belongs to someone other than `user` and root.
+///
+/// That user could otherwise choose the configuration, which can send any of this user's files to any server, or plant
+/// a link where this process writes.
+fn check_owner(dir: &Path, user: u32) -> Result<(), CliError> {
+    // Other errors are reported when the files are opened. The path with `.` leads through a link to the directory.
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in [dir.components().collect(), dir.join(".")].into_iter().chain(entries) {
+        if let Some(owner) = path.symlink_metadata().ok().map(|entry| entry.uid()).filter(|o| ![user, 0].contains(o)) {
+            return Err(CliError::usage(format!(
+                "{} belongs to user {owner}, who could use it to read this user's files; run this command as that \
+                 user (sudo -u '#{owner}'), or start in another directory",
+                path.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Creates the secret that a generated `cloud.toml` names. Deleting the secret therefore invalidates all tokens.
+fn create_missing_secret(cloud: &CloudConfig, cloud_file: &Path) -> Result<(), CliError> {
+    let absolute = |file: &Path| std::path::absolute(file).ok();
+    let file = cloud_file.with_file_name(SECRET_FILE);
+    if file.exists() || cloud.broker.secret_file.as_deref().and_then(absolute) != absolute(&file) {
+        return Ok(());
+    }
+    files::replace_private(&file, &random::bytes::<32>(), 0o600).map_err(|e| CliError::cannot_write(&file, &e))
+}
+
+/// Returns the line that says how to get a token, if the embedded broker requires one.
+fn token_line(cloud: &CloudConfig, cloud_file: &Path) -> Option<String> {
+    let role = cloud.broker.superusers.first().filter(|_| cloud.is_embedded && cloud.broker.secret_file.is_some())?;
+    let (file, broker) = (cloud_file.display(), &cloud.pulsar.service);
+    Some(format!("Token: tidegate access token {role} --config {file}  # for your own clients of {broker}\n"))
 }
 
 fn first_edge_toml() -> String {
@@ -162,7 +210,8 @@ fn first_cloud_toml(edge: &EdgeConfig) -> String {
     format!(
         "# The broker, storage and console of \"tidegate standalone\". Tidegate's config/cloud.toml explains every key.\n\n\
          [pulsar]\nservice = \"embedded\"\n\n\
-         [broker]\n#listen = \"127.0.0.1:6650\"\ndir = \"{CONFIG_DIR}/broker\"\n\n\
+         [broker]\n#listen = \"127.0.0.1:6650\"\ndir = \"{CONFIG_DIR}/broker\"\n\
+         secret_file = \"{CONFIG_DIR}/{SECRET_FILE}\"\n\n\
          [http]\n#listen = \"127.0.0.1:8900\"\n\n\
          {lanes}[[sink]]\nkind = \"files\"\ndir = \"{CONFIG_DIR}/events\"\n\n\
          [models]\ndir = \"{CONFIG_DIR}/cloud\"\n"
@@ -185,5 +234,32 @@ fn in_file(file: &Path) -> impl Fn(AppError) -> AppError {
         let (AppError::Setup(text) | AppError::Unavailable(text) | AppError::Failed(text)) = &mut error;
         *text = format!("{}: {text}", file.display());
         error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{lchown, symlink};
+
+    use super::*;
+
+    /// Root gives one entry away. Any other user cannot, and checks its own directory on behalf of someone else.
+    #[test]
+    fn another_users_directory_file_or_link_is_rejected() {
+        let user = rustix::process::geteuid().as_raw();
+        for entry in ["link", "data", "data/edge.toml", "data/events"] {
+            let dir = tempfile::tempdir().unwrap();
+            let at = |name: &str| dir.path().join(name);
+            std::fs::create_dir(at("data")).unwrap();
+            std::fs::write(at("data/edge.toml"), "").unwrap();
+            symlink("/", at("data/events")).unwrap();
+            symlink("data", at("link")).unwrap();
+            assert!(check_owner(&at("link/"), user).is_ok());
+            if user == 0 {
+                lchown(at(entry), Some(10_001), None).unwrap();
+            }
+            let error = check_owner(&at("link/"), if user == 0 { 0 } else { user + 1 }).unwrap_err();
+            assert!(error.message.contains("belongs to user"), "{entry}: {}", error.message);
+        }
     }
 }

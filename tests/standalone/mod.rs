@@ -5,6 +5,7 @@ mod server;
 
 use std::fs::{self, File};
 use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt as _, chown, symlink};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -119,10 +120,10 @@ impl Drop for Site {
 }
 
 #[test]
-fn the_first_start_prints_four_lines_and_the_other_commands_need_no_options() {
+fn the_first_start_prints_five_lines_and_the_other_commands_need_no_options() {
     let mut site = Site::new();
     site.start("standalone");
-    let [http, _, _, console] = site.ports;
+    let [http, _, broker, console] = site.ports;
     site.post(21);
     site.wait_audited(1);
     assert_eq!(read_events(&site.path("tidegate-data/events")).unwrap().len(), 1);
@@ -142,12 +143,54 @@ fn the_first_start_prints_four_lines_and_the_other_commands_need_no_options() {
     let lines = format!(
         "Post:  curl -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \
          http://127.0.0.1:{http}/v1/devices/sensor-1/events\n\
-         Look:  http://127.0.0.1:{console}/#/devices\nData:  ./tidegate-data\nStop:  Ctrl-C\n"
+         Look:  http://127.0.0.1:{console}/#/devices\nData:  ./tidegate-data\n\
+         Token: tidegate access token admin --config ./tidegate-data/cloud.toml  \
+         # for your own clients of pulsar://127.0.0.1:{broker}\nStop:  Ctrl-C\n"
     );
     assert_eq!((site.read("out"), site.read("err")), (lines, String::new()));
     let mut created: Vec<_> = fs::read_dir(site.dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     created.sort();
     assert_eq!(created, ["err", "out", "tidegate-data"]);
+}
+
+#[test]
+fn the_default_broker_serves_only_clients_with_the_printed_token() {
+    let mut site = Site::new();
+    site.start("standalone");
+    let url = format!("http://127.0.0.1:{}/admin/v2/persistent/tidegate/telemetry/telemetry-dead", site.ports[2]);
+    let is_denied = |response| matches!(response, Err(ureq::Error::StatusCode(401)));
+    assert!(is_denied(ureq::delete(&url).call()));
+    assert_eq!(fs::metadata(site.path("tidegate-data/broker.secret")).unwrap().mode() & 0o077, 0);
+
+    let out = site.read("out");
+    let command = out.split_once("Token: tidegate ").unwrap().1.split_once("  #").unwrap().0;
+    let token = String::from_utf8(site.command(command).output().unwrap().stdout).unwrap();
+    let stats = || ureq::get(format!("{url}/stats")).header("authorization", format!("Bearer {}", token.trim())).call();
+    stats().unwrap();
+
+    site.stop("-INT");
+    fs::remove_file(site.path("tidegate-data/broker.secret")).unwrap();
+    site.start("standalone");
+    assert!(is_denied(stats()));
+}
+
+#[test]
+fn another_users_configuration_is_never_read() {
+    let site = Site::new();
+    let mut command = site.command("standalone");
+    if rustix::process::geteuid().is_root() {
+        fs::create_dir(site.path("tidegate-data")).unwrap();
+        fs::write(site.path("tidegate-data/edge.toml"), "not TOML").unwrap();
+        chown(site.path("tidegate-data/edge.toml"), Some(10_001), None).unwrap();
+    } else {
+        // Only root can give a file away. In a user namespace, the real root's directories are another user's.
+        symlink("/usr", site.path("tidegate-data")).unwrap();
+        command = Command::new("unshare");
+        command.args(["--map-root-user", BINARY, "standalone"]).current_dir(site.dir.path());
+    }
+    let output = command.output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(64) && error.contains("belongs to user"), "{error}");
 }
 
 #[test]
