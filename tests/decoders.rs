@@ -1,8 +1,11 @@
 //! Tests the decoders for Sparkplug B and Influx line protocol against the real binary.
 
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tidegate_common::event::Event;
 
@@ -200,4 +203,82 @@ async fn the_write_endpoints_of_influxdb_take_a_precision_and_a_bucket() {
     let events = gateway.events().await;
     let found: Vec<_> = events.iter().map(|event| (event.time.unix_ms(), extension(event, "influxbucket"))).collect();
     assert_eq!(found, [(1_700_000_000_000, Some("plant")); 2]);
+}
+
+/// Number of costly messages in a flood. Decoding them takes hundreds of times as long as [`assert_others_are_served`].
+const FLOOD: u64 = 20;
+
+/// Starts a gateway with one runtime thread, as on a machine with one core.
+fn with_one_thread(sections: &str) -> Gateway {
+    let mut gateway = Gateway::start(sections);
+    gateway.process.env.push(("TOKIO_WORKER_THREADS", "1"));
+    gateway.kill_and_restart();
+    gateway
+}
+
+fn gzip(data: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(data).unwrap();
+    encoder.finish().unwrap()
+}
+
+/// Returns a Sparkplug payload of about 4 KB that inflates to half a million empty fields.
+fn many_fields() -> Vec<u8> {
+    let mut body = gzip(&b"\x18\x00".repeat(500_000));
+    // The padding keeps the payload within the limit on growth.
+    body.resize(4096, 0);
+    [&b"\x22\x12SPBV1.0_COMPRESSED\x2a\x80\x20"[..], &body].concat()
+}
+
+/// Asserts that a client and `/healthz` get ten answers before the gateway has stored the whole flood.
+async fn assert_others_are_served(gateway: &Gateway, mut other: Client) {
+    for _ in 0..10 {
+        other.publish_and_wait("lines/other", LINES).await;
+        ureq::get(format!("{}/healthz", gateway.process.url())).call().unwrap();
+    }
+    let stored = || gateway.process.get("/v1/status").unwrap()["lanes"][0]["last_seq"].as_u64().unwrap();
+    assert!(stored() < 20 + FLOOD, "the flood came first");
+    crate::support::wait_for_count("stored events", 20 + FLOOD - 1, stored);
+}
+
+#[tokio::test]
+async fn a_flood_of_compressed_sparkplug_blocks_no_other_client() {
+    let (gateway, payload, mut flood) = (with_one_thread(MAPPINGS), many_fields(), Vec::new());
+    let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
+    for n in 0..FLOOD {
+        flood.push(Client::connect(gateway.mqtt, Options::v311(&format!("node-{n}"))).await);
+    }
+    for client in &mut flood {
+        client.publish("spBv1.0/g/NDATA/n", &payload, 1).await;
+    }
+    assert_others_are_served(&gateway, other).await;
+    assert!(gateway.events().await.iter().all(|event| extension(event, "decodeerror").is_none()));
+}
+
+#[tokio::test]
+async fn a_bridged_flood_of_compressed_sparkplug_blocks_no_client() {
+    let (broker, payload) = (Mosquitto::start(), many_fields());
+    let mut gateway = with_one_thread(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
+    gateway.wait_for_status("/bridges/site/connected", &json!(true));
+    let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
+    let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
+    for _ in 0..FLOOD {
+        node.publish_and_wait("spBv1.0/g/NDATA/n", &payload).await;
+    }
+    assert_others_are_served(&gateway, other).await;
+}
+
+#[tokio::test]
+async fn a_flood_of_small_gzip_bodies_blocks_no_other_client() {
+    let (gateway, body) = (with_one_thread(MAPPINGS), gzip(("\n".repeat(900_000) + "m v=1").as_bytes()));
+    assert!(body.len() < 1024);
+    let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
+    let address = gateway.process.url().replace("http://", "");
+    let head = format!(
+        "POST /write HTTP/1.1\r\nhost: {address}\r\ncontent-encoding: gzip\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut flood: Vec<_> = (0..FLOOD).map(|_| TcpStream::connect(&address).unwrap()).collect();
+    flood.iter_mut().for_each(|stream| stream.write_all(&[head.as_bytes(), &body].concat()).unwrap());
+    assert_others_are_served(&gateway, other).await;
 }

@@ -182,7 +182,7 @@ async fn a_wrong_clock_hides_no_event_of_another_gateway() {
             writer.write(published_ms, &message).await.unwrap();
         }
     }
-    writer.flush().await.unwrap();
+    writer.wait_until_confirmed().await.unwrap();
 
     let [from, to] = [now - 60_000, now + 60_000].map(|ms| Timestamp::from_unix_ms(ms.cast_signed()).to_string());
     let count = |range: &[&str]| replay(&cloud, &[&["read", "--topic", topic], range].concat()).1.lines().count();

@@ -28,6 +28,8 @@ pub struct Tidegate {
     log: PathBuf,
     http: SocketAddr,
     child: Option<Child>,
+    /// Environment variables for later restarts.
+    pub env: Vec<(&'static str, &'static str)>,
 }
 
 impl Tidegate {
@@ -48,7 +50,7 @@ impl Tidegate {
     /// Starts the process with a complete configuration file, which makes it reachable at `http`.
     pub fn start_with_file(binary: &Path, mode: &'static str, config: PathBuf, http: SocketAddr) -> Self {
         let log = config.with_file_name(format!("{mode}.log"));
-        let mut process = Self { binary: program(binary), mode, config, log, http, child: None };
+        let mut process = Self { binary: program(binary), mode, config, log, http, child: None, env: Vec::new() };
         process.restart();
         process
     }
@@ -108,6 +110,7 @@ impl Tidegate {
             .args([self.mode, "--config"])
             .arg(&self.config)
             .args(arguments)
+            .envs(self.env.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log file"))
             .stderr(log)

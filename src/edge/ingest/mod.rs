@@ -10,6 +10,7 @@ mod busy_retry;
 mod command_results;
 pub mod dapr;
 pub mod decode;
+mod decode_permits;
 pub mod device_activity;
 mod gauge_guard;
 pub mod http;

@@ -14,6 +14,7 @@ use super::loop_detection;
 use super::status::BridgeReporter;
 use super::window::MessageTicket;
 use crate::ingest::busy_retry::BUSY_RETRY;
+use crate::ingest::decode_permits::INLINE_COST_MAX;
 use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, MessageEvents, MessageOrigin};
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::retained::{Age, Arrival, ReplayDetector};
@@ -203,13 +204,20 @@ impl BridgeWriter {
         let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         in_flight.waiting += jobs.len();
+        let (rules, mut cost_since_yield) = (self.upstream.rules(), 0_usize);
         for mut job in jobs.drain(..) {
             if lanes.iter().map(|lane| lane.batch.bytes()).sum::<usize>() >= ROUND_BYTES_MAX {
                 in_flight.postponed.push(job);
                 in_flight.failed.get_or_insert_with(|| AppendError::Busy { lane: String::new() });
                 continue;
             }
-            match self.add(&mut lanes, &mut job) {
+            let cost = rules.cost(&job.message);
+            cost_since_yield = cost_since_yield.saturating_add(cost);
+            if cost_since_yield > INLINE_COST_MAX {
+                cost_since_yield = cost;
+                tokio::task::yield_now().await;
+            }
+            match rules.decode_permits().run(self.origin.sender(), cost, || self.add(&mut lanes, &mut job)).await {
                 Ok(Some(lane)) => lane.jobs.push(job),
                 Ok(None) => done.push(job),
                 Err(refused) => {
@@ -219,12 +227,11 @@ impl BridgeWriter {
             }
         }
         self.finish(&done).await;
-        let scoring = self.upstream.rules();
         for lane in lanes.iter_mut().filter(|lane| !lane.to_score.is_empty()) {
             let (to_score, empty) = (std::mem::take(&mut lane.to_score), lane.batch.emptied());
             // Submit the batches of all lanes for scoring before awaiting any of them.
             lane.scored =
-                Some(Box::pin(scoring.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), to_score)));
+                Some(Box::pin(rules.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), to_score)));
         }
         for lane in &mut lanes {
             if let Some(scored) = lane.scored.take() {

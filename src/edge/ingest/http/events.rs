@@ -21,6 +21,7 @@ use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse};
 use super::timer::ConnectionTimer;
 use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
+use crate::ingest::decode_permits::{DENSE_BYTE_COST, INLINE_COST_MAX};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::{trace, url};
@@ -29,17 +30,15 @@ use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter, PendingAppend};
 
-/// Largest body, in bytes, that is decoded on the async thread instead of a blocking one.
+/// Largest gzip body that is decompressed on a runtime thread, in bytes before and after. Both are limited, because gzip
+/// data can expand by a factor of 1000.
 ///
-/// Parsing 128 KiB takes about a millisecond on the slowest gateway, which other connections can tolerate. 64 MiB would
-/// block them for a second.
-pub(super) const INLINE_BYTES_MAX: usize = 128 << 10;
-
-/// Largest gzip body, in bytes, that is decoded on the async thread. The limit is low because gzip data can expand by a
-/// factor of 1000.
-///
-/// zstd always uses a blocking thread, because a frame of a few bytes may need an 8 MiB window.
+/// zstd is always costly, because a frame of a few bytes may need an 8 MiB window.
 const INLINE_GZIP_BYTES_MAX: usize = 1 << 10;
+const INLINE_INFLATED_BYTES_MAX: u64 = 16 << 10;
+
+/// Cost of making an event of one NDJSON line, besides parsing the line.
+const LINE_COST: usize = 128;
 
 /// Memory overhead of one event beyond its encoded size, charged to the memory budget.
 const EVENT_BYTES: usize = size_of::<Event>();
@@ -156,8 +155,8 @@ async fn submit_body(
     started: Instant,
 ) -> Result<Option<SubmittedEvents>, Rejection> {
     let (identity, request_trace) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
-    let (decoded, lease) =
-        if work.is_light() { work.run() } else { Box::pin(run_blocking(shared, &identity, move || work.run())).await }?;
+    work.inflate_if_small();
+    let (decoded, lease) = shared.decode_permits.run(identity.sender(), work.cost(), move || work.run()).await?;
     if decoded.events.is_empty() {
         return admit(shared, &identity, 0, 0).map(|()| None);
     }
@@ -384,7 +383,7 @@ fn parameter(context: &mut Context, name: &str, value: &str) -> Result<(), Rejec
     Ok(())
 }
 
-/// A request body with everything needed to decode it, so that the work can move to a blocking thread.
+/// A request body with everything needed to decode it.
 struct DecodeJob {
     raw: Bytes,
     encoding: Option<Encoding>,
@@ -398,11 +397,29 @@ struct DecodeJob {
 }
 
 impl DecodeJob {
-    fn is_light(&self) -> bool {
-        match self.encoding {
-            None => self.raw.len() <= INLINE_BYTES_MAX,
-            Some(Encoding::Gzip) => self.raw.len() <= INLINE_GZIP_BYTES_MAX,
-            Some(Encoding::Zstd) => false,
+    /// Decompresses a gzip body that is small and stays small, so that it need not wait for its sender's turn.
+    fn inflate_if_small(&mut self) {
+        if self.encoding != Some(Encoding::Gzip) || self.raw.len() > INLINE_GZIP_BYTES_MAX {
+            return;
+        }
+        let (reserved, max) = (self.lease.size(), self.max_inflated.min(INLINE_INFLATED_BYTES_MAX));
+        match inflate::inflate(Encoding::Gzip, &self.raw, max, &mut self.lease) {
+            Ok(body) => (self.raw, self.encoding) = (body, None),
+            // `run` repeats the attempt with the full limit. Shrinking cannot fail.
+            Err(_) => _ = self.lease.resize(reserved),
+        }
+    }
+
+    fn cost(&self) -> usize {
+        let bytes = self.raw.len();
+        match self.format {
+            _ if self.encoding.is_some() => usize::MAX,
+            Format::Text(_) | Format::Influx(_) => bytes.saturating_mul(DENSE_BYTE_COST),
+            // The count stops early, because the body may be large.
+            Format::Lines => {
+                bytes + LINE_COST * memchr::memchr_iter(b'\n', &self.raw[..bytes.min(INLINE_COST_MAX)]).count()
+            }
+            _ => bytes,
         }
     }
 
@@ -420,21 +437,6 @@ impl DecodeJob {
         }
         Ok((decoded, self.lease))
     }
-}
-
-/// Runs `work` on a blocking thread, after waiting until the limit on concurrent body decoding allows it.
-pub(super) async fn run_blocking<T: Send + 'static>(
-    shared: &ServerState,
-    identity: &Identity,
-    work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
-) -> Result<T, Rejection> {
-    let closed = || Rejection::new(RejectionKind::Internal, "internal error while decoding the body; please report it");
-    let permit = shared.decode_permits.acquire(identity.sender()).await.map_err(|_| closed())?;
-    let done = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        work()
-    });
-    done.await.unwrap_or_else(|_| Err(closed()))
 }
 
 /// The body of a response with status 202.

@@ -47,8 +47,8 @@ fn unsupported(name: &str) -> Rejection {
     )
 }
 
-/// Decompresses `body`, and fails if the output exceeds `max_bytes`. This is CPU-bound, so run large bodies on a
-/// blocking thread.
+/// Decompresses `body`, and fails if the output exceeds `max_bytes`. This is CPU-bound, so large bodies need a
+/// decode permit.
 pub fn inflate(
     encoding: Encoding,
     body: &Bytes,

@@ -16,7 +16,6 @@ mod commands;
 mod commit;
 mod connection;
 mod dapr;
-mod decode_permits;
 mod devices;
 mod events;
 mod history;
@@ -36,6 +35,7 @@ use std::time::Instant;
 
 use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
+use crate::ingest::decode_permits::DecodePermits;
 use crate::ingest::identity::Authenticator;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
@@ -107,15 +107,11 @@ impl Settings {
     }
 }
 
-/// Maximum number of bodies decoded concurrently on blocking threads. These bodies are large, so more would only use up
-/// memory and starve other tasks of CPU.
-const BLOCKING_DECODES_MAX: usize = 2;
-
 struct ServerState {
     gateway: HttpContext,
     counters: metrics::HttpMetrics,
     budget: memory_budget::MemoryBudget,
-    decode_permits: decode_permits::DecodePermits,
+    decode_permits: Arc<DecodePermits>,
     /// Limits the number of clients that wait for commands.
     listeners: Arc<ConnectionLimit>,
     started: Instant,
@@ -128,7 +124,7 @@ impl ServerState {
         let counters = metrics::HttpMetrics::new(&gateway.metrics);
         let http = gateway.http.current();
         let budget = memory_budget::MemoryBudget::new(http.max_memory, counters.body_memory.clone());
-        let decode_permits = decode_permits::DecodePermits::new(BLOCKING_DECODES_MAX);
+        let decode_permits = gateway.upstream.rules().decode_permits().clone();
         let listeners = ConnectionLimit::new(commands::listeners_max(http.max_connections));
         let history = history::History::default();
         Arc::new(Self {

@@ -81,6 +81,8 @@ pub struct Mapper {
     /// The lanes that have `mqtt` topic filters, in configuration order.
     lanes: Vec<(Vec<Filter>, Box<str>)>,
     unmapped: UnmappedPolicy,
+    /// Whether any rule has a payload format other than [`Payload::Data`].
+    has_decoders: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -142,6 +144,7 @@ impl Mapper {
             rules: mappings.iter().map(rule).collect(),
             lanes: lanes.iter().filter(|l| !l.mqtt.is_empty()).map(|l| (filters(l), l.name.as_str().into())).collect(),
             unmapped,
+            has_decoders: mappings.iter().any(|mapping| mapping.payload != Payload::Data),
         }
     }
 
@@ -165,6 +168,13 @@ impl Mapper {
             payload: target.payload,
             precision: target.precision,
         })
+    }
+
+    /// Returns the format of the payloads on `topic`. Faster than [`Self::route`].
+    pub fn payload(&self, topic: &str) -> Payload {
+        let rules = if self.has_decoders { &self.rules[..] } else { &[] };
+        let target = rules.iter().find_map(|rule| rule.find(topic)).and_then(|(rule, _)| rule.target.as_ref());
+        target.map_or(Payload::Data, |target| target.payload)
     }
 
     /// Returns whether replayed retained messages on `topic` stay local.

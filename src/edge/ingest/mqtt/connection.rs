@@ -42,7 +42,7 @@ use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
 use final_read::FinalRead;
 use output::Output;
-use reading::ThrottledInput;
+use reading::{CostlyMessages, ThrottledInput};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_mqtt::packet::{Decoder, PacketId, ReasonCode};
@@ -81,6 +81,8 @@ struct Connection {
     paused: Option<Box<ThrottledInput>>,
     /// Whether `input` may still contain complete packets.
     undecoded: bool,
+    /// Messages that are forwarded before the next input is handled.
+    costly: Option<Box<CostlyMessages>>,
     appends: InFlightAppends,
     results: InFlightResults,
     /// Memory reserved for messages that are not acknowledged yet.
@@ -129,7 +131,13 @@ enum Input {
 
 impl Connection {
     async fn run(mut self: Box<Self>) {
-        while !self.is_closed() {
+        loop {
+            if let Some(messages) = self.costly.take() {
+                Box::pin(self.forward_costly(*messages)).await;
+            }
+            if self.is_closed() {
+                break;
+            }
             let input = std::future::poll_fn(|cx| self.poll_input(cx)).await;
             self.apply(input);
             if self.paused.is_some() || self.undecoded || self.may_have_output && !self.output.is_starved() {

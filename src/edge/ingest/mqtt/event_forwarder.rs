@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::inference::Inference;
 use crate::ingest::busy_retry;
+use crate::ingest::decode_permits::{DecodePermits, off_runtime};
 use crate::ingest::device_activity::DeviceActivity;
 use crate::ingest::identity::{self, Authenticator, Identity};
 use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
@@ -402,7 +403,9 @@ impl EventForwarder {
         name: Option<EventId>,
     ) -> Result<bool, ForwardError> {
         let rules = self.rules();
-        let Some(MessageEvents { writer, events, .. }) = rules.events(origin, message, name)? else { return Ok(false) };
+        // Waiting for a permit would reorder the wills. They share one task, so they take only one thread.
+        let built = off_runtime(rules.cost(message), || rules.events(origin, message, name))?;
+        let Some(MessageEvents { writer, events, .. }) = built else { return Ok(false) };
         let (mut batch, mut to_score) = (writer.sent_by(origin.sender()).batch(), Vec::new());
         rules.scoring.push(events, &mut batch, &mut to_score)?;
         if !to_score.is_empty() {
@@ -440,12 +443,18 @@ impl ForwardingRules {
         &self.scoring
     }
 
+    pub(in crate::ingest) fn decode_permits(&self) -> &Arc<DecodePermits> {
+        &self.decoders.permits
+    }
+
+    /// Returns the cost of [`Self::events`] for `message`, which decides whether it needs a decode permit.
+    pub fn cost(&self, message: &AppMessage) -> usize {
+        payload::cost(self.mapper.payload(&message.topic), message)
+    }
+
     /// Returns the number of bytes by which decoding can enlarge `message`.
     pub fn growth_bytes_max(&self, message: &AppMessage) -> usize {
-        match self.mapper.route(&message.topic, Sender { device: "", client: "", user_hash: "" }) {
-            Route::Upstream(route) => payload::growth_bytes_max(route.payload, message.payload.len()),
-            Route::Local => 0,
-        }
+        payload::growth_bytes_max(self.mapper.payload(&message.topic), message.payload.len())
     }
 
     /// Builds the events for `message` and selects their lane. Returns `None` if the topic is local only.
@@ -528,9 +537,18 @@ impl ForwardingRules {
             properties::attach(&mut event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
         }
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
+        let is_will = matches!(origin.subject_rule, SubjectRule::Will(_));
         let (sender, confine) = (origin.sender(), &|subject: &mut String| drop(origin.confine(subject, topic)));
-        let context =
-            MessageContext { message, sender, is_bridged, confine, now, precision, event_bytes_max: bytes_max };
+        let context = MessageContext {
+            message,
+            sender,
+            is_bridged,
+            is_will,
+            confine,
+            now,
+            precision,
+            event_bytes_max: bytes_max,
+        };
         let events = self.decoders.decode(format, event, &context);
         if format == Payload::ThingsBoardGateway {
             events.iter().for_each(|event| self.device_activity.record(event.key()));

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::decode_permits::{DENSE_BYTE_COST, DecodePermits};
 use json::{Result, too_large};
 use sparkplug::Sparkplug;
 use tidegate_common::event::time::SENT_TIME;
@@ -38,6 +39,24 @@ pub const DECODED_BYTES_MAX: usize = 8 << 20;
 /// take much memory and time.
 const GROWTH_MAX: usize = 256;
 
+/// Maximum number of bytes by which decoding enlarges a will. The wills of all senders share one queue, so none may take
+/// long.
+const WILL_GROWTH_BYTES_MAX: usize = 16 << 10;
+
+/// Estimates the most work that decoding `message` can take, in the unit of [`DecodePermits`].
+pub fn cost(format: Payload, message: &AppMessage) -> usize {
+    let bytes = message.payload.len();
+    match format {
+        // Only properties can declare such a payload as JSON.
+        Payload::Data if message.properties.is_none() => 0,
+        Payload::Data | Payload::CloudEvents => bytes,
+        Payload::SparkplugB if sparkplug::may_be_compressed(&message.payload) => {
+            growth_bytes_max(format, bytes) * DENSE_BYTE_COST
+        }
+        Payload::SparkplugB | Payload::Influx | Payload::ThingsBoardGateway => bytes.saturating_mul(DENSE_BYTE_COST),
+    }
+}
+
 /// Returns the number of bytes by which decoding can enlarge a payload of `payload_bytes`.
 pub fn growth_bytes_max(format: Payload, payload_bytes: usize) -> usize {
     match format {
@@ -52,6 +71,7 @@ pub struct MessageContext<'a> {
     /// The name of the device or bridge.
     pub sender: &'a str,
     pub is_bridged: bool,
+    pub is_will: bool,
     /// Callback that rewrites a CloudEvent subject from the payload if the sender is not authorized to use it.
     pub confine: &'a dyn Fn(&mut String),
     pub now: Timestamp,
@@ -70,6 +90,7 @@ impl MessageContext<'_> {
 #[derive(Default)]
 pub struct Decoders {
     pub sparkplug: Arc<Sparkplug>,
+    pub(super) permits: Arc<DecodePermits>,
     errors: LogThrottle,
 }
 
@@ -78,8 +99,9 @@ impl Decoders {
     ///
     /// If there are several, each fits the outbox. They keep the type, so they share a lane.
     pub fn decode(&self, format: Payload, mut raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
-        let bytes_max =
-            || (record::encoded_len(&raw) + growth_bytes_max(format, raw.data.len())).min(DECODED_BYTES_MAX);
+        let growth_max = if context.is_will { WILL_GROWTH_BYTES_MAX } else { usize::MAX };
+        let growth = growth_bytes_max(format, raw.data.len()).min(growth_max);
+        let bytes_max = || (record::encoded_len(&raw) + growth).min(DECODED_BYTES_MAX);
         let decoded = match format {
             Payload::Data | Payload::CloudEvents => return vec![raw],
             // An empty message clears a retained one.

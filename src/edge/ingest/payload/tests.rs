@@ -63,6 +63,7 @@ fn decode_with(
         message: &message,
         sender,
         is_bridged: sender == "site",
+        is_will: sender == "gone",
         confine: &|_| {},
         now,
         precision,
@@ -285,6 +286,14 @@ fn an_influx_payload_without_a_valid_line_or_beyond_a_limit_is_stored_unchanged(
             "{words}"
         );
     }
+}
+
+#[test]
+fn a_will_grows_less_than_other_messages() {
+    let lines = "m v=1\n".repeat(1000);
+    let events = |sender| decode(&Decoders::default(), Payload::Influx, sender, "t", lines.as_bytes());
+    assert_eq!(events("site").len(), 1000);
+    assert!(matches!(&events("gone")[..], [will] if will.data == lines && error(will).is_some()));
 }
 
 fn any_message() -> impl Strategy<Value = Vec<u8>> {

@@ -26,7 +26,6 @@ use serde::Serialize;
 use super::ServerState;
 use super::body::{Bounds, read_body};
 use super::client::ClientAuth;
-use super::events::{INLINE_BYTES_MAX, run_blocking};
 use super::inflate::Encoding;
 use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse, HttpResponse};
@@ -256,17 +255,9 @@ impl DaprCall<'_> {
         Ok((body, lease))
     }
 
-    /// Parses `body` with `read`, on a blocking thread if the body is large.
-    async fn parse<T: Send + 'static>(
-        &self,
-        body: &Bytes,
-        read: impl FnOnce(&Bytes) -> Result<T, Rejection> + Send + 'static,
-    ) -> Result<T, Rejection> {
-        if body.len() <= INLINE_BYTES_MAX {
-            return read(body);
-        }
-        let body = body.clone();
-        run_blocking(self.shared, &self.who, move || read(&body)).await
+    /// Parses `body` with `read`. A large body waits for its sender's turn.
+    async fn parse<T>(&self, body: &Bytes, read: impl FnOnce(&Bytes) -> Result<T, Rejection>) -> Result<T, Rejection> {
+        self.shared.decode_permits.run(self.who.sender(), body.len(), || read(body)).await
     }
 }
 

@@ -150,6 +150,7 @@ async fn handshake(
         required_position: None,
         durable: None,
         journal_capacity: None,
+        costly: None,
         reason_strings: Vec::new(),
         may_have_output: true,
         delivered: false,

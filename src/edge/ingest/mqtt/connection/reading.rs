@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::appends::AppendBatch;
+use crate::ingest::decode_permits::INLINE_COST_MAX;
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::identity::{self, QuotaExceeded};
-use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, MessageEvents};
+use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, ForwardingRules, MessageEvents};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::Transport;
@@ -110,6 +111,14 @@ struct AcceptedMessage {
     name: Option<EventId>,
     qos: QoS,
     id: Option<PacketId>,
+}
+
+/// Messages that the broker has accepted, and that must wait for a decode permit to become events.
+pub struct CostlyMessages {
+    new: Vec<AcceptedMessage>,
+    after: Option<Position>,
+    rules: Arc<ForwardingRules>,
+    cost: usize,
 }
 
 /// Reads available data and appends it to `input`. Returns 0 if the client has closed the connection.
@@ -253,7 +262,7 @@ impl Connection {
                 self.answer_metered_pings(&mut work.metered);
             }
             // A client that merely yielded the lock resumes immediately, so it needs no reservation.
-            let waits = work.until > now || self.journal_capacity.is_some();
+            let waits = work.until > now || self.journal_capacity.is_some() || self.costly.is_some();
             if waits && work.reservation.is_none() && work.bytes > INPUT_FREE_BYTES {
                 let mut lease = self.shared.inbound.reserve_for(self.identity.sender());
                 if lease.grow(work.bytes).is_err() {
@@ -393,19 +402,40 @@ impl Connection {
         }
         self.apply_effects(effects);
         if !new.is_empty() {
-            self.forward(new, after, now);
+            let rules = self.shared.forwarder.rules();
+            let cost = new.iter().map(|new| rules.cost(&new.message)).fold(0, usize::saturating_add);
+            if cost <= INLINE_COST_MAX {
+                self.forward(&rules, new, after, now);
+            } else {
+                self.costly = Some(Box::new(CostlyMessages { new, after, rules, cost }));
+            }
         }
         if full {
             self.delay_close();
         }
     }
 
+    /// Forwards the messages when it is their sender's turn. The connection does nothing else meanwhile.
+    pub(super) async fn forward_costly(&mut self, CostlyMessages { new, after, rules, cost }: CostlyMessages) {
+        let identity = self.identity.clone();
+        let mut lease = self.shared.inbound.reserve_for(identity.sender());
+        if lease.grow(new.iter().map(|new| new.message.payload.len() + PACKET_BYTES).sum()).is_err() {
+            refusals::report(Limit::MqttMemory, &identity);
+            let busy = MessageOutcome::Rejected(ForwardErrorKind::Busy);
+            new.iter().for_each(|new| self.shared.counters.count_outcome(new.qos, busy, 1));
+            return self.end(ReasonCode::SERVER_BUSY, "too many messages are waiting to be decoded; retry later");
+        }
+        let forward = || self.forward(&rules, new, after, Instant::now());
+        rules.decode_permits().run(identity.sender(), cost, forward).await;
+        // The wait is no silence of the client.
+        self.last_seen = Instant::now();
+    }
+
     /// Converts messages into events and starts one append per lane. Local and rejected messages are completed
     /// immediately.
-    fn forward(&mut self, new: Vec<AcceptedMessage>, after: Option<Position>, now: Instant) {
+    fn forward(&mut self, rules: &ForwardingRules, new: Vec<AcceptedMessage>, after: Option<Position>, now: Instant) {
         let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
         let mut batches: Vec<AppendBatch> = Vec::new();
-        let rules = self.shared.forwarder.rules();
         for AcceptedMessage { message, name, qos, id } in new {
             if self.try_start_command_result(&message, qos, id) {
                 continue;

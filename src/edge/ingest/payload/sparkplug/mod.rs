@@ -35,6 +35,8 @@ use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::QoS;
 use topic::Topic;
 
+pub use render::may_be_compressed;
+
 /// Subdirectory of the data directory in which Sparkplug birth messages are saved.
 const DIR: &str = "sparkplug";
 

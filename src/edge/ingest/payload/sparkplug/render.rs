@@ -28,6 +28,11 @@ pub struct Rendered {
     pub lacks_birth: bool,
 }
 
+/// Returns `true` for every compressed payload, and for hardly any other. It is much faster than parsing.
+pub fn may_be_compressed(payload: &[u8]) -> bool {
+    memchr::memmem::find(payload, COMPRESSED.as_bytes()).is_some()
+}
+
 /// Decompresses a Sparkplug payload. An uncompressed payload is returned unchanged.
 pub fn inflate(payload: &Bytes, bytes_max: usize) -> Result<Bytes> {
     let outer: Payload = proto::decode(payload)?;
