@@ -28,7 +28,7 @@ Run the other commands from the same directory:
   tidegate tail                       follows events as they arrive
   tidegate audit                      checks that no event is missing
   tidegate doctor                     finds problems and suggests fixes
-  tidegate access token admin         prints a token with which your own Pulsar client may use the broker
+  tidegate access token admin         prints a token for your own Pulsar client
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
 key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/standalone.md.
