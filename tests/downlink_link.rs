@@ -223,7 +223,7 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
         "no uplink is configured (uplink.pulsar)"
     );
     drop(node);
-    // The second session resumes at the broker's last sequence ID; deduplication would drop reports that restart at 1.
+    // Deduplication would drop the second session's reports if they repeated the first one's name and sequence IDs.
     for life in 0..2 {
         let node = Node::connected("reporter", &broker.service_url(), "reporting", 1).await;
         let sent = join_all((0..10).map(|n| node.report(life * 10 + n))).await;
@@ -233,7 +233,7 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
     let url = broker.service_url();
     let read = tokio::task::spawn_blocking(move || topic::read(&url, "persistent://reporting/reports/nodes", 20));
     for (n, message) in read.await.unwrap().into_iter().enumerate() {
-        assert_eq!((message.key.as_str(), message.producer.as_str()), ("reporter", "reporter.00ff.reports"));
+        assert_eq!((message.key.as_str(), message.producer.split('.').next()), ("reporter", Some("reporter")));
         let report: serde_json::Value = serde_json::from_str(&message.data).unwrap();
         assert_eq!(report["committed"]["number"], n, "{}", message.data);
     }

@@ -89,7 +89,7 @@ pub fn state(node: &Value) -> String {
         parts.push(format!("untrusted key {key} also signs its reports (use --reset-key if its disk was replaced)"));
     }
     if node["duplicate_identity"] == true {
-        parts.push("duplicate identity (was its disk cloned?)".to_owned());
+        parts.push("duplicate identity: two machines use this name (give one of them another node.id)".to_owned());
     }
     if node["present"] != true {
         parts.push(if node["stopped"] == true { "stopped".to_owned() } else { "offline".to_owned() });

@@ -37,6 +37,9 @@ pub struct GatewayReport {
     pub node: String,
     /// Random ID of the gateway's on-disk event queue. A new ID tells the cloud that the disk was lost or replaced.
     pub incarnation: String,
+    /// Random ID of the sending process. It is never saved, so it differs between copies of a disk.
+    #[serde(default)]
+    pub process: String,
     /// Time of the report in Unix milliseconds, or `None` while the node's clock is not trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
@@ -181,8 +184,7 @@ pub enum ReportBody {
     /// Reports that a second gateway, such as one with a cloned disk, is trying to send to Pulsar under this gateway's
     /// identity.
     ///
-    /// Sent with every heartbeat while that lasts. The previous release ignores this kind of report.
-    #[serde(rename = "twin")]
+    /// Sent at once, and then with every heartbeat while that lasts.
     DuplicateIdentity,
     /// The gateway rejected a configuration message from the cloud, for example because it was unsigned, outdated,
     /// expired or meant for another gateway.
@@ -348,6 +350,7 @@ mod tests {
         let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
+            process: String::new(),
             at_ms: None,
             software: "0.1.0".into(),
             groups: vec!["plant-7".into()],
@@ -374,6 +377,7 @@ mod tests {
         let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
+            process: String::new(),
             at_ms: None,
             software: "0.1.0\n".into(),
             groups: Vec::new(),
@@ -409,7 +413,18 @@ mod tests {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
         let (node, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
         let groups = Vec::new();
-        GatewayReport { node, incarnation, at_ms: None, software, groups, committed, trial: None, accepted: None, what }
+        GatewayReport {
+            node,
+            incarnation,
+            process: String::new(),
+            at_ms: None,
+            software,
+            groups,
+            committed,
+            trial: None,
+            accepted: None,
+            what,
+        }
     }
 
     #[test]

@@ -198,6 +198,7 @@ pub fn report(name: &str, gateway: &Gateway, what: ReportBody) -> GatewayReport 
     GatewayReport {
         node: name.to_owned(),
         incarnation: "00ff".into(),
+        process: String::new(),
         at_ms: None,
         software: "test".into(),
         groups: gateway.groups.clone(),

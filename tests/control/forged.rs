@@ -19,6 +19,7 @@ fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
     GatewayReport {
         node: node.to_owned(),
         incarnation: "00ff".into(),
+        process: String::new(),
         at_ms: None,
         software: "evil".into(),
         groups: Vec::new(),

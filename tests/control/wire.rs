@@ -49,6 +49,7 @@ pub fn take(hears: &mpsc::Receiver<TopicEvent>, n: usize) -> Vec<Entry> {
             TopicEvent::Message(entry) => entries.push(entry),
             TopicEvent::CaughtUp => caught_up = true,
             TopicEvent::Problem(why) => println!("{why}"),
+            TopicEvent::Rewound => panic!("the broker has lost nothing"),
         }
     }
     entries
@@ -168,6 +169,7 @@ async fn a_topic_is_read_to_its_end_whatever_lies_there() {
                 TopicEvent::Message(_) => read += 1,
                 TopicEvent::CaughtUp => break,
                 TopicEvent::Problem(why) => println!("{why}"),
+                TopicEvent::Rewound => panic!("the broker has lost nothing"),
             }
         }
         assert_eq!(read, messages);

@@ -41,7 +41,6 @@ pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
         },
         tenant: tenant.to_owned(),
         node: node.to_owned(),
-        incarnation: "00ff".to_owned(),
         retry_max: Duration::from_millis(800),
     }
 }
@@ -51,6 +50,7 @@ pub fn report(node: &str, seq: u64) -> GatewayReport {
     GatewayReport {
         node: node.to_owned(),
         incarnation: "00ff".to_owned(),
+        process: String::new(),
         at_ms: None,
         software: "test".to_owned(),
         groups: Vec::new(),

@@ -274,6 +274,7 @@ impl Reconfigurable for Devices {
             let report = GatewayReport {
                 node,
                 incarnation,
+                process: String::new(),
                 at_ms: None,
                 software,
                 groups,

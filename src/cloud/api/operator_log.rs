@@ -101,6 +101,7 @@ impl OperatorLog {
                 }
             }
             TopicEvent::CaughtUp => (cache.is_read, cache.problem) = (true, None),
+            TopicEvent::Rewound => *cache = EntryCache::default(),
             TopicEvent::Problem(why) => cache.problem = Some(why),
         }
     }

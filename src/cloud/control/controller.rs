@@ -92,6 +92,10 @@ pub async fn run(control: Control, mut leases: watch::Receiver<Option<LeaderLeas
 }
 
 impl SharedState {
+    fn is_leading(&self) -> bool {
+        self.is_leader && self.topics[LOG].is_read
+    }
+
     fn step_down(&mut self) {
         (self.is_leader, self.term) = (false, None);
         self.state.to_send.clear();
@@ -119,7 +123,8 @@ async fn run_term(control: &Control, lease: &LeaderLease) -> Result<(), TermErro
     }
     tracing::info!(epoch = me.epoch, "this process is now the rollout leader");
     let mut watch = ControllerMemory::default();
-    loop {
+    // A process that reads the control topics again from their start must not decide on the part that it has read.
+    while control.lock().is_leading() {
         for what in control.due_events(&mut watch, me.now_ms()) {
             match control.append_at(me.now_ms(), me.author(), what).await {
                 Ok(applied) => match applied.result {
@@ -136,6 +141,7 @@ async fn run_term(control: &Control, lease: &LeaderLease) -> Result<(), TermErro
         }
         tokio::time::sleep(TICK).await;
     }
+    Ok(())
 }
 
 struct CurrentLeader {

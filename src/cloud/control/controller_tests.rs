@@ -65,6 +65,7 @@ impl TestLeader {
         let report = report::GatewayReport {
             node: node.to_owned(),
             incarnation: "0".into(),
+            process: String::new(),
             at_ms: None,
             software: "1".into(),
             groups: Vec::new(),

@@ -86,6 +86,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
         let said = report::GatewayReport {
             node: "press-7".into(),
             incarnation: "0".into(),
+            process: String::new(),
             at_ms: None,
             software: "1".into(),
             groups: Vec::new(),

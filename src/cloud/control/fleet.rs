@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
+use super::processes::Processes;
 use super::reports::ReportRejection;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
@@ -35,11 +36,6 @@ const NAME_MAX: usize = 64;
 
 /// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
-
-/// Lifetime of the warning that two gateways use the same name, in milliseconds.
-///
-/// It spans several heartbeats, and is measured against the time of the gateway's latest heartbeat.
-const DUPLICATE_IDENTITY_TTL_MS: u64 = 150_000;
 
 /// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
@@ -79,9 +75,8 @@ pub struct ReportedState {
     pub uptime_s: u64,
     /// Announced time until the next report, in seconds.
     pub next_s: u64,
-    /// Time at which the gateway last reported that another gateway uses its name, in Unix milliseconds. Zero if it
-    /// never did.
-    pub duplicate_identity_ms: u64,
+    /// The processes that report under this node's name.
+    pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
     /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
     /// while a new one is pending.
@@ -188,7 +183,8 @@ impl Fleet {
         seen.lost_record &= seen.committed.sha256.is_none();
         let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
         seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
-        seen.stopped = matches!(report.what, ReportBody::Leaving);
+        seen.processes.record(&report.process, &report.what, received_ms);
+        seen.stopped = matches!(report.what, ReportBody::Leaving) && seen.processes.concurrent(received_ms) == 0;
         match report.what {
             ReportBody::Present { uptime_s, next_s, lanes, models } => {
                 seen.present_ms = received_ms;
@@ -198,8 +194,7 @@ impl Fleet {
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
             // Loss reports are handled by the lanes' checkpoints.
-            ReportBody::Leaving | ReportBody::Lost { .. } => {}
-            ReportBody::DuplicateIdentity => seen.duplicate_identity_ms = received_ms,
+            ReportBody::Leaving | ReportBody::Lost { .. } | ReportBody::DuplicateIdentity => {}
             ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
                 let reason = format_reason(reason, detail);
@@ -294,11 +289,9 @@ impl Fleet {
 }
 
 impl ReportedState {
-    /// Returns whether the gateway is still reporting that another gateway uses its name. It repeats this warning with
-    /// every heartbeat.
-    pub fn has_duplicate_identity(&self) -> bool {
-        self.duplicate_identity_ms > 0
-            && self.present_ms.saturating_sub(self.duplicate_identity_ms) < DUPLICATE_IDENTITY_TTL_MS
+    /// Returns whether several running machines use this node's name.
+    pub fn has_duplicate_identity(&self, now_ms: u64) -> bool {
+        self.processes.concurrent(now_ms) > 1
     }
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
@@ -477,6 +470,7 @@ mod tests {
         GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
+            process: String::new(),
             at_ms: None,
             software: "0.1.0".into(),
             groups: vec!["plant-7".into()],

@@ -141,6 +141,7 @@ mod tests {
         let said = report::GatewayReport {
             node,
             incarnation,
+            process: String::new(),
             at_ms: None,
             software,
             groups,

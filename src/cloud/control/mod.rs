@@ -32,6 +32,7 @@ pub mod models;
 mod node_filter;
 pub mod number_conflicts;
 pub(crate) mod operator_requests;
+pub mod processes;
 pub mod reports;
 mod sender;
 pub mod state;
@@ -201,7 +202,7 @@ impl Control {
         tasks.spawn_contained("control keys", keys_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = SharedState { state: ControlState::new(trust), ..SharedState::default() };
+        let shared = SharedState { state: ControlState::new(trust.clone()), ..SharedState::default() };
         let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),
@@ -219,18 +220,32 @@ impl Control {
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
-        this.spawn_readers(tasks);
+        tasks.spawn_contained("control readers", this.clone().read_topics(trust, tasks.stopping().clone()));
         this.spawn_leader_tasks(tasks);
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
     }
 
-    fn spawn_readers(&self, tasks: &Tasks) {
+    /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the
+    /// broker has lost what was read.
+    async fn read_topics(self, trust: TrustStore, stop: CancellationToken) {
+        loop {
+            self.read_until_rewound(stop.child_token()).await;
+            if stop.is_cancelled() {
+                return;
+            }
+            *self.lock() = SharedState { state: ControlState::new(trust.clone()), ..SharedState::default() };
+        }
+    }
+
+    async fn read_until_rewound(&self, stop: CancellationToken) {
         let tenant = &self.0.tenant;
         let [log_is_read, keys_are_read] = [(); 2].map(|()| CancellationToken::new());
         let follow = |topic: String, which: usize, take: fn(&Self, Entry)| {
             let (this, log_is_read, keys_are_read) = (self.clone(), log_is_read.clone(), keys_are_read.clone());
+            let rewound = stop.clone();
             let heard = move |heard| match heard {
+                TopicEvent::Rewound => rewound.cancel(),
                 TopicEvent::Message(entry) => take(&this, entry),
                 TopicEvent::CaughtUp => {
                     this.caught_up(which);
@@ -242,23 +257,20 @@ impl Control {
                 }
                 TopicEvent::Problem(why) => this.set_problem(which, why),
             };
-            wire::tail(self.0.cluster.clone(), topic, tasks.stopping().clone(), heard)
+            wire::tail(self.0.cluster.clone(), topic, stop.clone(), heard)
         };
         let log = follow(names::rollouts_topic(tenant), LOG, Self::handle_event);
         let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::handle_document);
         let reports = follow(names::reports_topic(tenant), REPORTS, Self::handle_report);
         let keys = follow(names::keys_topic(tenant), KEYS, Self::handle_keys);
-        tasks.spawn_contained("control keys reader", keys);
-        tasks.spawn_contained("control log reader", log);
-        tasks.spawn_contained("control documents reader", documents);
         // Reports are checked against the log and the pinned keys, so read those first.
-        let stop = tasks.stopping().clone();
-        tasks.spawn_contained("control reports reader", async move {
+        let reports = async {
             let both = async { tokio::join!(log_is_read.cancelled(), keys_are_read.cancelled()) };
             if stop.run_until_cancelled(both).await.is_some() {
                 reports.await;
             }
-        });
+        };
+        tokio::join!(Box::pin(keys), Box::pin(log), Box::pin(documents), Box::pin(reports));
     }
 
     /// Periodically forgets silent nodes and updates the gauges that are computed from the state.

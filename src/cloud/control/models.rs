@@ -216,8 +216,18 @@ mod tests {
             let (node, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
             let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
             let (groups, trial, accepted) = (Vec::new(), None, None);
-            let report =
-                GatewayReport { node, incarnation, at_ms: None, software, groups, committed, trial, accepted, what };
+            let report = GatewayReport {
+                node,
+                incarnation,
+                process: String::new(),
+                at_ms: None,
+                software,
+                groups,
+                committed,
+                trial,
+                accepted,
+                what,
+            };
             state.fleet.apply(report, 1, LogContext { assigned: Some(5), index: 5 }).unwrap();
             has_failed(&state, &press, &model)
         };

@@ -52,7 +52,7 @@ impl NodeFilter {
                     seen.is_some_and(has_failed)
                         || current_rejection(state, node).is_some()
                         || state.keys.conflict(node).is_some()
-                        || seen.is_some_and(ReportedState::has_duplicate_identity)
+                        || seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms))
                         || state.number_conflict(node, now_ms).is_some()
                 }
             })

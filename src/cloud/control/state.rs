@@ -291,6 +291,7 @@ mod tests {
         let report = GatewayReport {
             node: node.to_owned(),
             incarnation: "0".into(),
+            process: String::new(),
             at_ms: None,
             software: "1".into(),
             groups: Vec::new(),

@@ -189,7 +189,7 @@ impl NodeView {
         let text = |of: fn(&ReportedState) -> &String| seen.map(|seen| of(seen).clone());
         let last_seen_at = seen.map(|seen| time(seen.last_seen_ms));
         let stopped = seen.is_some_and(|seen| seen.stopped);
-        let duplicate_identity = seen.is_some_and(ReportedState::has_duplicate_identity);
+        let duplicate_identity = seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms));
         let key_conflict = state.keys.conflict(node).map(|s| KeyConflictView {
             key: s.key.id().to_string(),
             reports: s.reports,

@@ -119,6 +119,7 @@ impl Models {
                 let mut shared = reader.lock();
                 (shared.is_read, shared.problem) = (true, None);
             }
+            TopicEvent::Rewound => *reader.lock() = CatalogState::default(),
             TopicEvent::Problem(why) => reader.set_problem(why),
         };
         tasks.spawn_contained("model catalog reader", wire::tail(cluster, topic, stop.clone(), on_event));

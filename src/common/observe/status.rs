@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
+use tokio::sync::Notify;
 
 /// State of one lane's link to Pulsar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -59,16 +60,29 @@ pub struct LinkStatus {
 
 /// Shared map from lane name to link status. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Links(Arc<Mutex<BTreeMap<String, LinkStatus>>>);
+pub struct Links {
+    lanes: Arc<Mutex<BTreeMap<String, LinkStatus>>>,
+    duplicate_identity: Arc<Notify>,
+}
 
 impl Links {
     pub fn update(&self, lane: &str, change: impl FnOnce(&mut LinkStatus)) {
-        let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        change(links.entry(lane.to_owned()).or_default());
+        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = lanes.entry(lane.to_owned()).or_default();
+        let was_known = link.duplicate_identity.is_some();
+        change(link);
+        if !was_known && link.duplicate_identity.is_some() {
+            self.duplicate_identity.notify_one();
+        }
     }
 
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Completes when a lane has found a duplicate identity since this last completed. Only one task may wait.
+    pub async fn duplicate_identity_found(&self) {
+        self.duplicate_identity.notified().await;
     }
 }
 

@@ -223,7 +223,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Runs the agent until the gateway stops accepting events, then notifies the cloud of the shutdown.
     pub async fn run(mut self, mut hang_up: Signal, mut receivers: AgentInputs) -> Result<(), Infallible> {
         let stopping = self.tasks.stopping().clone();
-        let mut cluster = self.edge.cluster();
+        let (mut cluster, links) = (self.edge.cluster(), self.edge.links());
         let (generation, actions, inputs) = receivers.startup;
         let applied = match self.running.trial {
             // The gateway started with the committed configuration, so the candidate must still be applied.
@@ -259,6 +259,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     self.report_models();
                 }
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
+                () = links.duplicate_identity_found() => self.reporter.request_presence(),
                 Some(()) = hang_up.recv() => {
                     sd_notify::reloading();
                     self.reload_local_config().await;

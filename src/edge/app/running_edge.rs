@@ -172,8 +172,8 @@ impl Reconfigurable for RunningEdge {
         Some(self.uplink.cluster())
     }
 
-    fn has_duplicate_identity(&self) -> bool {
-        self.uplink.links().snapshot().values().any(|link| link.duplicate_identity.is_some())
+    fn links(&self) -> Links {
+        self.uplink.links().clone()
     }
 
     /// Applies `new` for a trial, deferring the changes that could lose accepted events if the trial is reverted.

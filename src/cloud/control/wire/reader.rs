@@ -2,7 +2,7 @@
 //!
 //! Behavior of Pulsar 4.0.7:
 //! - A non-durable subscription starts *with* the message that it names. After a reconnect that message arrives again,
-//!   and is skipped by its position.
+//!   and is skipped. If another one arrives, the broker was restored from a copy or has deleted the message.
 //! - The broker reports a topic's last message even if it was trimmed. The new subscription's mark-delete position, in
 //!   the same response, is then not before it (tests/control/wire.rs).
 //! - Silence does not mean the end of the topic. A broker with a slow disk pauses in the middle.
@@ -181,8 +181,19 @@ pub enum TopicEvent {
     /// All messages that existed when the reader connected have been delivered. A timeout alone never triggers this
     /// event.
     CaughtUp,
+    /// The topic no longer has the last message that was delivered, as after a restore of the broker. The receiver must
+    /// forget all messages, because the topic is read again from its start.
+    Rewound,
     /// Reading has failed or stalled. The reader keeps retrying.
     Problem(String),
+}
+
+/// Identifies the last entry that was read. A restored broker gives the same positions to other entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Bookmark {
+    position: EntryId,
+    /// The publish time and the sequence ID, or `None` if the entry is unreadable.
+    origin: Option<(u64, u64)>,
 }
 
 /// Reads `topic` from its start until `stop` is canceled, passing every event to `take` in order.
@@ -191,32 +202,50 @@ pub async fn tail(cluster: Cluster, topic: String, stop: CancellationToken, mut 
     while !stop.is_cancelled() {
         let session = read(&cluster, &topic, &mut last, &mut backoff, &mut take);
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
-        if let Err(e) = ended {
-            take(TopicEvent::Problem(e.to_string()));
+        match ended {
+            Ok(()) => {
+                tracing::warn!(
+                    topic,
+                    "the broker no longer has the last message that was read, as after a restore; reading the topic again"
+                );
+                last = None;
+                take(TopicEvent::Rewound);
+            }
+            Err(e) => take(TopicEvent::Problem(e.to_string())),
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
 }
 
+/// Passes the entries after `last` to `take`. Returns `Ok` only if the topic no longer has `last`.
 async fn read(
     cluster: &Cluster,
     topic: &str,
-    last: &mut Option<EntryId>,
+    last: &mut Option<Bookmark>,
     backoff: &mut Backoff,
     take: &mut (dyn FnMut(TopicEvent) + Send),
 ) -> Result<(), TopicError> {
-    let mut entries = EntryReader::open(cluster, topic, (*last).into(), PERMITS).await?;
+    let position_of = |last: Option<Bookmark>| last.map(|last| last.position);
+    let mut entries = EntryReader::open(cluster, topic, position_of(*last).into(), PERMITS).await?;
     let end = entries.end().await?;
-    let reached = |last: Option<EntryId>| end.is_none() || last >= end;
-    let mut is_caught_up = reached(*last);
+    if end < position_of(*last) {
+        return Ok(());
+    }
+    let mut expected = *last;
+    let mut is_caught_up = end.is_none();
     if is_caught_up {
         take(TopicEvent::CaughtUp);
     }
     let (mut last_received, mut is_reported) = (Instant::now(), false);
     loop {
         if let Some((position, payload)) = entries.next().await? {
-            if Some(position) > *last {
-                *last = Some(position);
+            let origin = payload.as_ref().ok().map(|read| (read.metadata.publish_time, read.metadata.sequence_id));
+            let bookmark = Bookmark { position, origin };
+            if expected.take_if(|expected| position >= expected.position).is_some_and(|expected| expected != bookmark) {
+                return Ok(());
+            }
+            if Some(position) > position_of(*last) {
+                *last = Some(bookmark);
                 // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
                     take(TopicEvent::Message(entry(position, payload)));
@@ -228,7 +257,9 @@ async fn read(
         if is_caught_up {
             continue;
         }
-        if reached(*last) || entries.is_at_end {
+        if expected.is_some() && entries.is_at_end {
+            return Ok(());
+        } else if (expected.is_none() && position_of(*last) >= end) || entries.is_at_end {
             is_caught_up = true;
             take(TopicEvent::CaughtUp);
         } else if last_received.elapsed() > SILENT_MAX {

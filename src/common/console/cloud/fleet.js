@@ -27,7 +27,7 @@ function configuration(n) {
     failed && h("div", {}, state("bad", n.decided.outcome), `: ${n.decided.reason}`),
     n.refused && h("div", {}, state("bad", "rejected"), `: ${n.refused.reason}`),
     n.ahead && h("div", {}, state("bad", "assignment number is ahead of the log")),
-    n.duplicate_identity && h("div", {}, state("bad", "duplicate identity")),
+    n.duplicate_identity && h("div", {}, state("bad", "duplicate identity"), ": two machines use this name; give one of them another node.id"),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),
   ];
 }

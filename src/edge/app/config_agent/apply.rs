@@ -76,7 +76,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
         // The addresses were already parsed successfully when the configuration was checked.
-        Settings::of(config, self.edge.cluster_of(config), self.edge.incarnation()).unwrap_or_default()
+        Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()
     }
 
     /// After a failover, moves the connection for control messages to the Pulsar cluster that now receives the events.

@@ -4,6 +4,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
 use tidegate_common::event::Event;
+use tidegate_common::observe::status::Links;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::agent::health;
@@ -47,9 +48,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether another gateway is trying to deliver under the same identity.
-    fn has_duplicate_identity(&self) -> bool {
-        false
+    /// Returns the status of the lanes' links to Pulsar.
+    fn links(&self) -> Links {
+        Links::default()
     }
 
     /// Switches the running gateway to the configuration `new`, except for keys that need a restart.

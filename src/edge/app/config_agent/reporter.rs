@@ -54,6 +54,8 @@ pub struct SentReport {
 
 /// Sends reports in order on a background task.
 pub struct Reporter {
+    /// See [`GatewayReport::process`].
+    process: String,
     queue: mpsc::Sender<(GatewayReport, ReportKind)>,
     unsent_rejections: VecDeque<GatewayReport>,
     /// Time of the next heartbeat to the cloud. `None` while disconnected.
@@ -76,7 +78,16 @@ impl Reporter {
                 }
             }
         });
-        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, lost: None }, reported)
+        (
+            Self {
+                process: random::hex16(),
+                queue,
+                unsent_rejections: VecDeque::new(),
+                presence_due: None,
+                lost: None,
+            },
+            reported,
+        )
     }
 
     /// Queues a report for sending. Returns `false` if the queue is full.
@@ -151,6 +162,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         GatewayReport {
             node: node.id.clone(),
             incarnation: self.edge.incarnation().to_owned(),
+            process: self.reporter.process.clone(),
             at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
             software: env!("CARGO_PKG_VERSION").to_owned(),
             groups: node.groups.clone(),
@@ -172,7 +184,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             models: self.models.status().0,
         });
         self.reporter.send(report, ReportKind::Transient);
-        if self.edge.has_duplicate_identity() {
+        if self.edge.links().snapshot().values().any(|link| link.duplicate_identity.is_some()) {
             self.reporter.send(self.report(ReportBody::DuplicateIdentity), ReportKind::Transient);
         }
         self.report_losses();
@@ -246,6 +258,7 @@ mod tests {
         let report = GatewayReport {
             node: "press-7".to_owned(),
             incarnation: "00ff".to_owned(),
+            process: String::new(),
             at_ms: None,
             software: String::new(),
             groups: Vec::new(),

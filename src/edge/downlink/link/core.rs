@@ -169,8 +169,9 @@ pub struct LinkCore {
     search: LastMessageSearch,
     sent: VecDeque<SentReport>,
     last_seq: u64,
-    /// Random value that makes reader names unique across process restarts.
-    seed: u64,
+    /// The name of this link's producer and consumers. Its random part is never saved, so neither a copy of this
+    /// gateway nor an earlier process can occupy the name or have used its sequence IDs.
+    name: String,
 }
 
 impl LinkCore {
@@ -189,6 +190,7 @@ impl LinkCore {
             slot(names::commands_topic(tenant, node)),
             slot(names::reports_topic(tenant)),
         ];
+        let name = format!("{node}.{seed:016x}");
         Self {
             settings,
             attempt: 0,
@@ -203,12 +205,16 @@ impl LinkCore {
             search: LastMessageSearch::default(),
             sent: VecDeque::new(),
             last_seq: 0,
-            seed,
+            name,
         }
     }
 
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Returns whether both the desired-state reader and the status report producer are open.

@@ -58,9 +58,6 @@ pub struct Settings {
     pub connector: Connector,
     pub tenant: String,
     pub node: String,
-    /// Random ID of the gateway's on-disk outbox. It is part of the producer name, so that two gateways with cloned
-    /// disks collide at the broker and are detected.
-    pub incarnation: String,
     /// Maximum delay between two connection attempts.
     pub retry_max: Duration,
 }
@@ -68,7 +65,7 @@ pub struct Settings {
 impl Settings {
     /// Builds the connection settings for the Pulsar cluster at index `cluster` in the `[uplink]` section. Returns
     /// `None` if it has no address, and fails if a URL is invalid.
-    pub fn of(config: &EdgeConfig, cluster: usize, incarnation: &str) -> Result<Option<Self>, LinkError> {
+    pub fn of(config: &EdgeConfig, cluster: usize) -> Result<Option<Self>, LinkError> {
         let uplink = &config.uplink;
         let urls = uplink.clusters().into_iter().nth(cluster).map(|cluster| cluster.urls).unwrap_or_default();
         let addresses = urls.iter().map(|url| Address::parse(url)).collect::<Result<Vec<_>, _>>()?;
@@ -83,14 +80,8 @@ impl Settings {
             },
             tenant: uplink.tenant.clone(),
             node: config.node.id.clone(),
-            incarnation: incarnation.to_owned(),
             retry_max: uplink.retry_max.min(RETRY_MAX),
         }))
-    }
-
-    /// Returns the name of the report producer. Only one producer with this name can be connected at a time.
-    fn producer(&self) -> String {
-        format!("{}.{}.reports", self.node, self.incarnation)
     }
 }
 
@@ -285,14 +276,14 @@ mod tests {
     #[test]
     fn patience_of_the_uplink_is_not_this_link_s() {
         let mut config = EdgeConfig::default();
-        assert!(Settings::of(&config, 0, "00ff").unwrap().is_none());
+        assert!(Settings::of(&config, 0).unwrap().is_none());
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:6650".to_owned()];
         let hours = Duration::from_secs(3600);
         (config.uplink.retry_max, config.uplink.connect_timeout) = (hours, hours);
-        let settings = Settings::of(&config, 0, "00ff").unwrap().unwrap();
+        let settings = Settings::of(&config, 0).unwrap().unwrap();
         assert_eq!((settings.retry_max, settings.connector.connect_timeout), (RETRY_MAX, CONNECT_MAX));
         (config.uplink.retry_max, config.uplink.connect_timeout) = (Duration::from_millis(5), Duration::from_millis(7));
-        let settings = Settings::of(&config, 0, "00ff").unwrap().unwrap();
+        let settings = Settings::of(&config, 0).unwrap().unwrap();
         assert_eq!((settings.retry_max.as_millis(), settings.connector.connect_timeout.as_millis()), (5, 7));
     }
 }

@@ -271,12 +271,11 @@ impl Task {
     }
 
     fn publish(&mut self, wire: u64, producer: u64, seq: u64, bytes: &[u8]) {
-        let Some(settings) = self.core.as_ref().map(LinkCore::settings) else { return };
-        let name = settings.producer();
+        let Some(core) = &self.core else { return };
         let publish_time_ms = self.clock.unix_ms_or_zero();
         let metadata = MessageMetadata {
-            partition_key: Some(settings.node.clone()),
-            ..Sender { producer_id: producer, name: &name, publish_time_ms }.metadata(seq)
+            partition_key: Some(core.settings().node.clone()),
+            ..Sender { producer_id: producer, name: core.name(), publish_time_ms }.metadata(seq)
         };
         let send =
             CommandSend { producer_id: producer, sequence_id: seq, num_messages: Some(1), ..CommandSend::default() };

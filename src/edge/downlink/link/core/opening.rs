@@ -134,8 +134,7 @@ impl LinkCore {
     /// Sends the next request needed to open a producer or consumer, if the broker connection is up.
     pub(super) fn proceed(&mut self, channel: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let request = self.next_id();
-        let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
-        let reader = |id: u64| format!("inbox.{node}.{:016x}.{id}", self.seed);
+        let reader = |id: u64| format!("inbox.{}.{id}", self.name);
         let slot = &self.slots[channel as usize];
         let ChannelState::Opening(step) = &slot.state else { return };
         let up = self.connections.iter().any(|w| w.id == step.wire && w.up);
@@ -146,9 +145,9 @@ impl LinkCore {
         let command = match &step.phase {
             OpenPhase::Lookup(lookup) => lookup.request(request),
             OpenPhase::Producer { id } => {
-                requests::producer(topic, *id, request, &self.settings.producer(), ProducerAccessMode::Shared)
+                requests::producer(topic, *id, request, &self.name, ProducerAccessMode::Shared)
             }
-            OpenPhase::Consumer { id } => subscribe_commands(topic, *id, request, &format!("{node}.{incarnation}")),
+            OpenPhase::Consumer { id } => subscribe_commands(topic, *id, request, &self.name),
             OpenPhase::ReaderAtEnd { id } => requests::reader(topic, reader(*id), *id, request, Start::Latest),
             OpenPhase::LastMessage { id } => requests::last_message(*id, request),
             OpenPhase::ReaderAt { id, start } => requests::reader(topic, reader(*id), *id, request, start.clone()),

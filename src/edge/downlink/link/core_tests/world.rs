@@ -85,7 +85,6 @@ fn settings() -> Settings {
         },
         tenant: "t".to_owned(),
         node: "n".to_owned(),
-        incarnation: "i".to_owned(),
         retry_max: Duration::from_millis(800),
     }
 }

@@ -1,0 +1,101 @@
+//! Detects a duplicate identity: several machines that report under one node's name at the same time. [pure]
+//!
+//! Copies of a disk differ only in the random ID of their process. A restart or a restore replaces one ID with the next
+//! for good. An ID that reports both before and after another one therefore ran beside it.
+
+use tidegate_fleet::report::ReportBody;
+
+/// Time without a report after which a process counts as ended, in milliseconds. It spans two heartbeats.
+const SILENT_MAX_MS: u64 = 150_000;
+
+/// Maximum number of processes kept per node. Two are enough for a finding, and the others allow for restarts.
+const PROCESSES_MAX: usize = 8;
+
+/// The processes that have recently reported under one name, in the order of their latest reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Processes(Vec<Process>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Process {
+    id: u64,
+    last_seen_ms: u64,
+    /// Whether it is known to have run at the same time as another one.
+    is_concurrent: bool,
+}
+
+impl Processes {
+    /// Records a report of the process whose hexadecimal ID is `id`.
+    pub fn record(&mut self, id: &str, what: &ReportBody, received_ms: u64) {
+        let Ok(id) = u64::from_str_radix(id, 16) else { return };
+        self.0.retain(|process| process.is_running(received_ms));
+        let position = self.0.iter().position(|process| process.id == id);
+        let was_concurrent = position.is_some_and(|position| self.0.remove(position).is_concurrent);
+        // The processes from here on have reported since this one's previous report.
+        let mut first_rival = position.unwrap_or(self.0.len());
+        if matches!(what, ReportBody::DuplicateIdentity) && !was_concurrent {
+            // The gateway has met its copy at the broker, so there is no need to wait for the copy's next heartbeat.
+            first_rival = first_rival.min(self.0.len().saturating_sub(1));
+        }
+        let is_concurrent = was_concurrent || first_rival < self.0.len();
+        self.0.iter_mut().skip(first_rival).for_each(|rival| rival.is_concurrent = true);
+        if !matches!(what, ReportBody::Leaving) {
+            // Keep the oldest. Among many clones, they are the next to report again.
+            self.0.truncate(PROCESSES_MAX - 1);
+            self.0.push(Process { id, last_seen_ms: received_ms, is_concurrent });
+        }
+    }
+
+    /// Returns the number of running processes that have run beside another one.
+    pub fn concurrent(&self, now_ms: u64) -> usize {
+        self.0.iter().filter(|process| process.is_concurrent && process.is_running(now_ms)).count()
+    }
+}
+
+impl Process {
+    fn is_running(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.last_seen_ms) < SILENT_MAX_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays one report per second. Each word is a process ID, followed by `!` for a duplicate identity or `.` for
+    /// leaving.
+    fn play(reports: &str) -> Processes {
+        let mut processes = Processes::default();
+        for (second, word) in (0..).zip(reports.split(' ')) {
+            let what = match word.chars().last() {
+                Some('!') => ReportBody::DuplicateIdentity,
+                Some('.') => ReportBody::Leaving,
+                _ => ReportBody::Refused { reason: String::new(), detail: String::new() },
+            };
+            processes.record(word.trim_end_matches(['!', '.']), &what, second * 1000);
+        }
+        processes
+    }
+
+    #[test]
+    fn only_processes_that_run_at_once_are_a_duplicate_identity() {
+        for reports in ["a b a", "a b b!", "a b c b", "a b a c", "a b a a. b. c d c"] {
+            assert!(play(reports).concurrent(0) > 1, "{reports}");
+        }
+        for reports in ["a a a", "a b b c d", "a a. b", "a a!", "a b a b.", "a b a.", "e a b b! a. b!", "a b a b. c"] {
+            assert!(play(reports).concurrent(0) <= 1, "{reports}");
+        }
+    }
+
+    #[test]
+    fn duplicate_identity_ends_when_one_process_falls_silent() {
+        let processes = play("a b a");
+        assert_eq!([SILENT_MAX_MS, SILENT_MAX_MS + 1000].map(|now_ms| processes.concurrent(now_ms)), [2, 1]);
+    }
+
+    #[test]
+    fn many_clones_are_detected_within_the_memory_limit() {
+        let round: Vec<String> = (1..=50).map(|id| id.to_string()).collect();
+        let processes = play(&[round.join(" "), round.join(" ")].join(" "));
+        assert!(processes.concurrent(0) > 1 && processes.0.len() <= PROCESSES_MAX);
+    }
+}
