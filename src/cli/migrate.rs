@@ -180,7 +180,7 @@ fn migrate(
         migration.check_target_is_empty()?;
     }
     let at_target = CloudConfig { pulsar: target.clone(), clusters: Vec::new(), is_embedded: false, ..config.clone() };
-    let how = ProvisionArgs { config: None, dry_run: false, grow_partitions: false, wait: 0 };
+    let how = ProvisionArgs { config: None, dry_run: false, wait: 0 };
     provision::run(&how, &at_target, &mut io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
     migration.check_target_is_provisioned()?;

@@ -34,10 +34,6 @@ pub struct ProvisionArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Add the configured partitions to existing topics. No events may be in flight, so first stop the gateways or
-    /// check that /v1/status shows no backlog
-    #[arg(long)]
-    pub grow_partitions: bool,
     /// Retry for this long while clusters are unreachable or starting, for scripts that have just started them
     #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=WAIT_SECONDS_MAX))]
     pub wait: u64,
@@ -72,7 +68,7 @@ pub fn exit_code(error: &ProvisionError) -> u8 {
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
     let started = Instant::now();
     let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
-    let summary = provision(config, args.dry_run, args.grow_partitions, Duration::from_secs(args.wait), &mut report);
+    let summary = provision(config, args.dry_run, Duration::from_secs(args.wait), &mut report);
     let ProgressPrinter { out, error, .. } = report;
     let summary = summary.inspect_err(|_| {
         let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error

@@ -59,7 +59,7 @@ impl Server {
 async fn start_broker(config: &CloudConfig) -> Result<RunningBroker, AppError> {
     let broker = tidegate_broker::start(config, &Clock::system()).await?;
     let config = config.clone();
-    let provision = move || provision::provision(&config, false, false, Duration::ZERO, &mut ProgressLog);
+    let provision = move || provision::provision(&config, false, Duration::ZERO, &mut ProgressLog);
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
     broker.stop().await;
     let text = format!("cannot provision the embedded broker: {e}");

@@ -29,8 +29,8 @@ use tidegate_pulsar::wire::LinkError;
 /// channel holds about 10 MB, enough to keep the writer busy.
 pub const CHUNKS: usize = 8;
 
-/// Interval between queries of the topic's partition count, which can grow.
-const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between queries of the topic's partition count, which can grow. Events in a new partition wait this long.
+const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
 /// the lock.

@@ -111,5 +111,5 @@ if [ "${version%%.*}" -lt 3 ]; then
   admin POST tenants/tidegate '{"allowedClusters": ["standalone", "other"]}'
   admin POST namespaces/tidegate/telemetry/replication '["standalone", "other"]'
   sed -i 's/partitions = 2/partitions = 4/' cloud.toml
-  says "breaks a replicated topic" cloud provision --grow-partitions
+  says "breaks a replicated topic" cloud provision
 fi

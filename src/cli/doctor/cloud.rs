@@ -173,7 +173,7 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
-    match provision(config, true, false, Duration::ZERO, &mut seen) {
+    match provision(config, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
             let why = "Pulsar does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()

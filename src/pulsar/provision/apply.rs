@@ -86,17 +86,15 @@ impl ProvisionError {
 
 /// Brings every cluster in `config` to the state that Tidegate needs, or only plans the steps if `dry_run` is set.
 ///
-/// A cluster that is unreachable or still starting is retried for up to `wait`. With `grow`, existing topics may get
-/// more partitions.
+/// A cluster that is unreachable or still starting is retried for up to `wait`.
 pub fn provision(
     config: &CloudConfig,
     dry_run: bool,
-    grow: bool,
     wait: Duration,
     progress: &mut dyn Progress,
 ) -> Result<Summary, ProvisionError> {
     let started = Instant::now();
-    let desired = DesiredSetup { grow, ..DesiredSetup::from_config(config)? };
+    let desired = DesiredSetup::from_config(config)?;
     let clusters = Clusters { desired: &desired, admins: connect(&desired.clusters, &config.pulsar)? };
     let mut summary = Summary::default();
     let mut observed = clusters.observe_all(wait, progress)?;

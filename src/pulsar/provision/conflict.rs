@@ -29,16 +29,6 @@ pub enum Conflict {
          partitions; set partitions = {actual}, or use another lane name"
     )]
     Shrink { lane: String, at: String, actual: u32, desired: u32 },
-    /// The configuration adds partitions to a topic that gateways may be sending to.
-    ///
-    /// A device's events would move to another partition, whose sequence IDs may be further ahead. The broker would
-    /// then drop a resent, unconfirmed event as a duplicate.
-    #[error(
-        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, and adding partitions can \
-         lose or duplicate events in flight; stop or drain every gateway (no backlog in /v1/status) and run this \
-         with --grow-partitions, or set partitions = {actual}"
-    )]
-    Grow { lane: String, at: String, actual: u32, desired: u32 },
     #[error(
         "the topic {topic} at {at} exists without partitions, probably auto-created, and Pulsar cannot add them; \
          consume its messages and delete it, or use another lane name"
@@ -114,9 +104,6 @@ pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Co
                 (Some(_), 0) => all.push(Conflict::NotPartitioned { topic: full(), at }),
                 (Some(expected), actual) if actual > expected => {
                     all.push(Conflict::Shrink { lane: topic.lane.clone(), at, actual, desired: expected });
-                }
-                (Some(expected), actual) if actual < expected && !desired.grow => {
-                    all.push(Conflict::Grow { lane: topic.lane.clone(), at, actual, desired: expected });
                 }
                 (None, n) if n > 0 => all.push(Conflict::Partitioned { topic: full(), at }),
                 _ => {}

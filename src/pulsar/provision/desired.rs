@@ -43,8 +43,6 @@ pub struct DesiredSetup {
     pub namespaces: Vec<Namespace>,
     /// The lane and dead letter topics in the `telemetry` namespace.
     pub topics: Vec<Topic>,
-    /// Whether the operator allowed adding partitions to existing topics. See [`super::Conflict::Grow`].
-    pub grow: bool,
 }
 
 pub type ClusterEndpoint = tidegate_config::cloud::Cluster;
@@ -123,7 +121,6 @@ impl DesiredSetup {
         let control = namespace(names::CONTROL, Retention { minutes: -1, megabytes: CONTROL_MB }, true);
         Ok(Self {
             tenant: pulsar.tenant.clone(),
-            grow: false,
             clusters,
             names,
             namespaces: vec![

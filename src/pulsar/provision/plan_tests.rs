@@ -197,7 +197,7 @@ proptest! {
         (clusters, mut seen) in (1..4usize).prop_flat_map(|n| (Just(n), observed((0..n).map(|i| format!("c{i}")).collect()))),
         partitions in 1..8u32,
     ) {
-        let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(clusters, partitions)).unwrap() };
+        let desired = DesiredSetup::from_config(&config(clusters, partitions)).unwrap();
         let before = seen.clone();
         match plan(&desired, &seen) {
             Err(conflicts) => {
@@ -240,7 +240,7 @@ fn nothing_lost(before: &Observed, after: &Observed) -> bool {
 
 #[test]
 fn a_fresh_cluster_gets_its_safety_before_its_topics() {
-    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 4)).unwrap() };
+    let desired = DesiredSetup::from_config(&config(2, 4)).unwrap();
     let mut seen = fresh(&desired);
     let plan = plan(&desired, &seen).unwrap();
     let position = |text: &str| plan.steps.iter().position(|s| s.description.contains(text)).unwrap();
@@ -258,7 +258,7 @@ fn a_fresh_cluster_gets_its_safety_before_its_topics() {
 
 #[test]
 fn all_conflicts_are_told_at_once() {
-    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 2)).unwrap() };
+    let desired = DesiredSetup::from_config(&config(2, 2)).unwrap();
     let mut seen = fresh(&desired);
     seen[0].broker = Some(BrokerSettings { cluster: Some("standalone".into()), ..BrokerSettings::default() });
     seen[1].topics.insert(
@@ -276,7 +276,7 @@ fn all_conflicts_are_told_at_once() {
 
 #[test]
 fn provisioning_waits_for_every_replicator() {
-    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 2)).unwrap() };
+    let desired = DesiredSetup::from_config(&config(2, 2)).unwrap();
     let mut seen = fresh(&desired);
     let first = plan(&desired, &seen).unwrap();
     perform_all(&mut seen, &first);
@@ -356,7 +356,7 @@ fn a_replicated_topic_does_not_grow_before_pulsar_3() {
     for (clusters, version, is_refused) in [(2, "2.10.5", true), (1, "2.10.5", false), (2, "3.0.7", false)] {
         let mut seen = provisioned(clusters);
         seen[0].version = Some(version.to_owned());
-        let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(clusters, 4)).unwrap() };
+        let desired = DesiredSetup::from_config(&config(clusters, 4)).unwrap();
         let conflicts = plan(&desired, &seen).err().unwrap_or_default();
         assert_eq!(matches!(conflicts[..], [Conflict::GrowReplicated { .. }]), is_refused, "{conflicts:?}");
     }
