@@ -23,6 +23,7 @@ mod commands_mqtt;
 mod config_commands;
 mod console;
 mod control;
+mod copies;
 mod dapr;
 mod decoders;
 mod downlink_link;

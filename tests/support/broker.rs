@@ -186,6 +186,11 @@ impl Broker {
         self.server.pid()
     }
 
+    /// Returns the directory with the broker's topics and metadata.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
     /// Kill -9; the data stays.
     pub fn kill9(&self) {
         self.server.kill9();

@@ -10,7 +10,7 @@ use super::ports::free_port;
 
 /// Returns `TIDEGATE_TEST_BINARY` if set, otherwise `built`. The variable can name a release build, or a script that
 /// runs a cross build in an emulator.
-fn program(built: &Path) -> PathBuf {
+pub fn program(built: &Path) -> PathBuf {
     std::env::var_os("TIDEGATE_TEST_BINARY").map_or_else(|| built.to_owned(), PathBuf::from)
 }
 

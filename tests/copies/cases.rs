@@ -1,0 +1,205 @@
+//! One test for each way in which operators copy and restore directories.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::oracle::{Expectation, Fates, judge};
+use super::site::Site;
+use super::{BINARY, require, wait_until};
+use crate::support::process::run;
+
+const DUPLICATE: &str = "two machines use this name (give one of them another node.id)";
+
+/// Starts a site whose gateway has delivered 50 events.
+fn site_with_50_events() -> Site {
+    let mut site = Site::start();
+    site.add_gateway("press", None);
+    site.post(0, 50);
+    site.wait_complete();
+    site
+}
+
+fn copy_stopped_gateway(site: &mut Site) -> PathBuf {
+    site.gateways[0].stop();
+    let copy = site.copy_gateway(0);
+    site.gateways[0].start();
+    copy
+}
+
+/// Waits until the gateway's row in `tidegate nodes` ends with `state`. Makes the gateways report every few seconds.
+#[track_caller]
+fn wait_state(site: &Site, state: &str) {
+    let mut reconnected = Instant::now();
+    wait_until(|| {
+        if reconnected.elapsed() > Duration::from_secs(3) {
+            site.reconnect_all();
+            reconnected = Instant::now();
+        }
+        let row = site.node_row("press")?;
+        require(row.trim_end().ends_with(state), || row)
+    });
+}
+
+#[test]
+fn restored_gateway_delivers_every_new_event() {
+    let mut site = site_with_50_events();
+    let backup = copy_stopped_gateway(&mut site);
+    site.post(0, 200);
+    site.wait_complete();
+    site.gateways[0].restore(&backup);
+    site.post(0, 250);
+    site.wait_complete();
+    assert!(!site.node_row("press").unwrap().contains("duplicate identity"));
+}
+
+#[test]
+fn gateway_restored_from_a_snapshot_delivers_every_new_event() {
+    let mut site = site_with_50_events();
+    let snapshot = site.copy_gateway(0);
+    site.post(0, 20);
+    site.wait_complete();
+    site.gateways[0].restore(&snapshot);
+    site.post(0, 30);
+    site.wait_complete();
+}
+
+#[test]
+fn backup_laid_over_the_live_directory_costs_no_event() {
+    let mut site = site_with_50_events();
+    let backup = site.copy_gateway(0);
+    site.post(0, 20);
+    site.gateways[0].stop();
+    site.gateways[0].start();
+    site.post(0, 20);
+    site.wait_complete();
+    site.gateways[0].restore_over(&backup);
+    site.post(0, 60);
+    site.wait_complete();
+}
+
+#[test]
+fn clones_deliver_everything_and_show_as_a_duplicate_identity() {
+    let mut site = site_with_50_events();
+    let image = copy_stopped_gateway(&mut site);
+    site.post(0, 100);
+    site.wait_complete();
+    site.add_gateway("press", Some(&image));
+    site.post(1, 150);
+    site.gateways[0].stop();
+    site.gateways[0].start();
+    site.post(0, 10);
+    site.wait_complete();
+    wait_state(&site, DUPLICATE);
+
+    site.gateways.iter_mut().for_each(|gateway| gateway.stop());
+    wait_state(&site, "stopped");
+    site.gateways.iter_mut().for_each(|gateway| gateway.start());
+    wait_state(&site, DUPLICATE);
+    site.post(0, 10);
+    site.post(1, 10);
+    site.wait_complete();
+
+    site.gateways[0].stop();
+    wait_state(&site, " ok");
+}
+
+#[test]
+fn clone_delivers_while_the_original_keeps_its_connection() {
+    let mut site = site_with_50_events();
+    let image = site.copy_gateway(0);
+    site.add_gateway("press", Some(&image));
+    site.post(1, 20);
+    site.post(0, 20);
+    site.wait_complete();
+    wait_until(|| site.node_row("press").and_then(|row| require(row.contains(DUPLICATE), || row)));
+}
+
+#[test]
+fn renamed_clone_delivers_waiting_events_under_their_first_name() {
+    let mut site = site_with_50_events();
+    site.cut_link(0);
+    site.post(0, 20);
+    let image = copy_stopped_gateway(&mut site);
+    site.add_gateway("lathe", Some(&image));
+    site.post(1, 30);
+    site.wait_complete();
+    site.open_link(0);
+    site.post(0, 10);
+    site.wait_complete();
+    for node in ["press", "lathe"] {
+        wait_until(|| site.node_row(node).and_then(|row| require(row.trim_end().ends_with(" ok"), || row)));
+    }
+}
+
+/// Backs up the server at 50 events, and returns when 200 more are stored.
+fn server_backup_before_200_events() -> (Site, PathBuf, PathBuf) {
+    let mut site = site_with_50_events();
+    let (sink, broker) = (site.copy_sink(), site.copy_broker());
+    site.post(0, 200);
+    site.wait_complete();
+    (site, broker, sink)
+}
+
+#[test]
+fn restored_server_gets_the_gateways_events_again() {
+    let (mut site, broker, sink) = server_backup_before_200_events();
+    site.restore_server(Some(&broker), Some(&sink));
+    site.wait_complete();
+}
+
+#[test]
+fn restored_sink_gets_the_brokers_events_again() {
+    let (mut site, _, sink) = server_backup_before_200_events();
+    site.gateways[0].stop();
+    site.restore_server(None, Some(&sink));
+    site.wait_complete();
+}
+
+#[test]
+fn restored_server_shows_the_gap_with_the_next_report() {
+    let (mut site, broker, sink) = server_backup_before_200_events();
+    site.gateways[0].stop();
+    remove_segments(&site.gateways[0].data);
+    site.restore_server(Some(&broker), Some(&sink));
+    site.gateways[0].start();
+    let expected = Expectation { stored: (0..50).collect(), reported: (0..250).collect(), ..Expectation::default() };
+    let fates = wait_until(|| judge(&site.acknowledged, &expected, &site.snapshot()?));
+    assert_eq!(fates, Fates { stored: 50, missing: 200, ..Fates::default() });
+    let (code, out, err) = run(Path::new(BINARY), &["audit", "--config", site.cloud.config()]);
+    assert_ne!(code, 0, "{out}{err}");
+}
+
+/// Deletes the segments of a drained outbox, as its maintenance does in time.
+fn remove_segments(data: &Path) {
+    let files = fs::read_dir(data.join("outbox/telemetry")).unwrap().map(|file| file.unwrap().path());
+    let segments: Vec<PathBuf> = files.filter(|path| path.is_dir()).collect();
+    assert!(!segments.is_empty());
+    segments.iter().for_each(|segment| fs::remove_dir_all(segment).unwrap());
+}
+
+#[test]
+fn running_cloud_reads_reports_after_its_broker_is_restored() {
+    let mut site = site_with_50_events();
+    let backup = site.copy_broker();
+    // Each start of the broker begins new ledgers, so the cloud's position gets far ahead of the backup.
+    for node in ["a", "b", "c"] {
+        site.broker.stop();
+        site.broker.restart();
+        let gateway = site.add_gateway(node, None);
+        wait_until(|| site.node_row(node));
+        site.gateways[gateway].stop();
+    }
+    site.restore_server(Some(&backup), None);
+    site.add_gateway("lathe", None);
+    wait_until(|| {
+        let nodes = site.cloud.get("/v1/nodes").unwrap_or_default();
+        let items = nodes["items"].as_array().into_iter().flatten();
+        let names: Vec<&Value> = items.map(|item| &item["node"]).collect();
+        require(names == ["lathe", "press"], || format!("the fleet is {names:?}"))
+    });
+    site.post(0, 10);
+    site.wait_complete();
+}

@@ -1,0 +1,278 @@
+//! A broker, a cloud process with a file sink, and gateways, with the tools to copy and restore their directories.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::oracle::{self, Identity, Snapshot};
+use super::{BINARY, PATIENCE, require, wait_until};
+use crate::support::broker::{Broker, Options};
+use crate::support::cloud::files_in;
+use crate::support::ports::free_port;
+use crate::support::process::{Tidegate, run};
+use crate::support::proxy::Proxy;
+use crate::support::system;
+
+pub struct Site {
+    pub gateways: Vec<Gateway>,
+    pub cloud: Tidegate,
+    pub broker: Broker,
+    /// The identity of each acknowledged event. An event's payload is its index here.
+    pub acknowledged: Vec<Identity>,
+    copies: u32,
+    dir: TempDir,
+}
+
+pub struct Gateway {
+    pub process: Tidegate,
+    pub node: String,
+    pub data: PathBuf,
+    /// Every connection attempt of this gateway starts here, and continues at the broker's own proxy.
+    gate: Proxy,
+}
+
+impl Site {
+    /// Starts the broker and the cloud process.
+    pub fn start() -> Self {
+        let dir = tempfile::Builder::new().prefix("copies-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
+        system::provision(Path::new(BINARY), dir.path(), &broker, 2);
+        let config = system::cloud_toml(&broker, &["telemetry"], 2) + &files_in(&dir.path().join("events"));
+        let cloud = Tidegate::start(Path::new(BINARY), "cloud", &dir.path().join("cloud"), &config);
+        Self { gateways: Vec::new(), cloud, broker, acknowledged: Vec::new(), copies: 0, dir }
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Starts another machine, with an empty disk or a copy of `image`. Returns its index.
+    pub fn add_gateway(&mut self, node: &str, image: Option<&Path>) -> usize {
+        let dir = self.dir().join(format!("gateway-{}", self.gateways.len()));
+        let data = dir.join("data");
+        if let Some(image) = image {
+            copy_over(image, &data);
+        }
+        let gate = Proxy::start(free_port(), self.broker.proxy().port());
+        let config = format!(
+            "[node]\nid = {node:?}\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
+             [uplink]\npulsar = [\"pulsar://127.0.0.1:{}\"]\nretry_max = \"200ms\"\nbusy_timeout = \"1s\"\n",
+            gate.port()
+        );
+        let mut process = Tidegate::start(Path::new(BINARY), "edge", &dir, &config);
+        process.wait_ready(PATIENCE);
+        self.gateways.push(Gateway { process, node: node.to_owned(), data, gate });
+        self.gateways.len() - 1
+    }
+
+    /// Posts `count` events, each with a payload of its own, and returns their indexes.
+    pub fn post(&mut self, gateway: usize, count: usize) -> Range<usize> {
+        let Gateway { process, node, .. } = &self.gateways[gateway];
+        let (url, first) = (format!("{}/v1/devices/sensor/events", process.url()), self.acknowledged.len());
+        let agent = ureq::agent();
+        let post = |event: usize| {
+            let mut response = agent.post(&url).send_json(json!({ "event": event })).unwrap();
+            assert_eq!(response.status(), 202);
+            response.body_mut().read_json::<Value>().unwrap()["first"].as_u64().unwrap()
+        };
+        let numbers: Vec<u64> = (first..first + count).map(post).collect();
+        let run = text(&self.gateways[gateway].lane()["run"]);
+        self.acknowledged.extend(numbers.into_iter().map(|seq| Identity { node: node.clone(), run: run.clone(), seq }));
+        first..first + count
+    }
+
+    /// Cuts the link of one gateway. All other clients of the broker reconnect.
+    pub fn cut_link(&self, gateway: usize) {
+        self.gateways[gateway].gate.close();
+        self.reconnect_all();
+    }
+
+    pub fn open_link(&self, gateway: usize) {
+        self.gateways[gateway].gate.open();
+    }
+
+    /// Makes every client of the broker reconnect. Gateways then report at once, instead of within a minute.
+    pub fn reconnect_all(&self) {
+        self.broker.proxy().cut();
+    }
+
+    /// Copies a gateway's directory, whether it runs or not.
+    pub fn copy_gateway(&mut self, gateway: usize) -> PathBuf {
+        let Gateway { process, data, .. } = &self.gateways[gateway];
+        self.copy(&data.clone(), process.pid())
+    }
+
+    pub fn copy_broker(&mut self) -> PathBuf {
+        self.copy(&self.broker.data_dir(), Some(self.broker.pid()))
+    }
+
+    pub fn copy_sink(&mut self) -> PathBuf {
+        self.copy(&self.sink_dir(), self.cloud.pid())
+    }
+
+    /// Copies `dir` while the process that writes it is frozen, like a snapshot of the file system.
+    fn copy(&mut self, dir: &Path, pid: Option<u32>) -> PathBuf {
+        self.copies += 1;
+        let copy = self.dir().join(format!("copy-{}", self.copies));
+        pid.into_iter().for_each(freeze);
+        fs::create_dir_all(dir).unwrap();
+        copy_over(dir, &copy);
+        pid.into_iter().for_each(|pid| signal(pid, "-CONT"));
+        copy
+    }
+
+    /// Kills the broker or the cloud process or both, replaces their directories, and starts them again.
+    pub fn restore_server(&mut self, broker: Option<&Path>, sink: Option<&Path>) {
+        if let Some(copy) = sink {
+            self.cloud.kill9();
+            replace(copy, &self.sink_dir());
+        }
+        if let Some(copy) = broker {
+            self.broker.kill9();
+            replace(copy, &self.broker.data_dir());
+            self.broker.restart();
+        }
+        if sink.is_some() {
+            self.cloud.restart();
+        }
+    }
+
+    pub fn sink_dir(&self) -> PathBuf {
+        self.dir().join("events")
+    }
+
+    /// Reads the sink's files and the audit. Fails unless they agree on the number of stored events.
+    pub fn snapshot(&self) -> Result<Snapshot, String> {
+        let audit = self.cloud.get("/v1/audit").ok_or("the audit is not available")?;
+        let event = |line: &Value| {
+            let (node, run, seq) = (text(&line["node"]), text(&line["run"]), line["seq"].as_u64().unwrap());
+            (payload(line), Identity { node, run, seq })
+        };
+        let stored: Vec<_> = lines(&self.sink_dir())?.iter().map(event).collect();
+        oracle::check_stored(&self.acknowledged, &stored)?;
+        require(audit["totals"]["delivered"] == stored.len(), || format!("{} are stored: {audit}", stored.len()))?;
+        Ok(Snapshot { stored: stored.into_iter().map(|(event, _)| event).collect(), audit })
+    }
+
+    /// Waits until every acknowledged event is stored once, and the audit says so.
+    #[track_caller]
+    pub fn wait_complete(&self) {
+        wait_until(|| {
+            let Snapshot { stored, audit } = self.snapshot()?;
+            let (all, totals) = (self.acknowledged.len(), &audit["totals"]);
+            let is_complete = stored.len() == all && totals["acknowledged"] == all && totals["missing"] == 0;
+            require(is_complete, || format!("{} of {all} events are stored: {audit}", stored.len()))
+        });
+    }
+
+    /// Returns the row of `node` in the output of `tidegate nodes`.
+    pub fn node_row(&self, node: &str) -> Result<String, String> {
+        let (code, out, err) = run(Path::new(BINARY), &["nodes", node, "--config", self.cloud.config()]);
+        if code == 0 { Ok(out) } else { Err(err) }
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for (index, gateway) in self.gateways.iter().enumerate() {
+                println!("the end of the log of gateway {index}:\n{}", gateway.process.log_tail());
+            }
+            println!("the end of the cloud's log:\n{}", self.cloud.log_tail());
+            println!("the directories stay in {}", self.dir().display());
+            self.dir.disable_cleanup(true);
+        }
+    }
+}
+
+impl Gateway {
+    /// Returns the status of the gateway's only lane.
+    pub fn lane(&self) -> Value {
+        wait_until(|| self.process.get("/v1/status").ok_or_else(|| "no status".to_owned()))["lanes"][0].take()
+    }
+
+    pub fn stop(&mut self) {
+        assert_eq!(self.process.terminate(PATIENCE), Some(0));
+    }
+
+    pub fn start(&mut self) {
+        self.process.restart();
+        self.process.wait_ready(PATIENCE);
+    }
+
+    /// Kills the gateway, replaces its directory with `copy`, and starts it again.
+    pub fn restore(&mut self, copy: &Path) {
+        self.process.kill9();
+        replace(copy, &self.data);
+        self.start();
+    }
+
+    /// Like [`Gateway::restore`], but keeps the files that `copy` lacks, as unpacking an archive does.
+    pub fn restore_over(&mut self, copy: &Path) {
+        self.process.kill9();
+        copy_over(copy, &self.data);
+        self.start();
+    }
+}
+
+/// Returns the events that wait in a copy of a gateway's directory.
+pub fn waiting_in(copy: &Path) -> BTreeSet<usize> {
+    let (code, out, err) = run(Path::new(BINARY), &["outbox", "export", "--data-dir", copy.to_str().unwrap()]);
+    assert_eq!(code, 0, "{err}");
+    out.lines().map(|line| payload(&serde_json::from_str(line).unwrap())).collect()
+}
+
+/// Returns the index of the event in an exported or stored line.
+pub fn payload(line: &Value) -> usize {
+    usize::try_from(line["data"]["event"].as_u64().unwrap()).unwrap()
+}
+
+/// Reads the lines that a file sink has stored of the lane. Fails if the sink renames a file meanwhile.
+pub fn lines(sink: &Path) -> Result<Vec<Value>, String> {
+    let files = fs::read_dir(sink.join("telemetry")).map_err(|e| e.to_string())?;
+    let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    paths.retain(|path| path.to_string_lossy().contains(".ndjson.zst"));
+    paths.sort();
+    let mut lines = Vec::new();
+    for path in paths {
+        let file = zstd::Decoder::new(File::open(path).map_err(|e| e.to_string())?).unwrap();
+        // The open file can end within a frame.
+        lines.extend(BufReader::new(file).lines().map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok()));
+    }
+    Ok(lines)
+}
+
+pub fn copy_over(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    assert!(Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status().unwrap().success());
+}
+
+pub fn replace(copy: &Path, dir: &Path) {
+    fs::remove_dir_all(dir).unwrap();
+    copy_over(copy, dir);
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+pub fn signal(pid: u32, name: &str) {
+    assert!(Command::new("kill").args([name, &pid.to_string()]).status().unwrap().success());
+}
+
+/// Sends SIGSTOP and waits until it has reached every thread.
+fn freeze(pid: u32) {
+    signal(pid, "-STOP");
+    wait_until(|| {
+        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        let is_stopped = |stat: String| stat.rsplit(')').next().unwrap().starts_with(" T");
+        let is_frozen = threads.all(|thread| fs::read_to_string(thread.path().join("stat")).is_ok_and(is_stopped));
+        require(is_frozen, || format!("process {pid} still runs"))
+    });
+}
