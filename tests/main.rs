@@ -24,6 +24,7 @@ mod commands_mqtt;
 mod config_commands;
 mod console;
 mod control;
+mod copies;
 mod copies_model;
 mod dapr;
 mod decoders;

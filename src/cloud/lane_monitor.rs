@@ -239,6 +239,12 @@ impl LaneMonitor {
         self.reported.notify_one();
     }
 
+    /// Forgets the audit counters before a checkpoint is loaded, because a restored one may lack streams.
+    pub fn clear_streams(&self) {
+        let mut inner = self.lock();
+        (inner.streams, inner.missing, inner.is_read) = (BTreeMap::new(), 0, false);
+    }
+
     /// Updates the audit counters that the API serves after a commit, and returns the lane's total number of missing
     /// events.
     pub fn update_streams<'a>(&self, changed: impl Iterator<Item = (&'a str, Summary)>, without_stream: u64) -> u64 {

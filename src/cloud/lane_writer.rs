@@ -116,6 +116,7 @@ impl LaneWriter {
         live: LiveStream,
     ) -> Self {
         monitor.requeue_uncommitted();
+        monitor.clear_streams();
         let missing = monitor.update_streams(checkpoint.audit.summaries(), checkpoint.without_stream);
         metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
         Self {

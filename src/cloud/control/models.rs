@@ -219,6 +219,7 @@ mod tests {
             let report = GatewayReport {
                 node,
                 incarnation,
+                process: String::new(),
                 at_ms: None,
                 software,
                 groups,
