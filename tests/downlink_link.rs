@@ -283,20 +283,21 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_gateway_of_the_same_name_is_refused_and_both_say_so() {
+async fn two_gateways_of_one_name_both_report_and_read_the_inbox() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     let mut first = Node::connected("copied", &url, "link", 1).await;
-    let mut second = Node::start("copied");
-    second.link.set(Some(settings(&url, "link", "copied")), 1);
-    let LinkEvent::Disconnected { why, .. } = second.next().await else { panic!("it connected") };
-    assert!(why.contains("copied disk"), "{why}");
-    // The configuration still reaches it.
+    let mut second = Node::connected("copied", &url, "link", 1).await;
+    for seq in 0..3 {
+        assert_eq!((first.report(seq).await, second.report(seq).await), (0, 0));
+    }
     write(&client, &inbox("copied"), 1..2).await;
     assert_eq!(first.inbox().await, "1");
     assert_eq!(second.inbox().await, "1");
-    drop(first);
-    second.until_connected(1).await;
+    // Only one of them receives commands, and the other says why.
+    let warnings = || [&first, &second].map(|node| node.link.status().warning);
+    let names_copy = |warnings: &[Option<String>; 2]| warnings.iter().flatten().any(|why| why.contains("copied disk"));
+    eventually("a warning about commands", Duration::from_secs(60), warnings, names_copy).await;
 }
 
 /// Cuts, silences and kills a dedicated broker behind a proxy, then switches to the shared broker.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::oracle::{Expectation, Fates, judge};
-use super::site::Site;
+use super::site::{Gateway, Site};
 use super::{BINARY, require, wait_until};
 use crate::support::process::run;
 
@@ -81,7 +81,7 @@ fn backup_laid_over_the_live_directory_costs_no_event() {
 }
 
 #[test]
-fn clones_deliver_everything_and_show_as_a_duplicate_identity() {
+fn clones_deliver_everything_also_after_restarts() {
     let mut site = site_with_50_events();
     let image = copy_stopped_gateway(&mut site);
     site.post(0, 100);
@@ -92,18 +92,39 @@ fn clones_deliver_everything_and_show_as_a_duplicate_identity() {
     site.gateways[0].start();
     site.post(0, 10);
     site.wait_complete();
-    wait_state(&site, DUPLICATE);
-
     site.gateways.iter_mut().for_each(|gateway| gateway.stop());
-    wait_state(&site, "stopped");
     site.gateways.iter_mut().for_each(|gateway| gateway.start());
-    wait_state(&site, DUPLICATE);
     site.post(0, 10);
     site.post(1, 10);
     site.wait_complete();
+    wait_state(&site, DUPLICATE);
+}
 
-    site.gateways[0].stop();
+#[test]
+fn duplicate_identity_shows_only_while_both_clones_run() {
+    let mut site = site_with_50_events();
+    let image = copy_stopped_gateway(&mut site);
+    site.gateways[0].restore(&image);
     wait_state(&site, " ok");
+    site.add_gateway("press", Some(&image));
+    wait_state(&site, DUPLICATE);
+
+    // A gateway reports that it stops only while it is connected, and the last reconnect may not have finished.
+    let is_up = |gateway: &Gateway| gateway.process.metric("tidegate_control_connected") > 0.0;
+    let wait_connected =
+        |site: &Site| wait_until(|| require(site.gateways.iter().all(is_up), || "a control link is down".to_owned()));
+    let wait_single =
+        |site: &Site| wait_until(|| site.node_row("press").and_then(|row| require(!row.contains(DUPLICATE), || row)));
+    wait_connected(&site);
+    site.gateways.iter_mut().for_each(|gateway| gateway.stop());
+    wait_single(&site);
+    site.gateways.iter_mut().for_each(|gateway| gateway.start());
+    wait_state(&site, DUPLICATE);
+
+    wait_connected(&site);
+    site.gateways[0].stop();
+    wait_single(&site);
+    assert!(site.node_row("press").unwrap().trim_end().ends_with(" ok"));
 }
 
 #[test]

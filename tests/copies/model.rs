@@ -259,7 +259,8 @@ impl World {
             self.site.broker.kill9();
             for (machine, gateway) in self.machines.iter_mut().zip(&self.site.gateways) {
                 // A connected gateway may have receipts that it has not read yet.
-                let confirmed = if machine.is_cut { gateway.lane()["confirmed_seq"].as_u64().unwrap() } else { u64::MAX };
+                let confirmed =
+                    if machine.is_cut { gateway.lane()["confirmed_seq"].as_u64().unwrap() } else { u64::MAX };
                 machine.disk.safe.retain(|event| self.site.acknowledged[*event].seq > confirmed);
             }
         }
