@@ -344,9 +344,16 @@ impl World {
             ensure!(!self.gateways.iter().any(is_on_disk), "event {seq} still waits");
             // A run that the audit knows is either listed, or complete and ended.
             let was_reported = self.sink.reported.get(&id).is_some_and(|last| seq <= last);
-            let is_unknown =
-                listed.map_or(!self.sink.reported.contains_key(&id), |run| !run.end_known && run.last < *seq);
-            ensure!(is_named || !was_reported && is_unknown, "event {seq} of run {id} is gone silently: {stream:?}");
+            let is_unknown = listed.map_or(!self.sink.reported.contains_key(&id), |run| {
+                !run.end_known && !(run.first..=run.last).contains(seq)
+            });
+            // The audit cannot know what became of a disk if no gateway of that name reports again.
+            let is_abandoned = self.gateways.iter().all(|gateway| gateway.disk.node != *node);
+            let is_waiting = is_abandoned && stream.is_some_and(|stream| stream.waiting > 0);
+            ensure!(
+                is_named || is_waiting || !was_reported && is_unknown,
+                "event {seq} of run {id} is gone silently: {stream:?}"
+            );
         }
         let delivered: u64 = streams.values().map(|stream| stream.delivered).sum();
         ensure!(delivered == self.sink.stored.len() as u64, "the audit counts {delivered} events");

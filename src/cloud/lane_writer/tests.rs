@@ -236,15 +236,15 @@ fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stre
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
     // One stream more than the limit per gateway.
-    store.handle_chunk(chunk(&acks, (1..=1001).map(|n| message(&format!("a.{n}.c"), 1, n, 0, 1)).collect())).unwrap();
+    store.handle_chunk(chunk(&acks, (1..=1025).map(|n| message(&format!("a.{n}.c"), 1, n, 0, 1)).collect())).unwrap();
     store.commit().unwrap();
     assert_eq!(bench.meters.unchecked.get(), 1);
     drop(store);
 
     let mut store = bench.open();
-    store.handle_chunk(chunk(&acks, vec![message("a.1001.c", 1, 1001, 0, 1)])).unwrap();
+    store.handle_chunk(chunk(&acks, vec![message("a.1025.c", 1, 1025, 0, 1)])).unwrap();
     store.commit().unwrap();
-    assert_eq!(bench.stored().lines().count(), 1001);
+    assert_eq!(bench.stored().lines().count(), 1025);
 }
 
 #[test]

@@ -218,6 +218,10 @@ impl World {
             Step::Receive => self.topic.receive(),
             Step::Persist => self.topic.persist(),
             Step::Refuse => {
+                // An earlier reply may end the connection, and the rejection would then be lost with it.
+                while !self.topic.to_edge.is_empty() {
+                    self.deliver()?;
+                }
                 self.topic.refuse();
                 // Later messages reach the broker before the gateway sees the rejection.
                 (0..3).for_each(|_| self.topic.receive());
