@@ -151,6 +151,8 @@ async fn no_role_may_more_than_it_says() {
         ("POST", "/v1/rollouts", vec![401, 403]),
         ("POST", "/v1/keyrings", vec![401, 403, 403]),
         ("POST", "/v1/log/raise", vec![401, 403, 403]),
+        ("POST", "/v1/audit/accept", vec![401, 403, 403]),
+        ("POST", "/v1/audit/close", vec![401, 403, 403]),
         ("DELETE", "/v1/nodes/press-7", vec![401, 403, 403]),
         ("DELETE", "/v1/nodes/press-7/key", vec![401, 403, 403]),
     ] {

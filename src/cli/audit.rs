@@ -10,16 +10,16 @@ pub const AFTER: &str = "\
   tidegate audit
   tidegate audit press-7 --lane telemetry
   tidegate audit --sink postgres && echo complete
-  tidegate audit press-7 --accept --reason 'card restored from the backup of May 3'
+  tidegate audit press-7 --accept --reason 'card restored from a backup'
   tidegate audit 'test-*' --close --reason 'test gateways were removed'
 
 A stream is one lane of one gateway. Each of its acknowledged events is in one of these columns:
   DELIVERED  stored in the sink
-  LOST       discarded and reported by the gateway: full (lane.on_full = \"drop-oldest\"), thinned (\"thin\"),
+  LOST       discarded and reported by the gateway: full or thinned (lane.on_full),
              damaged (disk corruption), dead-letter (rejected by Pulsar)
   WAITING    still on the gateway's disk, by its latest report
   ACCEPTED   no longer expected, because an operator used --accept
-  MISSING    none of these; for a moment, also an event that Pulsar has and the sink has not stored yet
+  MISSING    none of these; for a moment, also an event on its way to the sink
 
 Every start of a gateway begins a run. After a crash or a restored disk, the end of the run before is unknown: it may
 have had more events than the audit knows of. --json lists those runs.

@@ -4,6 +4,7 @@
 mod cases;
 mod model;
 mod oracle;
+mod orders;
 mod partitions;
 mod site;
 mod standalone;

@@ -77,7 +77,8 @@ impl Site {
         let (url, first) = (format!("{}/v1/devices/sensor/events", process.url()), self.acknowledged.len());
         let agent = ureq::agent();
         let post = |event: usize| {
-            let mut response = agent.post(&url).send_json(json!({ "event": event })).unwrap();
+            let mut response =
+                agent.post(&url).content_type("application/json").send(json!({ "event": event }).to_string()).unwrap();
             assert_eq!(response.status(), 202);
             response.body_mut().read_json::<Value>().unwrap()["first"].as_u64().unwrap()
         };

@@ -115,7 +115,8 @@ impl AcknowledgedEvents {
         for seen in &mine {
             by_id.entry(seen.id.as_str()).or_insert_with(Vec::new).push(seen.crc);
             *by_crc.entry(seen.crc).or_insert(0_u64) += 1;
-            *by_place.entry((seen.stream.as_str(), seen.seq)).or_insert(0_u64) += 1;
+            // The numbers of a lane continue from one run to the next.
+            *by_place.entry((seen.stream.rsplit('.').next().unwrap(), seen.seq)).or_insert(0_u64) += 1;
         }
         for (id, crc) in &self.posted {
             match by_id.get(id.as_str()).map(Vec::as_slice) {

@@ -29,8 +29,14 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "200 Audit, 404",
     ),
     (
-        "POST /v1/audit/{action}",
-        "Accepts the missing and unchecked events of a gateway's streams, or closes the streams. A node that ends in * is a prefix",
+        "POST /v1/audit/accept",
+        "Accepts the missing and unchecked events of a gateway's streams. A node that ends in * is a prefix",
+        "AuditOrder",
+        "200 AuditOrderResult, 404",
+    ),
+    (
+        "POST /v1/audit/close",
+        "Removes a gateway's streams from the audit, until they get a new event. A node that ends in * is a prefix",
         "AuditOrder",
         "200 AuditOrderResult, 404",
     ),

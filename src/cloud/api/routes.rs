@@ -71,10 +71,8 @@ pub static ROUTES: &[Route] = &[
     view(METRICS, &[]),
     view("/v1/status", &[]),
     view("/v1/audit", &["node", "lane", "sink", "limit"]),
-    Route {
-        actions: &["accept", "close"],
-        ..change(Admin, "POST", "/v1/audit/{action}", BodyKind::Json(ACTION_BYTES_MAX))
-    },
+    change(Admin, "POST", "/v1/audit/accept", BodyKind::Json(ACTION_BYTES_MAX)),
+    change(Admin, "POST", "/v1/audit/close", BodyKind::Json(ACTION_BYTES_MAX)),
     view(STREAM, &["node", "device", "type", "lane", "after", PATHS]),
     view("/v1/readings", &["name", "offset", "points"]),
     open(OPERATOR),

@@ -1,3 +1,5 @@
+//! Tests deduplication, snapshots and the limits of the audit.
+
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};

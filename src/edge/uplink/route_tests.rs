@@ -1,3 +1,5 @@
+//! Tests the choice of partitions and the tags in sequence IDs.
+
 use super::*;
 use tidegate_storage::outbox::RunId;
 
