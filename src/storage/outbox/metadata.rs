@@ -417,7 +417,7 @@ mod tests {
         assert_eq!(unframe::<Identity>(&bytes), None, "damaged, for the first version");
         Identity { format: FORMAT + 1, ..raised }.save(dir.path()).unwrap();
         let refused = Identity::open(dir.path()).unwrap_err();
-        assert!(refused.0.contains("format 3, but this version reads up to 2"), "{refused}");
+        assert!(refused.0.contains("format 4, but this version reads up to 3"), "{refused}");
     }
 
     #[test]
