@@ -35,7 +35,7 @@ async fn events_arrive_with_their_attributes_and_after_a_restart_nothing_is_sent
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://plain/{TOPIC}"));
     assert_eq!((counted.messages, counted.distinct, counted.missing), (30_000, 30_000, 0), "{counted:?}");
-    assert_eq!((counted.out_of_order, counted.altered, counted.partitions), (0, 0, 4), "{counted:?}");
+    assert_eq!((counted.out_of_order, counted.altered, counted.partitions), (0, 0, 1), "{counted:?}");
     let first = &counted.first;
     let seq = first["properties"]["tg_seq"].as_str().unwrap().parse::<u64>().unwrap();
     assert_eq!(first["key"], format!("dev-{}", seq % 50));

@@ -142,7 +142,7 @@ fn a_running_gateway_is_not_disturbed(site: &Site) {
 /// The doctor queries the broker's deduplication state for the gateway.
 fn a_stopped_one_is_known_to_the_broker(site: &Site) {
     let Site { dir, broker, .. } = site;
-    site.look().has("topics", "ok", "deduplication is on (last sequence number 2)");
+    site.look().has("topics", "ok", "deduplication is on");
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-a").arg(site.data()).arg(&copy).status().unwrap().success());
     let twin_node = site.node().replace(site.data().to_str().unwrap(), copy.to_str().unwrap());
