@@ -21,11 +21,12 @@ A stream is one lane of one gateway. Each of its acknowledged events is in one o
   ACCEPTED   no longer expected, because an operator used --accept
   MISSING    none of these; for a moment, also an event on its way to the sink
 
-Every start of a gateway begins a run. After a crash or a restored disk, the end of the run before is unknown: it may
-have had more events than the audit knows of. --json lists those runs.
+Every start of a gateway begins a run. After a crash, or the restore of a copy of a running gateway, the end of the run
+before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every
+copy and report was overwritten.
 
-Exit codes: 0 complete; 1 events are missing or were not checked; 2 events still wait on gateways; 64 unknown lane or
-sink; 75 the cloud is unreachable.";
+Exit codes: 0 complete; 1 events are missing or were not checked; 2 events still wait on gateways; 64 unknown gateway,
+lane or sink; 75 the cloud is unreachable.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -70,7 +71,11 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
     print(&if args.json { format!("{audit}\n") } else { render(&audit) });
-    verdict(&audit["totals"])
+    let is_unknown = audit["totals"]["streams"] == 0 && audit["totals"]["closed_streams"] == 0;
+    match args.node.as_ref().filter(|_| is_unknown) {
+        Some(node) => Err(CliError::usage(format!("the audit knows no events of {node}"))),
+        None => verdict(&audit["totals"]),
+    }
 }
 
 fn order(args: &AuditArgs) -> Result<(), CliError> {
@@ -138,7 +143,9 @@ fn render(audit: &Value) -> String {
         notes.extend(count(&stream["unchecked"]).map(|events| format!("{events} unchecked")));
         // One run without an end is normal: the current one.
         notes.extend(
-            count(&stream["unknown_ends"]).filter(|runs| *runs > 1).map(|runs| format!("end of {runs} runs unknown")),
+            count(&stream["unknown_ends"])
+                .filter(|runs| *runs > 1)
+                .map(|runs| format!("end of {} earlier run(s) unknown", runs - 1)),
         );
         let [acknowledged, delivered, waiting, accepted, missing] =
             ["acknowledged", "delivered", "waiting", "accepted", "missing"].map(|key| stream[key].to_string());
@@ -167,7 +174,7 @@ mod tests {
         });
         let text = render(&json!({"streams": [stream], "streams_left_out": 3}));
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
-        let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 2 runs unknown";
+        let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 1 earlier run(s) unknown";
         assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 {notes}"));
         assert!(text.contains("3 more streams"), "{text}");
         assert!(render(&json!({"streams": []})).contains("tidegate nodes"));

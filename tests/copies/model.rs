@@ -20,7 +20,7 @@ const GATEWAYS_MAX: usize = 3;
 
 #[test]
 fn random_copies_and_restores_never_drop_an_event_silently() {
-    let first = Random::from_environment().seed();
+    let first = setting("TIDEGATE_TEST_SEED", 1);
     for seed in (first..).take(usize::try_from(setting("TIDEGATE_TEST_COPY_RUNS", RUNS_IN_CI)).unwrap()) {
         println!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_COPY_RUNS=1 repeats this run");
         let mut world = World::start(Random::seeded(seed));

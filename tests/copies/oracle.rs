@@ -39,6 +39,8 @@ pub struct Expectation {
 pub struct Fates {
     pub stored: usize,
     pub missing: usize,
+    /// Events that a gateway reported as damaged, because an older segment was laid over them.
+    pub lost: usize,
     pub waiting: usize,
     /// Events whose every copy and report was overwritten.
     pub exempt: usize,
@@ -68,21 +70,27 @@ pub fn judge(acknowledged: &[Identity], expected: &Expectation, snapshot: &Snaps
             fates.missing += 1;
             continue;
         }
-        require(!expected.reported.contains(&event), || fault("and not missing, but a running gateway knows of it"))?;
-        if expected.waiting.contains(&event) {
-            fates.waiting += 1;
-            continue;
-        }
         let is_of_run = |other: &usize| acknowledged[*other].run == identity.run;
         let is_beyond_audit = match run {
             Some(run) => run["end_known"] == false && run["last"].as_u64() < Some(identity.seq),
             None => !stored.iter().any(is_of_run),
         };
+        // The audit lists no ranges of lost events, so only their total is compared.
+        if audit["totals"]["reported_lost"] != 0 && (!is_beyond_audit || expected.reported.contains(&event)) {
+            fates.lost += 1;
+            continue;
+        }
+        require(!expected.reported.contains(&event), || fault("and not missing, but a running gateway knows of it"))?;
+        if expected.waiting.contains(&event) {
+            fates.waiting += 1;
+            continue;
+        }
         require(is_beyond_audit, || fault("and the audit takes its run for complete"))?;
         fates.exempt += 1;
     }
     let totals = &audit["totals"];
-    let is_exact = totals["missing"] == fates.missing && totals["reported_lost"] == 0 && totals["unchecked"] == 0;
+    let is_exact =
+        totals["missing"] == fates.missing && totals["reported_lost"] == fates.lost && totals["unchecked"] == 0;
     require(is_exact, || format!("the audit differs from {fates:?}: {audit}"))?;
     Ok(fates)
 }

@@ -39,6 +39,7 @@ fn operator_accepts_a_forged_gap_and_closes_an_invented_stream() {
 
     assert_eq!(tidegate(&site, &["audit", "press", "--accept"]).0, 64, "a reason is required");
     assert_eq!(tidegate(&site, &["audit", "nobody", "--close", "--reason", "typo"]).0, 64);
+    assert_eq!(tidegate(&site, &["audit", "nobody"]).0, 64);
     let accepted = tidegate(&site, &["audit", "press", "--accept", "--reason", "a forged number"]);
     assert!(accepted.0 == 0 && accepted.1.contains("9223372036854775799 missing"), "{accepted:?}");
     assert_eq!(tidegate(&site, &["audit", "press"]).0, 0);
