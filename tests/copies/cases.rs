@@ -172,6 +172,15 @@ fn restored_server_gets_the_gateways_events_again() {
 }
 
 #[test]
+fn restarted_gateway_still_has_events_for_a_restored_server() {
+    let (mut site, broker, sink) = server_backup_before_200_events();
+    site.gateways[0].stop();
+    site.restore_server(Some(&broker), Some(&sink));
+    site.gateways[0].start();
+    site.wait_complete();
+}
+
+#[test]
 fn restored_sink_gets_the_brokers_events_again() {
     let (mut site, _, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
