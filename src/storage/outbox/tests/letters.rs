@@ -105,20 +105,22 @@ async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
 async fn what_was_confirmed_last_survives_restarts_if_there_is_a_further_cluster() {
     let (_dir, mut config) = config(&["a"]);
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: "pulsar://west".to_owned() }];
-    let outbox = open(&config);
-    outbox.writer("a").unwrap().append(vec![ours("x"); 3]).await.unwrap();
-    outbox.reader("a").unwrap().confirm(3);
-    outbox.close().await;
-    drop(outbox);
+    // Each start begins a segment, and the newest is kept in any case.
+    for last in [3, 6] {
+        let outbox = open(&config);
+        outbox.writer("a").unwrap().append(vec![ours("x"); 3]).await.unwrap();
+        outbox.reader("a").unwrap().confirm(last);
+        outbox.close().await;
+    }
     // Maintenance runs at least once before the outbox closes.
     open(&config).close().await;
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
     reader.rewind();
     let begin = reader.read_start();
-    assert_eq!(sequences(&read_all(&mut reader, begin).await), [1, 2, 3]);
+    assert_eq!(sequences(&read_all(&mut reader, begin).await), [1, 2, 3, 4, 5, 6]);
     drop((outbox, reader));
     config.uplink.standby.clear();
     open(&config).close().await;
-    assert!(stores(&config, "a").is_empty(), "nobody else needs them");
+    assert_eq!(stores(&config, "a").len(), 1, "nobody else needs the older segment");
 }
