@@ -233,7 +233,8 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
     let url = broker.service_url();
     let read = tokio::task::spawn_blocking(move || topic::read(&url, "persistent://reporting/reports/nodes", 20));
     for (n, message) in read.await.unwrap().into_iter().enumerate() {
-        assert_eq!((message.key.as_str(), message.producer.split('.').next()), ("reporter", Some("reporter")));
+        let (node, random) = message.producer.split_once('.').unwrap();
+        assert_eq!((message.key.as_str(), node, random.len()), ("reporter", "reporter", 16));
         let report: serde_json::Value = serde_json::from_str(&message.data).unwrap();
         assert_eq!(report["committed"]["number"], n, "{}", message.data);
     }

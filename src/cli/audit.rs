@@ -177,7 +177,10 @@ mod tests {
         let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 1 earlier run(s) unknown";
         assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 {notes}"));
         assert!(text.contains("3 more streams"), "{text}");
-        assert!(render(&json!({"streams": []})).contains("tidegate nodes"));
+        assert_eq!(
+            render(&json!({"streams": []})),
+            "no matching events have arrived; if you named a gateway, check its name with `tidegate nodes`\n"
+        );
     }
 
     #[test]

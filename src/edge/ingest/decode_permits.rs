@@ -87,7 +87,7 @@ mod tests {
             drop(busy);
         };
         tokio::join!(decode("bad"), decode("bad"), decode("bad"), decode("good"), release);
-        assert!(order.lock().unwrap()[..2].contains(&"good"), "{order:?}");
+        assert_eq!(*order.lock().unwrap(), ["bad", "good", "bad", "bad"]);
         // No state accumulates for clients that have left.
         for n in 0..10_000 {
             permits.run(&n.to_string(), COSTLY, || ()).await;
