@@ -34,7 +34,7 @@ const EXIT_WAITING: u8 = 2;
 const GAPS_MAX: usize = 4;
 
 #[derive(Args, Clone, Debug)]
-#[command(group(ArgGroup::new("order").args(["accept", "close"]).requires_all(["node", "reason"])))]
+#[command(group(ArgGroup::new("action").args(["accept", "close"]).requires_all(["node", "reason"])))]
 pub struct AuditArgs {
     /// Audit only this gateway, or with NAME* those whose names start with NAME
     node: Option<String>,
@@ -51,7 +51,7 @@ pub struct AuditArgs {
     #[arg(long)]
     close: bool,
     /// Why the gap is accepted or the stream is closed, for the operator log
-    #[arg(long, requires = "order")]
+    #[arg(long, requires = "action")]
     reason: Option<String>,
     /// Print the cloud's response as JSON
     #[arg(long)]
@@ -63,7 +63,7 @@ pub struct AuditArgs {
 /// Prints the audit. Fails unless every acknowledged event is accounted for.
 pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     if args.accept || args.close {
-        return order(args);
+        return request_action(args);
     }
     let filters = [("node", &args.node), ("lane", &args.lane), ("sink", &args.sink)];
     let query: String =
@@ -78,7 +78,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     }
 }
 
-fn order(args: &AuditArgs) -> Result<(), CliError> {
+fn request_action(args: &AuditArgs) -> Result<(), CliError> {
     let mut body = json!({"node": args.node, "lane": args.lane, "sink": args.sink, "reason": args.reason});
     body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     let (action, done) = if args.close { ("close", "closed") } else { ("accept", "accepted the gaps of") };

@@ -33,7 +33,7 @@ pub(super) use self::operator_log::OperatorLog;
 use self::response::{Problem, Query, json, typed};
 use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
-use super::audit::Order;
+use super::audit::AuditAction;
 use super::control::Control;
 use super::control::views::StatusView;
 use super::lane_monitor::{LaneMonitor, LaneStatus};
@@ -286,8 +286,8 @@ async fn dispatch<B: Buf>(
     };
     match authorized.path {
         ["models", ..] => Box::pin(shared.models.handle(authorized, &body.bytes)).await,
-        ["audit", "accept"] => audit::order(shared, Order::Accept, &body.bytes).await,
-        ["audit", "close"] => audit::order(shared, Order::Close, &body.bytes).await,
+        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
+        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
         ["replays" | "trigger", ..] => shared.replays.handle(authorized, &body.bytes),
         ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
             Box::pin(shared.control.handle(authorized, &body.bytes)).await

@@ -71,7 +71,7 @@ pub struct EventArrival {
 
 /// An operator's decision about a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum AuditAction {
     /// Stops expecting the events that are missing now, and resets the count of unchecked ones.
     Accept,
     /// Accepts also the events that wait on the gateway, and removes the stream from the audit.
@@ -222,13 +222,13 @@ impl LaneAudit {
         })
     }
 
-    /// Applies an operator's order to the open streams whose gateway `selects` returns `true` for. Returns the number
+    /// Applies an operator's action to the open streams whose gateway `selects` returns `true` for. Returns the number
     /// of streams, and of the events that are no longer expected or unchecked.
-    pub fn obey(&mut self, order: Order, selects: impl Fn(&str) -> bool) -> (u64, u64) {
+    pub fn apply(&mut self, action: AuditAction, selects: impl Fn(&str) -> bool) -> (u64, u64) {
         let (mut streams, mut events) = (0, 0_u64);
         for index in 0..self.streams.len() {
             if !self.streams[index].closed && selects(node_of(&self.streams[index].name)) {
-                (streams, events) = (streams + 1, events.saturating_add(self.update(index, |s, _| s.obey(order))));
+                (streams, events) = (streams + 1, events.saturating_add(self.update(index, |s, _| s.apply(action))));
             }
         }
         (streams, events)

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 
-use super::audit::{LaneAudit, Order, STREAMS_MAX, Summary};
+use super::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
 use super::sinks::bucket;
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
@@ -17,7 +17,7 @@ pub struct LaneMonitor {
     name: Arc<str>,
     sink: Arc<str>,
     clock: Clock,
-    /// Wakes the task that writes to the sink for a report or an order.
+    /// Wakes the task that writes to the sink for a gateway's report or an operator's action.
     reported: Arc<Notify>,
     inner: Arc<Mutex<Inner>>,
 }
@@ -38,15 +38,15 @@ struct Inner {
     reports: ReportQueue,
     /// Reports that are part of the next commit. They are kept in case the commit fails.
     uncommitted: ReportQueue,
-    orders: Vec<(Order, NodePattern, OrderReply)>,
-    /// The results of the orders that are part of the next commit.
-    obeyed: Vec<(OrderReply, (u64, u64))>,
+    actions: Vec<(AuditAction, NodePattern, ActionReply)>,
+    /// The results of the actions that are part of the next commit.
+    applied: Vec<(ActionReply, (u64, u64))>,
     without_stream: u64,
     missing: u64,
 }
 
-/// Receives the result of [`LaneAudit::obey`] once it is committed.
-type OrderReply = oneshot::Sender<(u64, u64)>;
+/// Receives the result of [`LaneAudit::apply`] once it is committed.
+type ActionReply = oneshot::Sender<(u64, u64)>;
 
 /// A gateway's name, or a prefix of names followed by `*`.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl NodePattern {
     }
 }
 
-/// Reports in the order of their arrival. Those of one run are merged, so a sink that is down costs little memory.
+/// Reports, oldest first. Those of one run are merged, so a sink that is down costs little memory.
 #[derive(Debug, Default)]
 struct ReportQueue {
     /// The arrival number and the report, by the gateway's name and its newest run.
@@ -187,11 +187,11 @@ impl LaneMonitor {
         self.reported.notify_one();
     }
 
-    /// Queues an operator's order. The receiver fails if the commit does, and dropping it withdraws the order.
-    pub fn order(&self, order: Order, nodes: NodePattern) -> oneshot::Receiver<(u64, u64)> {
+    /// Queues an operator's action. The receiver fails if the commit does, and dropping it withdraws the action.
+    pub fn request(&self, action: AuditAction, nodes: NodePattern) -> oneshot::Receiver<(u64, u64)> {
         let ((reply, result), mut inner) = (oneshot::channel(), self.lock());
-        inner.orders.retain(|(.., reply)| !reply.is_closed());
-        inner.orders.push((order, nodes, reply));
+        inner.actions.retain(|(.., reply)| !reply.is_closed());
+        inner.actions.push((action, nodes, reply));
         self.reported.notify_one();
         result
     }
@@ -200,33 +200,33 @@ impl LaneMonitor {
         self.reported.notified().await;
     }
 
-    /// Applies the queued reports and orders to `audit`. Returns `true` if a report changed it.
+    /// Applies the queued reports and actions to `audit`. Returns `true` if a report changed it.
     pub fn apply_reports(&self, audit: &mut LaneAudit) -> bool {
-        let (reports, orders) = {
+        let (reports, actions) = {
             let mut inner = self.lock();
-            (inner.reports.take(), std::mem::take(&mut inner.orders))
+            (inner.reports.take(), std::mem::take(&mut inner.actions))
         };
         let mut is_changed = false;
         for (node, progress) in reports {
             is_changed |= audit.report(&node, &progress);
             self.lock().uncommitted.push(&node, progress);
         }
-        for (order, nodes, reply) in orders.into_iter().filter(|(.., reply)| !reply.is_closed()) {
-            let result = audit.obey(order, |node| nodes.matches(node));
-            self.lock().obeyed.push((reply, result));
+        for (action, nodes, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
+            let result = audit.apply(action, |node| nodes.matches(node));
+            self.lock().applied.push((reply, result));
         }
         is_changed
     }
 
-    pub fn has_uncommitted_orders(&self) -> bool {
-        !self.lock().obeyed.is_empty()
+    pub fn has_uncommitted_actions(&self) -> bool {
+        !self.lock().applied.is_empty()
     }
 
-    /// Discards the reports that the sink has now stored, and answers the orders. Call this after each commit.
+    /// Discards the reports that the sink has now stored, and answers the actions. Call this after each commit.
     pub fn committed(&self) {
         let mut inner = self.lock();
         inner.uncommitted = ReportQueue::default();
-        inner.obeyed.drain(..).for_each(|(reply, result)| _ = reply.send(result));
+        inner.applied.drain(..).for_each(|(reply, result)| _ = reply.send(result));
     }
 
     /// Requeues uncommitted reports when the writer restarts after a failure. Otherwise they would be missing for up to
@@ -235,7 +235,7 @@ impl LaneMonitor {
         let mut inner = self.lock();
         let (older, newer) = (inner.uncommitted.take(), inner.reports.take());
         older.chain(newer).for_each(|(node, progress)| inner.reports.push(&node, progress));
-        inner.obeyed.clear();
+        inner.applied.clear();
         self.reported.notify_one();
     }
 

@@ -239,7 +239,7 @@ impl LaneWriter {
 
     fn handle_reports(&mut self) -> Result<(), SinkError> {
         let is_changed = self.monitor.apply_reports(&mut self.checkpoint.audit);
-        if self.monitor.has_uncommitted_orders() {
+        if self.monitor.has_uncommitted_actions() {
             return self.commit();
         }
         // Without a lock, only the process that receives events may commit. Otherwise it would overtake that one.

@@ -1,10 +1,10 @@
 //! Directories of gateways, brokers and sinks are copied, restored and cloned. No acknowledged event is dropped
 //! silently.
 
+mod audit_actions;
 mod cases;
 mod model;
 mod oracle;
-mod orders;
 mod partitions;
 mod site;
 mod standalone;

@@ -1,4 +1,5 @@
-//! Serves `/v1/audit`: the delivery counters of one sink, per stream and in total, and operators' orders.
+//! Serves `/v1/audit`: the delivery counters of one sink, per stream and in total, and the actions that accept a gap
+//! or close a stream.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,15 +11,15 @@ use warp::reply::Response;
 
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, lane_exists};
-use crate::audit::{OTHERS, Order, RunSummary, Summary, node_of};
+use crate::audit::{AuditAction, OTHERS, RunSummary, Summary, node_of};
 use crate::lane_monitor::{LaneMonitor, NodePattern};
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.
 const STREAMS_MAX: usize = 10_000;
 
-/// Time that an order may wait for the sink.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for the sink to store an accepted gap or a closed stream.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
 /// missing. [`Summary`] describes the counters.
@@ -76,7 +77,7 @@ struct StreamView {
 /// Request body of `/v1/audit/accept` and `/v1/audit/close`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct OrderRequest {
+struct ActionRequest {
     /// A gateway's name, or a prefix of names followed by `*`.
     node: String,
     lane: Option<String>,
@@ -118,8 +119,8 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
 }
 
 /// Accepts the gaps of streams or closes them, and answers once the sink has stored that.
-pub async fn order(shared: &ApiContext, order: Order, body: &[u8]) -> Result<Response, Problem> {
-    let OrderRequest { node, lane, sink, reason } =
+pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]) -> Result<Response, Problem> {
+    let ActionRequest { node, lane, sink, reason } =
         tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request: {e}")))?;
     if reason.trim().is_empty() {
         return Err(Problem::bad_request("the reason is empty; say why, for the operator log"));
@@ -131,7 +132,7 @@ pub async fn order(shared: &ApiContext, order: Order, body: &[u8]) -> Result<Res
     }
     let (mut streams, mut events) = (0, 0_u64);
     for monitor in monitors {
-        let result = tokio::time::timeout(ORDER_TIMEOUT, monitor.order(order, NodePattern(node.clone()))).await;
+        let result = tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, NodePattern(node.clone()))).await;
         let Ok(Ok(result)) = result else {
             let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
             return Err(Problem::unavailable(text));

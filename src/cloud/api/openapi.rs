@@ -31,14 +31,14 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     (
         "POST /v1/audit/accept",
         "Accepts the missing and unchecked events of a gateway's streams. A node that ends in * is a prefix",
-        "AuditOrder",
-        "200 AuditOrderResult, 404",
+        "AuditAction",
+        "200 AuditActionResult, 404",
     ),
     (
         "POST /v1/audit/close",
         "Removes a gateway's streams from the audit, until they get a new event. A node that ends in * is a prefix",
-        "AuditOrder",
-        "200 AuditOrderResult, 404",
+        "AuditAction",
+        "200 AuditActionResult, 404",
     ),
     (
         "GET /v1/stream",
@@ -149,8 +149,8 @@ const SCHEMAS: &Schemas = &[
          duplicates_removed, order_violations, unchecked: integer, lost: {integer}, runs: [Run], first_at, last_at: time?",
     ),
     ("Run", "run: string, first, last: integer, end_known: boolean, missing: integer, missing_ranges: [[integer]]"),
-    ("AuditOrder", "node, lane*, sink*, reason: string"),
-    ("AuditOrderResult", "streams, events: integer"),
+    ("AuditAction", "node, lane*, sink*, reason: string"),
+    ("AuditActionResult", "streams, events: integer"),
     ("Readings", "now_ms, total: integer, devices_left_out: boolean, limits: ReadingsLimits, items: [DeviceReadings]"),
     ("ReadingsLimits", "page, devices, fields, name_bytes, data_bytes: integer"),
     (

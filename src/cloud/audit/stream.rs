@@ -5,7 +5,7 @@
 
 use super::balance::{self, Balance};
 use super::run::{Acceptance, RunAudit};
-use super::{Order, RUNS_LISTED_MAX, RunSummary, Summary};
+use super::{AuditAction, RUNS_LISTED_MAX, RunSummary, Summary};
 use crate::losses::{self, Loss};
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::names::RunStart;
@@ -146,15 +146,15 @@ impl StreamAudit {
         });
     }
 
-    /// Carries out an operator's order, and returns the number of events that are no longer expected or unchecked.
-    pub fn obey(&mut self, order: Order) -> u64 {
-        if order == Order::Close {
+    /// Carries out an operator's action, and returns the number of events that are no longer expected or unchecked.
+    pub fn apply(&mut self, action: AuditAction) -> u64 {
+        if action == AuditAction::Close {
             (self.closed, self.disk) = (true, None);
         }
         let mut events = std::mem::take(&mut self.unchecked);
         let balances = balance::of_runs(self);
         for (run, of) in self.runs.iter_mut().zip(balances) {
-            run.closed |= order == Order::Close;
+            run.closed |= action == AuditAction::Close;
             if let Some(through) = of.last_missing {
                 run.accepted = Acceptance { through: through.max(run.accepted.through), reported: run.reported };
                 // A forged number would otherwise overtake all later events.
@@ -162,7 +162,7 @@ impl StreamAudit {
                 events = events.saturating_add(of.totals.missing);
             }
         }
-        if order == Order::Close {
+        if action == AuditAction::Close {
             // A reported run stays, because its reports are read again at the next start.
             self.retire_if(|_, run| run.reported == 0);
         }

@@ -1,4 +1,4 @@
-//! Tests how reports, runs and operators' orders explain the events that have not arrived.
+//! Tests how reports, runs and operators' actions explain the events that have not arrived.
 
 use std::collections::BTreeSet;
 
@@ -125,7 +125,7 @@ fn accepting_a_forged_number_does_not_hide_later_gaps() {
     deliver(&mut audit, "a", (1..=10).chain([i64::MAX as u64]));
     audit.report("g", &progress(&[("a", 10)], 10, &[]));
     let gap = i64::MAX as u64 - 11;
-    assert_eq!((counts(&audit)[4], audit.obey(Order::Accept, |_| true)), (gap, (1, gap)));
+    assert_eq!((counts(&audit)[4], audit.apply(AuditAction::Accept, |_| true)), (gap, (1, gap)));
     deliver(&mut audit, "a", 11..=15);
     assert_eq!((counts(&audit)[4], summary(&audit).order_violations), (0, 0));
     audit.report("g", &progress(&[("a", 20)], 20, &[]));
@@ -137,8 +137,8 @@ fn closed_stream_stays_closed_until_it_grows() {
     let (mut audit, report) = (LaneAudit::default(), progress(&[("a", 100)], 50, &[]));
     deliver(&mut audit, "a", 1..=40);
     audit.report("g", &report);
-    assert_eq!(audit.obey(Order::Close, |node| node == "other"), (0, 0));
-    assert_eq!(audit.obey(Order::Close, |node| node == "g"), (1, 60));
+    assert_eq!(audit.apply(AuditAction::Close, |node| node == "other"), (0, 0));
+    assert_eq!(audit.apply(AuditAction::Close, |node| node == "g"), (1, 60));
     audit.report("g", &report);
     assert_eq!((summary(&audit).closed, counts(&audit)), (true, [40, 0, 0, 60, 0]));
     deliver(&mut audit, "a", [102]);
@@ -152,9 +152,9 @@ fn streams_beyond_the_limit_count_as_unchecked_until_others_are_closed() {
     let unchecked = |audit: &LaneAudit| audit.summaries().find(|(name, _)| *name == OTHERS).map(|(_, s)| s.unchecked);
     assert!(audit.report("g", &progress(&[("a", 2)], 2, &[])));
     assert_eq!((audit.observe("g.a.l", 3, arrival(0)), unchecked(&audit)), (Verdict::Unchecked, Some(3)));
-    assert_eq!(audit.obey(Order::Close, |node| node.starts_with("odd")), (STREAMS_MAX as u64, 0));
+    assert_eq!(audit.apply(AuditAction::Close, |node| node.starts_with("odd")), (STREAMS_MAX as u64, 0));
     assert_eq!((audit.observe("g.a.l", 4, arrival(0)), audit.runs), (Verdict::New, 1));
-    assert_eq!((audit.obey(Order::Accept, |node| node == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
+    assert_eq!((audit.apply(AuditAction::Accept, |node| node == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
 }
 
 #[test]
