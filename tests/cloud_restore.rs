@@ -152,7 +152,7 @@ async fn restored_directory_catches_up_without_a_new_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_laid_over_a_directory_in_use_costs_no_event() {
+async fn sink_loses_no_event_when_restored_while_running() {
     let broker = Broker::shared();
     let mut site = Site::start(&broker, "overlaid", "");
     let backup = site.stop_with_old_backup().await;
@@ -295,12 +295,12 @@ async fn assert_restored_broker_costs_no_event(is_cloud_running: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reused_message_ids_cost_a_restarted_cloud_no_event() {
+async fn restarted_cloud_loses_no_event_when_message_ids_are_reused() {
     assert_restored_broker_costs_no_event(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reused_message_ids_cost_a_running_cloud_no_event() {
+async fn running_cloud_loses_no_event_when_message_ids_are_reused() {
     assert_restored_broker_costs_no_event(true).await;
 }
 

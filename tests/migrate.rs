@@ -46,7 +46,7 @@ fn a_server_and_a_standalone_move_to_pulsar_with_every_event_once() {
 
 /// Any cluster serves as the target here, so this test needs no real Pulsar.
 #[test]
-fn topics_that_stay_behind_are_named_and_stop_no_migration() {
+fn migration_completes_and_lists_the_topics_it_did_not_copy() {
     let (site, target) = (Site::new(), Broker::start());
     let mut cloud = site.cloud(EMBEDDED, &SINKS);
     let admin = |method: &str, path: &str, body: &str| {

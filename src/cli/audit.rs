@@ -19,7 +19,7 @@ A stream is one lane of one gateway. Each of its acknowledged events is in one o
              damaged (disk corruption), dead-letter (rejected by Pulsar)
   WAITING    still on the gateway's disk, by its latest report
   ACCEPTED   no longer expected, because an operator used --accept
-  MISSING    none of these; for a moment, also an event on its way to the sink
+  MISSING    none of these; for a moment, also an event in flight to the sink
 
 Every start of a gateway begins a run. After a crash, or the restore of a copy of a running gateway, the end of the run
 before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every

@@ -174,7 +174,9 @@ fn check_owner(dir: &Path, user: u32) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Creates the secret that a generated `cloud.toml` names. Deleting the secret therefore invalidates all tokens.
+/// Creates the broker's token secret if `cloud.toml` names the default file and that file does not exist.
+///
+/// An operator can thus invalidate all tokens by deleting the file.
 fn create_missing_secret(cloud: &CloudConfig, cloud_file: &Path) -> Result<(), CliError> {
     let absolute = |file: &Path| std::path::absolute(file).ok();
     let file = cloud_file.with_file_name(SECRET_FILE);

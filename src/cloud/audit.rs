@@ -2,8 +2,8 @@
 //! also drives deduplication. [pure]
 //!
 //! A stream is one lane of one gateway, and consists of runs. The invariant is: acknowledged = delivered + lost +
-//! waiting + accepted + missing. One audit covers all partitions of a lane, because a copy or a failover can bring an
-//! event to a second partition.
+//! waiting + accepted + missing. One audit covers all partitions of a lane, because a cloned gateway or a failover can
+//! send the same event to a second partition.
 
 mod balance;
 mod run;
@@ -121,7 +121,7 @@ pub struct RunSummary {
     pub first: u64,
     /// Highest sequence number that the run is known to have assigned.
     pub last: u64,
-    /// Whether the gateway stopped cleanly after `last`. A crash cannot be told from a copy of a running gateway.
+    /// Whether the gateway stopped cleanly after `last`. A crash looks like a copy of a running gateway.
     pub end_known: bool,
     pub missing: u64,
     /// The first [`RANGES_MAX`] inclusive ranges of sequence numbers that hold missing events.
@@ -202,7 +202,7 @@ impl LaneAudit {
         }
     }
 
-    /// Records how far the gateway `node` says it got. Returns `true` if that changes the audit.
+    /// Records the progress that the gateway `node` has reported. Returns `true` if that changes the audit.
     pub fn report(&mut self, node: &str, progress: &LaneProgress) -> bool {
         let index = match progress.runs.last() {
             None => self.names.get(&*format!("{node}.{}", progress.lane)).copied(),

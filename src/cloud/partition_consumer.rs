@@ -286,8 +286,8 @@ impl PartitionConsumer {
         self.lane.purpose != Purpose::LiveStream
     }
 
-    /// Continues after the last message that the lane writer has. If the topic no longer has that message, IDs prove
-    /// nothing, and the whole topic is read.
+    /// Continues after the last message that the lane writer has. If the topic no longer has that message, its
+    /// IDs may have been reused, so the whole topic is read.
     async fn rewind(&mut self) -> Result<(), ConsumeError> {
         if let Some(through) = self.through.filter(|_| self.is_storing())
             && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
@@ -306,7 +306,7 @@ impl PartitionConsumer {
         Ok(())
     }
 
-    /// Reads the acknowledged entries that the sink lacks. No later entry may ever arrive to reveal that gap.
+    /// Reads the acknowledged entries that the sink lacks. An idle lane has no later entry that would reveal the gap.
     async fn catch_up(&mut self, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         if self.is_storing() && !self.lane.has_separate_dirs {
             let pulsar = &self.lane.pulsar;

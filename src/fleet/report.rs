@@ -62,7 +62,7 @@ pub struct GatewayReport {
     /// `None` if the gateway's release is too old to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<AssignmentNumber>,
-    /// How far the lanes have got, for the audit. Heartbeats and the last report carry the lanes that have changed.
+    /// The progress of the lanes, for the audit. Heartbeats and the last report carry the lanes that have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub progress: Vec<LaneProgress>,
     pub what: ReportBody,
@@ -204,7 +204,7 @@ pub struct LaneBacklog {
     pub bytes: u64,
 }
 
-/// How far one lane of a gateway has got.
+/// The sequence numbers that one lane of a gateway has assigned, delivered and lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaneProgress {
     pub lane: String,

@@ -67,7 +67,7 @@ fn gateway_restored_from_a_snapshot_delivers_every_new_event() {
 }
 
 #[test]
-fn backup_laid_over_the_live_directory_costs_no_event() {
+fn gateway_loses_no_event_when_restored_over_newer_files() {
     let mut site = site_with_50_events();
     let backup = site.copy_gateway(0);
     site.post(0, 20);

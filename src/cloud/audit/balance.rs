@@ -97,7 +97,7 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
     balances
 }
 
-/// Returns the first sequence number of `run`. If nothing has named it, the run is assumed to follow the nearest one
+/// Returns the first sequence number of `run`. If that is unknown, the run is assumed to follow the nearest run
 /// below it, so that the numbers in between count as missing.
 fn first_of(stream: &StreamAudit, run: &RunAudit) -> u64 {
     let lowest = run.lowest().max(1);
@@ -137,15 +137,17 @@ fn spans(stream: &StreamAudit, balances: &[RunBalance]) -> Vec<Span> {
     spans
 }
 
-/// Returns, for each run, the last of its numbers that a disk with the run at `at` has, or 0 if it has none.
+/// Returns each run's last sequence number on the disk whose newest run has the index `at`. Runs of other disks get 0.
 fn ends(stream: &StreamAudit, at: usize) -> Vec<u64> {
     let mut ends = vec![0; stream.runs.len()];
     stream.lineage(at).into_iter().for_each(|(at, end)| ends[at] = end);
     ends
 }
 
-/// Counts the absent events that the losses of the run at `reporter` explain. Copies report the losses of their common
-/// past twice, so the better explanation of a span replaces the other.
+/// Counts the events in `spans` that the run with the index `reporter` has reported as lost.
+///
+/// Two copies of a disk both report the losses from before the copy. A span therefore keeps the highest count of any
+/// one run, not their sum.
 fn count_losses(stream: &StreamAudit, reporter: usize, balances: &[RunBalance], spans: &mut [Span]) {
     let (ends, mut regions) = (ends(stream, reporter), losses::regions(&stream.runs[reporter].losses));
     for span in spans {

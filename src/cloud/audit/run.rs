@@ -14,7 +14,7 @@ pub struct RunAudit {
     pub seen: Intervals,
     /// Highest sequence number that the gateway has reported for this run.
     pub reported: u64,
-    /// Highest sequence number of this run after which another run starts, or 0.
+    /// Highest sequence number of this run that a successor names as the event before its first, or 0.
     pub succeeded_at: u64,
     /// Whether the run's end is known, because the gateway stopped cleanly or an operator closed the stream.
     pub closed: bool,

@@ -44,9 +44,11 @@ pub struct StreamAudit {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskState {
-    /// The run of the event `last`.
+    /// ID of the run that accepted the newest event on the disk.
     pub run: Box<str>,
+    /// Sequence number of that event.
     pub last: u64,
+    /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: u64,
 }
 
@@ -82,7 +84,8 @@ impl StreamAudit {
         }
     }
 
-    /// Records a gateway's report. Only `disk` can go back, because old reports are read again at each start.
+    /// Records a gateway's report. The cloud reads old reports again at each start, so a report lowers no counter. It
+    /// only replaces `disk`.
     pub fn report(&mut self, progress: &LaneProgress, may_add: bool) {
         self.retire();
         for reported in &progress.runs {
@@ -117,11 +120,12 @@ impl StreamAudit {
         }
     }
 
-    /// Returns the run at `at` and its predecessors, newest first, each with the last number that it contributes.
+    /// Returns the index `at` and those of its predecessors, newest first. Each comes with the sequence number after
+    /// which its successor starts.
     pub fn lineage(&self, at: usize) -> Vec<(usize, u64)> {
         let before = |&(at, end): &(usize, u64)| {
             let run = &self.runs[at];
-            // The numbers must fall, or forged runs could form a circle.
+            // The numbers must fall, or forged runs could form a cycle.
             let id = run.after.as_ref().filter(|_| run.first <= end)?;
             let older = self.runs[..at].iter().rposition(|run| run.id == *id);
             Some((older.or_else(|| self.position(id))?, run.first - 1))
@@ -157,7 +161,7 @@ impl StreamAudit {
             run.closed |= action == AuditAction::Close;
             if let Some(through) = of.last_missing {
                 run.accepted = Acceptance { through: through.max(run.accepted.through), reported: run.reported };
-                // A forged number would otherwise overtake all later events.
+                // After a forged high number, all later events would otherwise count as out of order.
                 run.latest = (0, 0);
                 events = events.saturating_add(of.totals.missing);
             }

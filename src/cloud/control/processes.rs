@@ -8,7 +8,7 @@ use tidegate_fleet::report::ReportBody;
 /// Time without a report after which a process counts as ended, in milliseconds. It spans two heartbeats.
 const SILENT_MAX_MS: u64 = 150_000;
 
-/// Maximum number of processes kept per node. Two are enough for a finding, and the others allow for restarts.
+/// Maximum number of processes kept per node. Two are enough to detect a clone, and the others allow for restarts.
 const PROCESSES_MAX: usize = 8;
 
 /// The processes that have recently reported under one name, in the order of their latest reports.

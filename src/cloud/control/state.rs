@@ -24,7 +24,7 @@ pub struct ControlState {
     pub documents: Documents,
     pub fleet: Fleet,
     pub keys: Keys,
-    /// How far gateways say they got, with their names, waiting to be passed to the delivery audit.
+    /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
     pub progress: Vec<(String, LaneProgress)>,
     /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,

@@ -4,9 +4,8 @@
 //! request ─► plan ─► read each partition ─► unpack ─► filter ─► target: count, download or topic
 //! ```
 //! A replay reads through its own temporary subscription and acknowledges nothing. Its only effect on live consumers is
-//! broker load: the number of running replays is limited, and so is the rate within a replay's range.
-//! Replays are not persisted. After a
-//! restart, request the replay again from its last reported position.
+//! broker load: the number of running replays is limited, and so is the rate within a replay's range. Replays are not
+//! persisted. After a restart, request the replay again from its last reported position.
 
 pub mod http;
 mod request;

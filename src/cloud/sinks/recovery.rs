@@ -141,7 +141,8 @@ impl Recovery {
     /// Adds the events of `file` that the state does not cover, and cuts off its unreadable end. Returns whether the
     /// file was completed and has lost nothing.
     ///
-    /// `is_contiguous` says that all earlier events are stored. Only then does a position prove anything about them.
+    /// `is_contiguous` means that all earlier events are stored. Only then may an event's position advance the
+    /// checkpoint.
     fn scan(&mut self, file: &EventFile, is_contiguous: bool) -> Result<bool, FilesError> {
         let current = self.state.current.as_ref().filter(|current| current.name == file.name);
         let covered = current.map_or(0, |current| current.committed);
@@ -211,7 +212,7 @@ fn set_aside(file: &EventFile, intact: u64) -> Result<(), FilesError> {
     };
     repair().map_err(failed("cannot repair", &file.path))?;
     tracing::warn!(file = %aside.display(), intact_bytes = intact,
-        "set aside a damaged output file of the sink; its intact beginning stays under the old name");
+        "set aside a damaged output file of the sink; any intact beginning stays under the old name");
     Ok(())
 }
 

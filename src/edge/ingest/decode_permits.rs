@@ -74,7 +74,7 @@ mod tests {
     const COSTLY: usize = INLINE_COST_MAX + 1;
 
     #[tokio::test]
-    async fn a_flooding_sender_is_not_served_before_all_others() {
+    async fn flooding_sender_takes_turns_with_other_senders() {
         let permits = DecodePermits::default();
         let busy = permits.global.acquire_many(2).await.unwrap();
         let order = Mutex::new(Vec::new());
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn costly_decoding_blocks_only_its_senders_costly_input() {
+    async fn costly_decoding_delays_no_other_sender() {
         let (permits, tasks) = (Arc::new(DecodePermits::default()), Tasks::new());
         let ((started, has_started), (finish, may_finish)) = (tokio::sync::oneshot::channel(), mpsc::channel::<()>());
         let shared = permits.clone();

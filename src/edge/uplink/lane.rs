@@ -91,7 +91,7 @@ pub struct LaneTask {
     pub batch_bytes: u64,
     pub compression: Compression,
     pub receipt_timeout: Duration,
-    /// Time after which a producer name that stays in use is left to its holder.
+    /// Maximum wait for a producer name that another connection holds. The lane then takes a new name.
     pub busy_timeout: Duration,
     /// Length of the resend window after a cluster failover. Events confirmed this recently are sent again to the new
     /// cluster.

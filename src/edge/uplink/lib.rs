@@ -1,8 +1,9 @@
 //! Delivers the events of each lane from the outbox to Pulsar, exactly once and in order.
 //!
 //! Pure modules make the decisions: `resume`, `batch` and `refusal` decide what is sent, `schedule` and `data_budget`
-//! when, `failover` and `migration` to which cluster, and `route` to which partition and under which name. `lane`, `deliver` and `pump` perform the I/O.
-//! `open` and `wire` implement the Pulsar protocol on top of `tidegate_pulsar::wire`.
+//! when, `failover` and `migration` to which cluster, and `route` to which partition and under which name. `lane`,
+//! `deliver` and `pump` perform the I/O. `open` and `wire` implement the Pulsar protocol on top of
+//! `tidegate_pulsar::wire`.
 //!
 //! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
 //! never stops another.

@@ -32,7 +32,7 @@ impl Destination<'_> {
     /// Opens the producer `name` of `route`, and chooses the route's partition if it has none.
     ///
     /// A partition answers with [`LinkError::Migrated`] only after it has replicated all its events (Pulsar 4.0.7,
-    /// `shouldProducerMigrate`), so events sent to its successor overtake none.
+    /// `shouldProducerMigrate`), so the lane can move to the successor cluster without reordering events.
     pub async fn open(&self, name: &str, route: &mut Route) -> Result<Producer, LinkError> {
         let (mut connection, topic) = self.connect(route).await?;
         let name = route.producer(name);
@@ -42,8 +42,9 @@ impl Destination<'_> {
         Ok(Producer { name, connection, topic, last_id })
     }
 
-    /// Connects to the broker of the route's partition, and returns the partition's topic name. That is the lane's
-    /// topic itself if it is not partitioned or does not exist.
+    /// Connects to the broker of the route's partition, and returns the partition's topic name.
+    ///
+    /// If the lane's topic has no partitions or does not exist, the name is that of the lane's topic.
     pub async fn connect(&self, route: &mut Route) -> Result<(Connection, String), LinkError> {
         let cluster = Cluster { connector: self.connector.clone(), service: (Address::parse(self.url)?, None) };
         let mut pool = Pool::new(&cluster);

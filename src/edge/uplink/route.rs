@@ -1,4 +1,4 @@
-//! Chooses the partition and the producer name of a lane, and finds the traces of copies in the broker. [pure]
+//! Chooses the partition and the producer name of a lane, and detects that a copy of the outbox has used it. [pure]
 //!
 //! A stream lives in one partition, and keeps its producer name across runs, so that Pulsar removes repeats after
 //! `kill -9`. But Pulsar drops whatever is not above the name's last sequence ID, and a copy of this outbox may have
@@ -35,7 +35,7 @@ pub struct Route {
     partition: Option<u32>,
     /// Distinguishes this outbox from its copies. Empty until one is found.
     suffix: String,
-    /// The events from this one on were confirmed on this route, if at all.
+    /// First sequence number sent on this route. Earlier events went to another cluster or used another producer name.
     since: Seq,
     /// Whether the broker was found to remember no sequence IDs.
     pub is_dedup_off: bool,
@@ -74,14 +74,16 @@ impl Route {
         *self.partition.insert(saved.unwrap_or_else(|| murmur::java(node.as_bytes()) % count))
     }
 
-    /// Leaves the producer name to a copy. `next` is the lane's first unconfirmed event.
+    /// Switches to a new producer name, because a copy of this outbox uses the current one.
+    /// `next` is the lane's first unconfirmed event.
     pub fn rename(&mut self, random: u64, next: Seq) {
         (self.suffix, self.since) = (format!("~{:08x}", random as u32), next);
     }
 
-    /// Returns the first event that the broker should hold and does not. `last` is its last event of this producer.
+    /// Returns the first sequence number of this route that the broker lacks, or `None` if the broker cannot tell.
+    /// `last` is the newest event that the broker has from this producer.
     ///
-    /// If that event is confirmed, the broker was restored from a backup, or has forgotten the producer.
+    /// If the broker confirmed that number earlier, it was restored from a backup or has forgotten the producer.
     pub fn first_absent(&self, last: Option<Seq>) -> Option<Seq> {
         (last.is_some() || !self.is_dedup_off).then(|| self.since.max(last.unwrap_or(0) + 1))
     }
@@ -137,7 +139,7 @@ impl SequenceIds {
         if self.runs.at(seq).is_none() || self.id(seq) == id { Ok(seq) } else { Err(CopyTrace(seq)) }
     }
 
-    /// Starts half an epoch early, which leaves IDs for the backlog.
+    /// Returns the sequence number of ID 0. It lies half an epoch before this epoch, so the backlog still gets IDs.
     fn base(&self) -> Seq {
         (self.epoch << EPOCH_BITS).saturating_sub(1 << (EPOCH_BITS - 1))
     }

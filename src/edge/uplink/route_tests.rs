@@ -10,7 +10,7 @@ fn ids(last: Seq, then: u64) -> SequenceIds {
 }
 
 #[test]
-fn sequence_id_of_a_copy_is_a_trace() {
+fn sequence_id_from_a_copied_outbox_is_detected() {
     let (original, restored, clone) = (ids(250, 2), ids(50, 3), ids(50, 4));
     assert_eq!(restored.verify(original.id(50)), Ok(50));
     assert_eq!(restored.verify(original.id(51)), Err(CopyTrace(51)));
@@ -44,7 +44,7 @@ fn stream_keeps_its_partition_when_partitions_are_added() {
 }
 
 #[test]
-fn broker_owes_only_the_events_confirmed_on_its_route() {
+fn only_events_confirmed_on_this_route_are_sent_again() {
     let mut routes = Routes::default();
     assert_eq!(routes.select("east", 1).first_absent(Some(50)), Some(51));
     assert_eq!(routes.select("east", 251).first_absent(None), Some(1));

@@ -56,7 +56,8 @@ pub struct Settings {
     pub tag: u64,
     /// The gateway's name.
     pub node: String,
-    /// The run of the events whose blocks name none. It equals the outbox's incarnation, their former identity.
+    /// The run assigned to events in blocks of formats 1 and 2. It equals the outbox's incarnation, which identified
+    /// them.
     pub unnamed_run: RunId,
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.

@@ -57,7 +57,8 @@ impl Runs {
         runs
     }
 
-    /// Makes `id` the run of the event `first`. If it was not, the runs from there on are dropped.
+    /// Records that the event `first` belongs to the run `id`. If the list disagrees, its runs from `first` on are
+    /// dropped.
     fn insert(&mut self, first: Seq, id: RunId, node: &str) {
         if self.at(first).is_none_or(|run| run.id != id) {
             self.0.retain(|run| run.first < first);

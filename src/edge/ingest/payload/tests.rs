@@ -289,7 +289,7 @@ fn an_influx_payload_without_a_valid_line_or_beyond_a_limit_is_stored_unchanged(
 }
 
 #[test]
-fn a_will_grows_less_than_other_messages() {
+fn decoded_will_has_a_lower_size_limit() {
     let lines = "m v=1\n".repeat(1000);
     let events = |sender| decode(&Decoders::default(), Payload::Influx, sender, "t", lines.as_bytes());
     assert_eq!(events("site").len(), 1000);

@@ -19,7 +19,7 @@ pub struct Router<'a> {
     core_of: (String, Option<Address>),
     routes: Routes,
     saved: Routes,
-    /// Since when every attempt has found the producer name in use.
+    /// Start of the current series of attempts that found the producer name in use.
     busy_since: Option<Instant>,
 }
 
@@ -31,8 +31,8 @@ impl<'a> Router<'a> {
         Self { lane, core, core_of: Default::default(), saved: routes.clone(), routes, busy_since: None }
     }
 
-    /// Opens the producer at `url` and starts a session of `core`. After the trace of a copy, the next call uses a new
-    /// producer name.
+    /// Opens the producer at `url` and starts a session of `core`. If a copy of this outbox has used the
+    /// producer name, this call fails and the next one uses a new name.
     pub async fn open(
         &mut self,
         reader: &OutboxReader,

@@ -427,7 +427,7 @@ impl Connection {
         }
         let forward = || self.forward(&rules, new, after, Instant::now());
         rules.decode_permits().run(identity.sender(), cost, forward).await;
-        // The wait is no silence of the client.
+        // The wait must not count toward the client's keep-alive timeout.
         self.last_seen = Instant::now();
     }
 
