@@ -12,7 +12,7 @@ Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR
 the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
 
   --edge         gateway only, without "tidegate cloud" (smaller)
-  --inference    include event scoring with models (larger; see docs/inference.md)
+  --inference    include event scoring with models (larger; see docs/reference/inference.md)
   --symbols      keep the names of functions, for a profiler or deploy/link-order.sh
   --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
   --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it

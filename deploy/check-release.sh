@@ -53,7 +53,7 @@ packed=$(tar -tvf "$files/$name-rootfs.tar.gz" | awk '!/^d/ { sub("/", ":", $2);
 [ "$copied" = "$packed" ] || no "the Dockerfile copies $copied, but the root file system has $packed"
 tar -xOf "$files/$name-rootfs.tar.gz" usr/bin/tidegate | cmp - "$program" || no "the root file system has another program"
 while read -r line; do
-  grep -qF -e "--change '$line'" docs/install.md || no "the docker import in docs/install.md lacks: $line"
+  grep -qF -e "--change '$line'" docs/how-to/install.md || no "the docker import in docs/how-to/install.md lacks: $line"
 done < <(grep -Ev '^(#|FROM|ARG|COPY|$)' deploy/docker/Dockerfile)
 ok "the root file system and its import command match the Dockerfile"
 

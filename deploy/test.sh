@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs every test. The end-to-end ones start brokers of their own: most of them the embedded
-# broker, and a chosen set also the oldest and the newest supported Pulsar (docs/pulsar.md).
+# broker, and a chosen set also the oldest and the newest supported Pulsar (docs/reference/pulsar.md).
 # usage: deploy/test.sh [--pulsar] [NAME]   NAME: only tests whose name contains it; --pulsar: on a real Pulsar instead
 #        deploy/test.sh --install           only installs
 # TIDEGATE_TEST_PULSAR_VERSION=3.0.7 selects another version for --pulsar.

@@ -76,7 +76,7 @@ fn post(edge: &Tidegate) {
 fn is_refused(edge: &Tidegate) -> bool {
     let status = edge.get("/v1/status").unwrap_or_default();
     let link = &status["lanes"][0]["link"];
-    let remedy = "grant the missing permission to the token's role (docs/security.md)";
+    let remedy = "grant the missing permission to the token's role (docs/reference/security.md)";
     link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains(remedy))
 }
 

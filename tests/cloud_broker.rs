@@ -459,7 +459,7 @@ async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
     cloud.stop();
 }
 
-/// Disaster recovery (docs/operations.md): the checkpoint survives, but Pulsar's positions start over.
+/// Disaster recovery (docs/how-to/operations.md): the checkpoint survives, but Pulsar's positions start over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_read_from_its_beginning() {
     const EVENTS: u64 = 400;

@@ -245,7 +245,7 @@ async fn table_partitioned_by_time_stores_redelivered_events_once() {
     site.send(1..=50).await;
     site.wait_stored("postgres", 50).await;
     site.cloud.stop();
-    let mut blocks = include_str!("../docs/sinks.md").split("```");
+    let mut blocks = include_str!("../docs/reference/sinks.md").split("```");
     database.sql(blocks.find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("partition by"))).unwrap());
     database.sql("create unique index on events (data, time); delete from events_streams");
     broker.admin("POST", &format!("persistent/{}/subscription/tidegate-cloud-postgres/resetcursor/0", site.topic), "");

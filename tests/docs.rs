@@ -54,7 +54,7 @@ fn quoted(cell: &str) -> Vec<&str> {
 
 #[test]
 fn messages_in_troubleshooting_are_the_programs_own() {
-    let (source, page) = (source(), fs::read_to_string("docs/troubleshooting.md").unwrap());
+    let (source, page) = (source(), fs::read_to_string("docs/how-to/troubleshooting.md").unwrap());
     let mut messages = 0;
     for row in page.lines().filter(|line| line.starts_with("| ")) {
         for message in quoted(row.split(" | ").next().unwrap()) {
@@ -66,7 +66,7 @@ fn messages_in_troubleshooting_are_the_programs_own() {
             for piece in message.split('…').map(str::trim).filter(|piece| piece.len() >= PIECE_MIN) {
                 assert!(
                     source.contains(piece),
-                    "docs/troubleshooting.md quotes {message:?}, and no source has {piece:?}"
+                    "docs/how-to/troubleshooting.md quotes {message:?}, and no source has {piece:?}"
                 );
             }
         }
@@ -111,14 +111,14 @@ fn existing_proofs(page: &str) -> Vec<String> {
 
 #[test]
 fn tests_that_prove_guarantees_exist() {
-    let proofs = existing_proofs("docs/guarantees.md").len();
+    let proofs = existing_proofs("docs/explanation/guarantees.md").len();
     assert!(proofs > 15, "only {proofs} proofs were found: is the page written otherwise now?");
 }
 
 #[test]
 fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
-    let proofs = existing_proofs("docs/clients.md");
-    let page = fs::read_to_string("docs/clients.md").unwrap();
+    let proofs = existing_proofs("docs/reference/clients.md");
+    let page = fs::read_to_string("docs/reference/clients.md").unwrap();
     let tables = page.split("\n\n").filter(|block| block.starts_with("| Client |"));
     let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
     assert!(rows.len() >= 20, "only {} clients were found: is the page written otherwise now?", rows.len());
@@ -132,12 +132,12 @@ fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
         );
         assert!(!quoted(shown_by).is_empty(), "no test or script: {row}");
     }
-    // pulsar.sh runs brokers, which docs/pulsar.md lists.
+    // pulsar.sh runs brokers, which docs/reference/pulsar.md lists.
     let is_client = |script: &&PathBuf| !script.ends_with("lib.sh") && !script.ends_with("pulsar.sh");
     for script in files("tests/clients", "sh").iter().filter(is_client) {
         assert!(
             proofs.iter().any(|proof| Path::new(proof) == script),
-            "docs/clients.md has no row for {}",
+            "docs/reference/clients.md has no row for {}",
             script.display()
         );
     }
@@ -150,10 +150,10 @@ fn every_alert_says_what_to_do_and_has_a_test_in_which_it_goes_out() {
     let (rules, tests) = (read("deploy/prometheus/rules.yml"), read("deploy/prometheus/rules_test.yml"));
     let alerts: BTreeSet<&str> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.lines().next()).collect();
     assert!(alerts.len() > 30, "only {} alerts were found: are they written otherwise now?", alerts.len());
-    let page = read("docs/observability.md");
+    let page = read("docs/reference/observability.md");
     let rows = page.lines().filter(|line| line.starts_with("| `Tidegate"));
     let told: BTreeSet<&str> = rows.flat_map(|row| quoted(row.split(" | ").next().unwrap())).collect();
-    assert_eq!(told, alerts, "on the left: those that docs/observability.md tells of");
+    assert_eq!(told, alerts, "on the left: those that docs/reference/observability.md tells of");
     let goes_out = tests.split("alertname: ").skip(1).filter(|test| !test.contains("exp_alerts: []"));
     let tried: BTreeSet<&str> = goes_out.filter_map(|test| test.split([',', '\n']).next()).collect();
     assert_eq!(tried, alerts, "on the left: those that go out in rules_test.yml");

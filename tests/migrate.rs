@@ -317,7 +317,7 @@ fn assert_exact(cloud: &str, sink: &str, dir: &Path, ledger: &Ledger) {
     println!("{sink}: {totals}\n{:?}", verdict());
 }
 
-/// Follows docs/migrate.md: the standalone's gateway runs alone during the migration.
+/// Follows docs/how-to/migrate.md: the standalone's gateway runs alone during the migration.
 fn standalone_moves(pulsar: &Broker) {
     let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let [http, console, broker] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));

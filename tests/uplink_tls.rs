@@ -44,7 +44,7 @@ async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
     std::fs::write(&token_file, "not.a.token").unwrap();
     says(&edge, "check uplink.token, uplink.token_file or uplink.certificate_file").await;
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
-    says(&edge, "grant the missing permission to the token's role (docs/security.md)").await;
+    says(&edge, "grant the missing permission to the token's role (docs/reference/security.md)").await;
     std::fs::write(&token_file, token("gateway", 5)).unwrap();
     broker.admin("POST", "namespaces/secure/telemetry/permissions/gateway", r#"["produce"]"#);
     eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 100).await;

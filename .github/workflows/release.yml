@@ -29,4 +29,4 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: >-
           gh release create "$GITHUB_REF_NAME" dist/release/* --draft --verify-tag --title "Tidegate $GITHUB_REF_NAME"
-          --notes "See docs/install.md for installation, and CHANGELOG.md for the changes."
+          --notes "See docs/how-to/install.md for installation, and CHANGELOG.md for the changes."

@@ -10,7 +10,7 @@
 #     -e TIDEGATE_IDENTITY_MODE=required -e TIDEGATE_IDENTITY_DEVICES_FILE=devices.toml tidegate:0.2.0 edge
 #   docker cp edge:/var/lib/tidegate/tls/ca.pem .
 #
-# The device needs ca.pem and the token that "devices add" prints. Move tls/ca.key off the gateway (docs/devices.md).
+# The device needs ca.pem and the token that "devices add" prints. Move tls/ca.key off the gateway (docs/how-to/devices.md).
 # Set a node ID and keep it for the lifetime of the volume. The default is the container ID, which changes with each container.
 # Docker publishes a port on every address of the host, even past its firewall. For programs on the host only, write
 # -p 127.0.0.1:8843:8843. The image has no HEALTHCHECK because it has no HTTP client; probe GET /healthz and /readyz from outside.

@@ -62,7 +62,7 @@ CLOUD = [
     "Gateways",
     ("Gateways", "Gateways that are online (present) or offline (away).", "short", 8, [("max by (state) (tidegate_cloud_gateways{$select})", "{{state}}")]),
     ("Rollouts", "Active and paused rollouts, the leader, and inbox writes waiting for a retry.", "short", 8, [("max(tidegate_cloud_rollouts_active{$select})", "active"), ("max(tidegate_cloud_rollouts_paused{$select})", "paused"), ("tidegate_cloud_leader{$select}", "leader {{instance}}"), ("max(tidegate_cloud_inboxes_waiting{$select})", "inboxes waiting")]),
-    ("Dropped reports", "Gateway reports dropped, by reason. See docs/security.md.", "short", 8, [(rate("tidegate_cloud_reports_dropped_total", "reason"), "{{reason}}")]),
+    ("Dropped reports", "Gateway reports dropped, by reason. See docs/reference/security.md.", "short", 8, [(rate("tidegate_cloud_reports_dropped_total", "reason"), "{{reason}}")]),
     ("Assignments", "Assignments written to gateway inboxes, by result.", "short", 8, [(rate("tidegate_cloud_assignments_total", "result"), "{{result}}")]),
 ]
 
@@ -79,7 +79,7 @@ MODELS = [
     ("Published", "Model versions published per day.", "short", 8, [('sum(increase(tidegate_cloud_models_published_total{job="tidegate-cloud"}[1d]))', "versions")]),
     ("Packs", "Bytes published per day that are not part of an earlier version.", "bytes", 8, [('sum(increase(tidegate_cloud_models_pack_bytes_total{job="tidegate-cloud"}[1d]))', "bytes")]),
     # Not increase(): a series first appears with its first rejection, which increase() would miss.
-    ("Rejected", "Rejections since the processes started, by reason. See docs/model-reference.md.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
+    ("Rejected", "Rejections since the processes started, by reason. See docs/reference/model-reference.md.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
 ]
 
 

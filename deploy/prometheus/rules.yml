@@ -1,4 +1,4 @@
-# Alerts for Tidegate. docs/observability.md explains how to respond to each one. deploy/check-observability.sh checks every
+# Alerts for Tidegate. docs/reference/observability.md explains how to respond to each one. deploy/check-observability.sh checks every
 # metric name against running processes. The rules expect the job names tidegate-edge and tidegate-cloud.
 groups:
   - name: tidegate-edge
@@ -277,7 +277,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway reports are being dropped ({{ $labels.reason }})"
-          description: A gateway's disk was replaced (run tidegate nodes NODE --reset-key), or someone is impersonating a gateway. See docs/security.md.
+          description: A gateway's disk was replaced (run tidegate nodes NODE --reset-key), or someone is impersonating a gateway. See docs/reference/security.md.
       - alert: TidegateInboxesWaiting
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_inboxes_waiting) > 0
         for: 15m

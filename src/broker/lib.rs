@@ -1,5 +1,5 @@
 //! The embedded broker: a single-node server for Pulsar's binary protocol and the part of its admin API that Tidegate
-//! uses. See docs/broker.md.
+//! uses. See docs/reference/broker.md.
 //!
 //! ```text
 //! listener ─┬─► connection ─► topic ─┬─► log       messages, in segment files

@@ -34,7 +34,7 @@ Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running,
 The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the events
 that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on the cloud
 and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is interrupted, run it
-again. See docs/migrate.md.
+again. See docs/how-to/migrate.md.
 
 Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 75 temporary failure (run it again).";
 
@@ -107,7 +107,7 @@ pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
     } else {
         print(&format!("The migration is {state} for Tidegate's topics. These topics were NOT copied:\n"));
         outcome.left_behind.iter().for_each(|(topic, unread)| print(&format!("  {topic}: {unread} unread\n")));
-        print(&format!("Their messages exist only in {dir}. docs/migrate.md says how to read them.\n"));
+        print(&format!("Their messages exist only in {dir}. docs/how-to/migrate.md says how to read them.\n"));
     }
     print(&next_steps(&config, &target, &outcome.gateways));
     Ok(())

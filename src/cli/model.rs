@@ -23,7 +23,7 @@ The author of a model signs it with a key that both the gateways (downlink.artif
   tidegate model assign press-anomaly --version 7 --node press-7       immediately, as a test
   tidegate model rollout press-anomaly 7 --group plant-7 --wait        in waves, to a group
 
-docs/models.md shows how to publish from a Python training pipeline.";
+docs/tutorials/models.md shows how to publish from a Python training pipeline.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

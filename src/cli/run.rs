@@ -43,7 +43,7 @@ Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 inter
 
 #[cfg(feature = "cloud")]
 pub const AFTER_BROKER: &str = "\
-The section [broker] of cloud.toml configures it (see docs/broker.md):
+The section [broker] of cloud.toml configures it (see docs/reference/broker.md):
   tidegate broker        listens on 127.0.0.1:6650, stores in ./tidegate-broker
 
 Its service URL is pulsar://127.0.0.1:6650, its admin URL http://127.0.0.1:6650.

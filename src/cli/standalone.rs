@@ -31,7 +31,7 @@ Run the other commands from the same directory:
   tidegate access token admin         prints a token for your own Pulsar client
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
-key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/standalone.md.
+key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/how-to/standalone.md.
 
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 

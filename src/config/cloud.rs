@@ -54,7 +54,7 @@ section! {
     /// `[pulsar]`: the Pulsar cluster that this process consumes events from and manages gateways through.
     "pulsar" => Pulsar {
         /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`. With "embedded", this process runs and
-        /// provisions the broker of `[broker]` instead, and needs no Pulsar. See docs/standalone.md.
+        /// provisions the broker of `[broker]` instead, and needs no Pulsar. See docs/how-to/standalone.md.
         service: String = "pulsar://127.0.0.1:6650".into(), key(ServiceOrEmbedded);
         /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate provision`, and to read subscription
         /// positions that a broker does not report over the binary protocol.
@@ -83,7 +83,8 @@ section! {
 }
 
 section! {
-    /// `[broker]`: the embedded broker, which replaces a Pulsar cluster on a single server. See docs/broker.md.
+    /// `[broker]`: the embedded broker, which replaces a Pulsar cluster on a single server. See
+    /// docs/reference/broker.md.
     "broker" => Broker {
         /// Address and port for Pulsar clients and the admin API, without TLS. An address that other machines can
         /// reach requires `secret_file`.
@@ -144,11 +145,12 @@ section! {
         max_listeners: usize = 100_000, key(Count(1, 1_000_000));
         /// Whether events, gateways, metrics and the audit can be read without a token. `true` allows it to anyone who
         /// can reach the port, so use it only on a closed network. `false` allows it to nobody. If not set, only
-        /// programs on this machine need no token. See docs/operators.md.
+        /// programs on this machine need no token. See docs/reference/operators.md.
         anonymous_view: Option<bool> = None, key(Optional(Flag)).example("false");
         /// DNS names under which browsers may use this server over plain HTTP without a credential. IP addresses, names
         /// without a dot and names in .local or .internal need no entry. Once a name is listed, programs without a
-        /// credential must also use a listed name to read anything but health and metrics. See docs/security.md.
+        /// credential must also use a listed name to read anything but health and metrics. See
+        /// docs/reference/security.md.
         allowed_hosts: Vec<String> = Vec::new(), key(List(HOST_NAME, 64)).example("[\"cloud.plant.example\"]");
         /// Maximum number of API requests per second from one client address. 0 means no limit.
         max_requests: u32 = 1000, key(Count(0, 1_000_000));
@@ -204,10 +206,11 @@ section! {
         /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
         level: i32 = 3, key(Count(1, 19));
         /// Whether several cloud processes store this sink, each in a directory of its own. A process then skips the
-        /// events that another one has stored, so a restored directory does not catch up by itself. See docs/sinks.md.
+        /// events that another one has stored, so a restored directory does not catch up by itself. See
+        /// docs/reference/sinks.md.
         separate_dirs: bool = false, key(Flag);
         /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
-        /// Completed files are uploaded there and then deleted locally. See docs/sinks.md.
+        /// Completed files are uploaded there and then deleted locally. See docs/reference/sinks.md.
         bucket: Option<String> = None,
             key(Optional(BucketUrl)).example("\"https://s3.eu-central-1.amazonaws.com/plant-events/tidegate\"");
         /// AWS region of the bucket. Most S3-compatible servers accept any value.
@@ -223,7 +226,8 @@ section! {
 }
 
 section! {
-    /// `[[sink]]`: stores events in a PostgreSQL table, which is created on the first start. See docs/sinks.md.
+    /// `[[sink]]`: stores events in a PostgreSQL table, which is created on the first start. See
+    /// docs/reference/sinks.md.
     "sink" => PostgresSink {
         /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
         name: String = "postgres".into(), key(LANE_NAME);
@@ -300,7 +304,8 @@ section! {
         /// config/policy.rego for an example.
         policy: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/policy.rego\"");
         /// File that lists the operators who may make changes. It is reread for every request. Each line is either
-        /// `name = "SHA-256 of the token"` or `name = { role = "operator", token = "…" }`; see docs/operators.md.
+        /// `name = "SHA-256 of the token"` or `name = { role = "operator", token = "…" }`; see
+        /// docs/reference/operators.md.
         /// If not set, changes require the token in the file `local.token` in `models.dir`, which root and the service
         /// user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is recorded
         /// as unverified.
@@ -340,7 +345,7 @@ section! {
 section! {
     /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. This process adds a span
     /// when it stores a traced event. Events keep their W3C Trace Context even without this section. See
-    /// docs/observability.md.
+    /// docs/reference/observability.md.
     "trace" => Trace {
         /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
         otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");

@@ -122,7 +122,8 @@ section! {
         tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:8843\"");
         /// DNS names under which browsers may use this server over plain HTTP without a credential. IP addresses, names
         /// without a dot and names in .local or .internal need no entry. Once a name is listed, programs without a
-        /// credential must also use a listed name to read anything but health and metrics. See docs/security.md.
+        /// credential must also use a listed name to read anything but health and metrics. See
+        /// docs/reference/security.md.
         allowed_hosts: Vec<String> = Vec::new(), key(List(HOST_NAME, 64)).example("[\"*.plant.example\"]");
         /// Maximum number of concurrent HTTP connections. Further connections wait in the kernel's listen queue.
         max_connections: usize = 10_240, key(Count(1, 1_000_000));
@@ -143,7 +144,7 @@ section! {
         /// sender's concurrent requests cannot use more than seven eighths of it.
         max_memory: u64 = 64 * MIB, key(Size(MIB, 64 * GIB));
         /// Names of the Dapr pub/sub components that programs may publish to. An empty list allows any name. See
-        /// docs/dapr.md.
+        /// docs/reference/dapr.md.
         dapr_pubsubs: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"pubsub\"]");
     }
 }
@@ -168,12 +169,12 @@ section! {
         /// the outbox.
         compress: bool = false, key(Flag);
         /// File with the keys for encrypting events on disk (ChaCha20-Poly1305). `tidegate keys outbox FILE` creates
-        /// the file or adds a key. Keep a backup: the events cannot be read without it. See docs/operations.md for what
-        /// is encrypted.
+        /// the file or adds a key. Keep a backup: the events cannot be read without it. See docs/how-to/operations.md
+        /// for what is encrypted.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/outbox.key\"");
         /// How long a commit waits for more events before it writes to disk. Every commit writes several disk blocks,
         /// so if events arrive one at a time, a wait of one second avoids most of the wear on an SD card.
-        /// Acknowledgments to devices are delayed by the same time. See docs/sizing.md.
+        /// Acknowledgments to devices are delayed by the same time. See docs/explanation/sizing.md.
         commit_wait: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
         /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
         /// is not stored again, and gets the same response. "0s" disables deduplication.
@@ -230,7 +231,7 @@ section! {
         /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to Pulsar first,
         /// and priority 1 is exempt from the uplink's `max_per_day`, `max_per_month` and `quiet_hours`. When the shared
         /// disk budget is used up, lower-priority lanes are evicted first if their `on_full` allows it. See
-        /// docs/link.md.
+        /// docs/reference/link.md.
         priority: u32 = 5, key(Count(1, 9));
         /// Relative share of the bandwidth among lanes of the same priority, and among lanes that are sending a
         /// backlog.
@@ -263,7 +264,8 @@ section! {
         cluster: String = "standalone".into(), key(PULSAR_NAME);
         /// Standby clusters for failover, in order of preference. Each item is a cluster name, a space and a service
         /// URL; repeat a name to give a cluster several URLs. All clusters must have the same tenant, topics and
-        /// credentials. Events and the control link move to the next cluster after `fail_over_after`. See docs/link.md.
+        /// credentials. Events and the control link move to the next cluster after `fail_over_after`. See
+        /// docs/reference/link.md.
         standby: Vec<Standby> = Vec::new(), key(List(StandbyUrl, 32)).example("[\"west pulsar+ssl://west.example:6651\"]");
         /// How long the current cluster may fail to accept events before the gateway switches to the next standby
         /// cluster.
@@ -313,7 +315,7 @@ section! {
         /// Times of day, in the gateway's time zone, during which only lanes with `priority = 1` send.
         quiet_hours: Vec<Hours> = Vec::new(), key(List(HoursOfDay, 8)).example("[\"06:00-18:00\"]");
         /// Compression of Pulsar batches. Every Pulsar client can read all choices. "zstd" shrinks typical readings to
-        /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/link.md.
+        /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/reference/link.md.
         compression: Compression = Compression::Zstd,
             key(OneOf(&[("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)]));
         /// Timeout for connecting to a broker, including the TLS handshake.

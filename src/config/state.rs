@@ -6,7 +6,7 @@ use super::value_types::{Count, List, Size, Text};
 
 section! {
     /// `[state]`: the key-value store that local programs use through Dapr's state API. Each program has its own keys.
-    /// See docs/dapr.md.
+    /// See docs/reference/dapr.md.
     "state" => State {
         /// Names of the state stores that programs may use. An empty list allows any name.
         stores: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"statestore\"]");

@@ -16,7 +16,7 @@ use super::value_types::{FilePath, Optional, TokenFile, ValueError, ValueType, e
 section! {
     /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. The gateway adds spans
     /// for storing and sending a traced event. Events keep their W3C Trace Context even without this section. See
-    /// docs/observability.md.
+    /// docs/reference/observability.md.
     "trace" => Trace {
         /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
         otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");

@@ -1,4 +1,4 @@
-//! Tests who can reach what: the boundaries that `docs/security.md` describes.
+//! Tests who can reach what: the boundaries that `docs/reference/security.md` describes.
 
 mod browsers;
 mod documents;

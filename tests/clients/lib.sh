@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034 # the scripts that source this file use its variables
-# Shared by the scripts in this directory. Each installs a real client and runs it against a gateway; see docs/clients.md.
+# Shared by the scripts in this directory. Each installs a real client and runs it against a gateway; see docs/reference/clients.md.
 #
 # TIDEGATE_BIN          the program to test [default: target/release/tidegate, else target/debug/tidegate]
 # TIDEGATE_CLIENTS_DIR  where the clients are installed and kept [default: .work/clients]

@@ -40,7 +40,7 @@ def scikit_learn(model):
 
 
 def with_gap_rule(forest):
-    """Restores the forest's rule for missing values, as docs/inference.md shows."""
+    """Restores the forest's rule for missing values, as docs/reference/inference.md shows."""
     exported = scikit_learn(forest)
     trees = {attribute.name: attribute.ints for attribute in exported.graph.node[0].attribute}
     trees["nodes_missing_value_tracks_true"][:] = [

@@ -1,8 +1,9 @@
 //! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
-//! Prints the time and resource usage of each stage (see docs/rollouts.md), but asserts no timings. `TIDEGATE_FLEET` sets
-//! the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (10). 2,000 gateways need an
-//! optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet -- --nocapture`
+//! Prints the time and resource usage of each stage (see docs/reference/rollouts.md), but asserts no timings.
+//! `TIDEGATE_FLEET` sets the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (10).
+//! 2,000 gateways need an optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet --
+//! --nocapture`
 
 mod site;
 

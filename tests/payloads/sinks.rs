@@ -48,9 +48,10 @@ async fn every_sink_stores_text_as_text_and_a_time_that_it_can_hold() {
     the_documented_average_is_right(&clickhouse);
 }
 
-/// Runs the query from docs/sinks.md on readings with a number beyond 64 bits, and on one without a temperature.
+/// Runs the query from docs/reference/sinks.md on readings with a number beyond 64 bits, and on one without a
+/// temperature.
 fn the_documented_average_is_right(clickhouse: &ClickHouse) {
-    let page = include_str!("../../docs/sinks.md");
+    let page = include_str!("../../docs/reference/sinks.md");
     let query = page.split("```").find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("JSONExtract")));
     clickhouse.sql(
         r#"insert into events (type, subject, time, place, data) select 'reading', 'oven', now(), data, data from

@@ -1,4 +1,5 @@
-//! Runs the commands of the README and of docs/get-started.md, and compares their output with what the pages show.
+//! Runs the commands of the README and of docs/tutorials/get-started.md, and compares their output with what the pages
+//! show.
 //!
 //! The only changes are free ports, and the built program in place of the steps that install it.
 
@@ -63,7 +64,7 @@ fn the_first_event_of_the_readme_arrives() {
 
 #[test]
 fn get_started_works_as_written() {
-    let (page, site) = (fs::read_to_string("docs/get-started.md").unwrap(), Site::new());
+    let (page, site) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Site::new());
     let [http, mqtt, broker, console] = site.ports;
     let ports = format!(
         "export TIDEGATE_MQTT_LISTEN=127.0.0.1:{mqtt} TIDEGATE_BROKER_LISTEN=127.0.0.1:{broker}\n\

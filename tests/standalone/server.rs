@@ -1,4 +1,5 @@
-//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows docs/standalone.md.
+//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows
+//! docs/how-to/standalone.md.
 
 use std::fs;
 use std::path::Path;

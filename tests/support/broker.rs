@@ -108,7 +108,7 @@ impl Broker {
     }
 
     /// Starts a real Pulsar, which takes 3 to 15 s. Only for tests of what the embedded broker is not meant to do;
-    /// docs/pulsar.md lists them.
+    /// docs/reference/pulsar.md lists them.
     pub fn pulsar() -> Self {
         Self::pulsar_with(Options::default())
     }

@@ -108,7 +108,7 @@ fn authority_token_and_rights_are_wrong_in_turn(site: &Site) {
     std::fs::copy(&site.authority, &site.ca).unwrap();
     site.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
     std::fs::write(&site.shown, token("gateway", 3600)).unwrap();
-    site.look().has("topics", "error", "grant the missing permission to the token's role (docs/security.md)");
+    site.look().has("topics", "error", "grant the missing permission to the token's role (docs/reference/security.md)");
     site.broker.admin("POST", "namespaces/tidegate/telemetry/permissions/gateway", r#"["produce"]"#);
     let found = site.look();
     found.is_fine();

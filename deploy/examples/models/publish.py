@@ -4,7 +4,7 @@
   publish.py anna.key press-anomaly 7 model.onnx http://127.0.0.1:8900
   publish.py anna.key press-anomaly 7 model.onnx pulsar://127.0.0.1:6650 [TENANT]
 
-If model.self-test.json exists next to model.onnx, it becomes the manifest's self-test (see docs/inference.md). This
+If model.self-test.json exists next to model.onnx, it becomes the manifest's self-test (see docs/reference/inference.md). This
 script does not run the self-test. Gateways do, when they load the model.
 
 For HTTP, set TIDEGATE_CLOUD_TOKEN to an operator's token or to the content of the cloud's local.token.

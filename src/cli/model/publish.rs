@@ -28,7 +28,7 @@ Without --version, the model gets the cloud's highest version plus one. Publishe
 same file again changes nothing, and a different file needs a higher version.
 
 An ONNX export can answer differently from the trained model, without an error. With --self-test, this command and every
-gateway compare its answers with those from training. docs/inference.md shows how to write the file in Python.
+gateway compare its answers with those from training. docs/reference/inference.md shows how to write the file in Python.
 
 If the connection or the cloud fails midway, the file is uploaded again and publishing resumes where it stopped.
 

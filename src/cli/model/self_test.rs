@@ -17,7 +17,7 @@ const SELF_TEST_BYTES_MAX: usize = 1 << 20;
 pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
     let invalid = |why: String| {
         CliError::usage(format!(
-            "{}: the self-test {why}; docs/model-reference.md describes the format",
+            "{}: the self-test {why}; docs/reference/model-reference.md describes the format",
             path.display()
         ))
     };

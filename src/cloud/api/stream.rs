@@ -1,6 +1,6 @@
 //! Serves `/v1/stream`: live events over Server-Sent Events, or over WebSocket if the request asks for an upgrade.
 //!
-//! A subscriber resumes with `after=` or the `Last-Event-ID` header. docs/stream.md describes the format.
+//! A subscriber resumes with `after=` or the `Last-Event-ID` header. docs/reference/stream.md describes the format.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -3,7 +3,7 @@
 //! ```text
 //! lane writer ─► store: which events to parse ─► fields: values and their history ─► api ─► console
 //! ```
-//! docs/console.md describes the behavior and the limits.
+//! docs/reference/console.md describes the behavior and the limits.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,6 +1,6 @@
 //! Lists every limit for which a client can be refused, with the remedy. [pure]
 //!
-//! `docs/limits.md` has the same list, and [`super::refusals`] reports the refusals.
+//! `docs/reference/limits.md` has the same list, and [`super::refusals`] reports the refusals.
 
 /// The kind of process that has a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ limits! {
     MqttAllQueues, Edge, "mqtt.max_total_bytes", "the size of messages that wait for all subscribers",
         "let subscribers catch up, or raise mqtt.max_total_bytes";
     MqttFields, Edge, "mqtt-fields", "the size of an MQTT topic, client ID, will or list in a packet",
-        "make it shorter (see Limits in docs/mqtt.md)";
+        "make it shorter (see Limits in docs/reference/mqtt.md)";
     MqttMemory, Edge, "mqtt-memory", "memory for MQTT packets that are being received",
         "send smaller packets, or fewer at a time";
     MqttTransferTime, Edge, "mqtt-transfer-time", "the time to send or read a large MQTT packet",
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_exactly_these_limits() {
-        let page = include_str!("../../../docs/limits.md");
+        let page = include_str!("../../../docs/reference/limits.md");
         let listed: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
         let row = |info: &LimitInfo| format!("| `{}` | {} | {} |", info.name, info.what, info.remedy);
         assert_eq!(listed, TABLE.iter().map(row).collect::<Vec<_>>());

@@ -85,7 +85,7 @@ fn weaknesses(test: Option<&SelfTest>) -> Vec<String> {
     let Some(test) = test else {
         return vec![
             "the model has no self-test, so nothing compares its answers with those from training; publish it with \
-             --self-test (docs/inference.md)"
+             --self-test (docs/reference/inference.md)"
                 .to_owned(),
         ];
     };
@@ -159,9 +159,9 @@ fn compare(test: &SelfTest, (name, answers): Output<'_>, gap: f32, engine: &mut 
             (true, _) => "each row alone is right, so export a model that scores the rows of a batch separately".into(),
             (false, true) => format!(
                 "only rows with a gap differ, and the model received {gap} for each gap (see \"Missing values\" in \
-                 docs/inference.md)"
+                 docs/reference/inference.md)"
             ),
-            (false, false) => "check the export (see \"Known exports\" in docs/inference.md)".to_owned(),
+            (false, false) => "check the export (see \"Known exports\" in docs/reference/inference.md)".to_owned(),
         };
         return Err(format!(
             "{FAILED} for {} of {count} rows: row {row}, output {name:?}, column {column}: expected {expected}, got \

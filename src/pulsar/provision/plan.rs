@@ -344,7 +344,7 @@ impl<'a> Planner<'a> {
         if observed.is_migrated {
             self.warn(
                 "the cluster has migrated and sends gateways to its successor; once the cloud has read every topic to \
-                 its end, set pulsar.service and pulsar.admin to the new cluster (docs/pulsar.md)"
+                 its end, set pulsar.service and pulsar.admin to the new cluster (docs/reference/pulsar.md)"
                     .to_owned(),
             );
         }

@@ -76,7 +76,9 @@ pub enum LinkError {
         topic: String,
     },
     /// The operator has moved the topic to the cluster at `to` (blue/green migration).
-    #[error("the cluster of {broker} has migrated to {to}; set uplink.pulsar to the new cluster (docs/pulsar.md)")]
+    #[error(
+        "the cluster of {broker} has migrated to {to}; set uplink.pulsar to the new cluster (docs/reference/pulsar.md)"
+    )]
     Migrated { broker: String, to: Address },
     #[error(
         "the cluster of {broker} has migrated, but did not provide a usable new address; set uplink.pulsar \
@@ -124,8 +126,8 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         }
         // Brokers check permissions first, so a client without one cannot learn whether the topic exists.
         E::AuthorizationError => {
-            "; grant the missing permission to the token's role (docs/security.md). If the topic was deleted, so were \
-             its permissions: run `tidegate provision` and `tidegate access grant`"
+            "; grant the missing permission to the token's role (docs/reference/security.md). If the topic was \
+             deleted, so were its permissions: run `tidegate provision` and `tidegate access grant`"
         }
         E::ProducerBusy => {
             "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \

@@ -1,4 +1,5 @@
-//! Reads the tables "Who can reach what" from `docs/security.md`, and tries every cell on a running gateway and cloud.
+//! Reads the tables "Who can reach what" from `docs/reference/security.md`, and tries every cell on a running gateway
+//! and cloud.
 
 mod actor;
 mod probes;
@@ -16,9 +17,9 @@ use crate::support::broker::Broker;
 
 /// Returns the text below a second-level heading of the security reference.
 fn section(heading: &str) -> String {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/security.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/security.md")).unwrap();
     let found = page.split("\n## ").find_map(|section| section.strip_prefix(heading)?.strip_prefix('\n'));
-    found.unwrap_or_else(|| panic!("docs/security.md has no section {heading:?}")).to_owned()
+    found.unwrap_or_else(|| panic!("docs/reference/security.md has no section {heading:?}")).to_owned()
 }
 
 /// An action, and whether the documentation says that each actor can do it.

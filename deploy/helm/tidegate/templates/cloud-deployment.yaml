@@ -33,7 +33,7 @@ spec:
     requests: {storage: {{ .storage.size }}}
 ---
 # Only one node can mount the volume, so only one process runs, even during an update. In the meantime, events wait in
-# Pulsar. If a database is the only sink, several replicas can run (docs/sinks.md).
+# Pulsar. If a database is the only sink, several replicas can run (docs/reference/sinks.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,5 +1,5 @@
-//! Serves Dapr's publish and state HTTP APIs, for apps written against a Dapr sidecar. docs/dapr.md describes all
-//! calls.
+//! Serves Dapr's publish and state HTTP APIs, for apps written against a Dapr sidecar. docs/reference/dapr.md describes
+//! all calls.
 //!
 //! ```text
 //! POST, PUT   /v1.0/publish/{pubsub}/{topic…}                one event → 204 once it is on disk
