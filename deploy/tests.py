@@ -18,23 +18,23 @@ SLOWEST = 10
 # End-to-end tests wait for servers more than they work. With more of them at once gateways miss the times that they are given.
 END_TO_END_PER_CPU = 2
 # Twelve gateways must each confirm a configuration within 5 s, which they miss if other tests take the processors.
-ALONE = "hostile_configs::no_hostile_configuration_strands_a_gateway_or_loses_an_event"
+ALONE = "fleet::hostile_configs::no_hostile_configuration_strands_a_gateway_or_loses_an_event"
 # One test of each thing that Tidegate does with Pulsar. All but the one that kills its broker share one.
 ON_EACH_PULSAR = [
-    "cloud_clickhouse::who_waits_tells_the_account_of_who_stores_and_takes_over_without_a_failure",
-    "cloud_stream::replays::a_replay_has_exactly_what_was_stored_in_its_time",
-    "control::real::a_real_gateway_keeps_a_good_document_and_takes_a_bad_one_back",
-    "downlink_trial::a_command_reaches_its_device_and_its_answer_comes_back",
-    "kill_nine::acknowledged_events_survive_kill_nine_of_edge_and_broker",
-    "models_cloud::whole::a_gateway_runs_what_it_was_assigned_and_the_cloud_knows",
-    "provision::a_second_run_finds_nothing_to_do",
-    "uplink_trap::a_batch_that_straddles_what_is_stored_is_dropped_and_acknowledged_by_pulsar",
-    "uplink_trap::the_uplink_in_the_same_situation_loses_nothing",
+    "cloud::clickhouse::who_waits_tells_the_account_of_who_stores_and_takes_over_without_a_failure",
+    "cloud::live_stream::replays::a_replay_has_exactly_what_was_stored_in_its_time",
+    "fleet::control::real_gateway::a_real_gateway_keeps_a_good_document_and_takes_a_bad_one_back",
+    "fleet::trial::a_command_reaches_its_device_and_its_answer_comes_back",
+    "uplink::kill_nine::acknowledged_events_survive_kill_nine_of_edge_and_broker",
+    "models::cloud::delivery::a_gateway_runs_what_it_was_assigned_and_the_cloud_knows",
+    "broker::provisioning::a_second_run_finds_nothing_to_do",
+    "uplink::deduplication::a_batch_that_straddles_what_is_stored_is_dropped_and_acknowledged_by_pulsar",
+    "uplink::deduplication::the_uplink_in_the_same_situation_loses_nothing",
     # These reach the code that works around what Pulsar does with unreadable messages.
-    "cloud_joint::an_event_is_stored_although_nobody_can_read_what_was_written_right_behind_it",
-    "cloud_joint::who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_message",
-    "control::wire::a_topic_is_read_to_its_end_whatever_lies_there",
-    "downlink_link::the_newest_message_comes_although_no_broker_can_read_what_lies_behind_it",
+    "cloud::contiguity::an_event_is_stored_although_nobody_can_read_what_was_written_right_behind_it",
+    "cloud::contiguity::who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_message",
+    "fleet::control::topics::a_topic_is_read_to_its_end_whatever_lies_there",
+    "fleet::control_link::the_newest_message_comes_although_no_broker_can_read_what_lies_behind_it",
 ]
 # The shared broker stops when no test holds it, so two tests must overlap beside the one that has its own.
 ON_PULSAR_AT_ONCE = 3

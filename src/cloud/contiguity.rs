@@ -8,7 +8,7 @@
 //!   continues from the end of *that read*.
 //!
 //! Neither case reliably corrects itself, and requesting a rewind can make it worse. So the skipped entries are read
-//! directly from the topic ([`gap_reader`](super::gap_reader)). tests/cloud_joint.rs reproduces this with a real
+//! directly from the topic ([`gap_reader`](super::gap_reader)). tests/cloud/contiguity.rs reproduces this with a real
 //! broker.
 
 use super::checkpoint::Position;

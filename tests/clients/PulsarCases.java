@@ -1,4 +1,4 @@
-// Checks a broker with Pulsar's Java client. tests/embedded/clients.py describes the arguments and has the same cases.
+// Checks a broker with Pulsar's Java client. tests/broker/embedded/clients.py describes the arguments and has the same cases.
 
 import static java.util.concurrent.TimeUnit.*;
 import static org.apache.pulsar.client.api.SubscriptionType.*;

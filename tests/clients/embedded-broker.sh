@@ -35,7 +35,7 @@ fi
 # Each of these sets $client to the command that runs the cases.
 install_python() {
   pip_install pulsar-client==3.13.0
-  client=("$python" "$root/tests/embedded/clients.py")
+  client=("$python" "$root/tests/broker/embedded/clients.py")
 }
 
 install_go() {

@@ -1,4 +1,4 @@
-// Checks a broker with Pulsar's Go client. tests/embedded/clients.py describes the arguments and has the same cases.
+// Checks a broker with Pulsar's Go client. tests/broker/embedded/clients.py describes the arguments and has the same cases.
 package main
 
 import (

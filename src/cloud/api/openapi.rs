@@ -1,6 +1,6 @@
 //! Generates `openapi.json` from the route table and the descriptions below.
 //!
-//! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/control/openapi.rs` checks the
+//! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/fleet/control/openapi.rs` checks the
 //! responses of a running process against it.
 
 use std::collections::BTreeSet;

@@ -29,7 +29,7 @@ mod route;
 mod schedule;
 mod shared_schedule;
 mod token_expiry;
-#[doc(hidden)] // public for tests/uplink_trap.rs, which builds a producer without the resume rule
+#[doc(hidden)] // public for tests/uplink/deduplication.rs, which builds a producer without the resume rule
 pub mod wire;
 
 use std::collections::BTreeMap;

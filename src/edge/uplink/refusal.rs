@@ -8,7 +8,7 @@
 //!
 //! | code | message | applies to |
 //! |---|---|---|
-//! | `NotAllowedError` | "Exceed maximum message size" | this event: it exceeds the topic's own limit, which clients are not told (seen in tests/uplink_trap.rs) |
+//! | `NotAllowedError` | "Exceed maximum message size" | this event: it exceeds the topic's own limit, which clients are not told (seen in tests/uplink/deduplication.rs) |
 //! | `NotAllowedError` | others, for example on a shadow topic | every message |
 //! | `MetadataError` | "Messages must be encrypted" | every message |
 //! | `ChecksumError` | | no message: the bytes were corrupted in transit |

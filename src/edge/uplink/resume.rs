@@ -3,7 +3,7 @@
 //!
 //! Pulsar's deduplication compares only the lowest sequence ID of a batch with the highest one accepted from the
 //! producer. It drops a batch that fails this check *and still acknowledges it*. The lane therefore follows this resume
-//! rule after every start and disruption (verified on a 4.0.7 broker, tests/uplink_trap.rs):
+//! rule after every start and disruption (verified on a 4.0.7 broker, tests/uplink/deduplication.rs):
 //!
 //! 1. Open the producer. The broker returns L, the highest sequence number that it has *pushed* (not necessarily
 //!    stored).

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tidegate_fleet::artifact::Sha256Digest;
 
 use super::{has_network, network};
-use crate::identity::harness::{BINARY, SOON, bearer, text, tidegate, with_token};
+use crate::security::identity::harness::{BINARY, SOON, bearer, text, tidegate, with_token};
 use crate::support::broker::Broker;
 use crate::support::cloud::stored_in;
 use crate::support::mosquitto::Mosquitto;

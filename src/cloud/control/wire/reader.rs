@@ -4,7 +4,7 @@
 //! - A non-durable subscription starts *with* the message that it names. After a reconnect that message arrives again,
 //!   and is skipped. If another one arrives, the broker was restored from a copy or has deleted the message.
 //! - The broker reports a topic's last message even if it was trimmed. The new subscription's mark-delete position, in
-//!   the same response, is then not before it (tests/control/wire.rs).
+//!   the same response, is then not before it (tests/fleet/control/topics.rs).
 //! - Silence does not mean the end of the topic. A broker with a slow disk pauses in the middle.
 //! - Any producer can send an entry that no broker can parse. It is stored, and skipped on delivery. While it is the
 //!   topic's last entry, brokers refuse to report the last message ID, or report one that never arrives. So after a

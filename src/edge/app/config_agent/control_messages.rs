@@ -227,7 +227,7 @@ fn validate_document<G: Reconfigurable>(
 /// deduplication.
 ///
 /// Pulsar deduplicates by producer name, which includes the cluster name. After a rename followed by `kill -9`,
-/// in-flight events would arrive twice (seen in tests/hostile_configs). When moving between two clusters such
+/// in-flight events would arrive twice (seen in tests/fleet/hostile_configs). When moving between two clusters such
 /// duplicates are unavoidable, and the cloud mode removes them.
 fn check_cluster_name(now: &Uplink, new: &Uplink) -> Result<(), String> {
     if now.cluster == new.cluster || now.pulsar != new.pulsar {

@@ -1,4 +1,4 @@
-//! Tests scoring with the real models in `tests/models`, which the script in that directory generates.
+//! Tests scoring with the real models in `tests/data/models`, which the script in that directory generates.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::inference::engine::{self, BUILT_IN};
 
 fn file(name: &str) -> Vec<u8> {
-    fs::read(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/models")).join(name)).unwrap()
+    fs::read(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/models")).join(name)).unwrap()
 }
 
 fn shape(columns: usize) -> ModelShape {

@@ -1,7 +1,7 @@
 //! Generates the `openapi.json` that the gateway serves. Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to
 //! update the file.
 //!
-//! `tests/ingest_http/openapi.rs` checks against a running gateway that responses have no undocumented fields. The Dapr
+//! `tests/ingest/http/openapi.rs` checks against a running gateway that responses have no undocumented fields. The Dapr
 //! calls and InfluxDB's write endpoints are documented by their makers and are not included.
 
 use serde_json::{Map, Value, json};

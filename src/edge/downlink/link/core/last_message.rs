@@ -2,7 +2,7 @@
 //!
 //! Any producer can send a message that brokers cannot parse. They store it, but skip it on delivery. While it is the
 //! last message, brokers either refuse to return the last message ID or return one that is never delivered (Pulsar
-//! 4.0.7; `tests/control/wire.rs`). The link then reads until the broker has no backlog left: first the recent
+//! 4.0.7; `tests/fleet/control/topics.rs`). The link then reads until the broker has no backlog left: first the recent
 //! messages, then the whole topic if there were none.
 
 use std::time::{Duration, Instant};

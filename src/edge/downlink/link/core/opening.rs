@@ -4,7 +4,7 @@
 //! message; the second starts at that message. A message published in between is either the last one or follows it.
 //! `last_message` handles a last message that cannot be read.
 //!
-//! Observed on Pulsar 4.0.7 (checked by tests/downlink_link.rs): a reader's start position is inclusive, even without a
+//! Observed on Pulsar 4.0.7 (checked by tests/fleet/control_link.rs): a reader's start position is inclusive, even without a
 //! batch index. After an unload or a restart the broker still returns the last message ID, although its ledger is
 //! closed.
 

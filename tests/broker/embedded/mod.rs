@@ -1,0 +1,4 @@
+//! Tests of the embedded broker itself.
+
+mod clients;
+mod rejections;

@@ -1,0 +1,7 @@
+//! The cloud's live stream and its replays, against a real broker.
+
+mod client;
+mod many_subscribers;
+mod replays;
+mod subscribers;
+mod two_processes;

@@ -1,0 +1,191 @@
+//! Tests that a replay reads exactly the requested range from Pulsar and leaves nothing behind.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pulsar::message::proto::ProducerAccessMode;
+use serde_json::{Value, json};
+
+use super::subscribers::{site, stream_of};
+use crate::support::broker::Broker;
+use crate::support::cloud::Cloud;
+use crate::support::eventually;
+use crate::support::gateway::Gateway;
+use crate::support::process;
+use crate::support::provision::config_for;
+use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, PipelinedWriter};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+
+/// Exit code and output of `tidegate replay`.
+fn replay(cloud: &Cloud, args: &[&str]) -> (i32, String) {
+    let args = [&["replay"], args, &["--config", cloud.config()]].concat();
+    let (code, out, errors) = process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args);
+    (code, out + &errors)
+}
+
+fn lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {text}"))).collect()
+}
+
+/// Sorts events, because a replay reads one partition after another.
+fn sorted(mut events: Vec<Value>) -> Vec<Value> {
+    events.sort_by_key(|event| (event["node"].to_string(), event["seq"].as_u64()));
+    events
+}
+
+/// Sends events and returns a time after all of them.
+async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) -> String {
+    for seq in seqs {
+        for node in ["press-7", "oven"] {
+            gateway.send(&stream_of(node), seq).await;
+        }
+    }
+    gateway.flush().await;
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    let now = Timestamp::from_unix_ms(Clock::system().unix_ms()).to_string();
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    now
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_has_exactly_what_was_stored_in_its_time() {
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (mut cloud, mut gateway) = site(&broker, "again", dir.path(), "").await;
+    let from = send(&mut gateway, 1..200).await;
+    let to = send(&mut gateway, 200..500).await;
+    send(&mut gateway, 500..600).await;
+    cloud.wait_delivered(2 * 599);
+
+    let (code, text) = replay(&cloud, &["read", "--from", &from, "--to", &to]);
+    let stored = cloud.stored("telemetry").into_iter().map(|(_, line)| line);
+    let between = stored.filter(|line| (200..500).contains(&line["seq"].as_u64().unwrap())).collect();
+    assert_eq!(code, 0, "{text}");
+    assert_eq!(sorted(lines(&text)), sorted(between));
+
+    assert_eq!(
+        replay(&cloud, &["count", "--node", "oven", "--where", "$.n=250"]).1.split(',').next(),
+        Some("1 of 1198 events")
+    );
+
+    // Copies in another topic are unchanged and name their origin.
+    broker.create_namespace("again/replays");
+    broker.create_partitioned_topic("again/replays/copies", 3);
+    let (code, text) = replay(&cloud, &["copy", "--node", "oven", "--to", &from, "--into", "again/replays/copies"]);
+    assert!(code == 0 && text.starts_with("copied 199 of 398 events"), "{text}");
+    let copies = lines(&replay(&cloud, &["read", "--topic", "again/replays/copies"]).1);
+    let seqs: Vec<_> = sorted(copies.clone()).iter().map(|copy| copy["seq"].as_u64().unwrap()).collect();
+    assert_eq!(seqs, (1..200).collect::<Vec<_>>());
+    assert!(
+        copies.iter().all(|copy| copy["node"] == "oven" && copy["properties"]["tg_replay"].is_string()),
+        "{copies:?}"
+    );
+    let (code, text) = replay(&cloud, &["copy", "--into", "persistent://again/telemetry/telemetry"]);
+    assert!(code == 64 && text.contains("duplicates"), "{text}");
+    assert_eq!(cloud.get("/v1/audit").unwrap()["totals"]["duplicates_removed"], 0);
+    nothing_is_left(&broker);
+}
+
+/// Asserts that the topic has only the cloud's own subscription.
+fn nothing_is_left(broker: &Broker) {
+    let stats = broker.admin("GET", "persistent/again/telemetry/telemetry/partitioned-stats", "");
+    let stats: Value = serde_json::from_str(&stats).unwrap();
+    let subscriptions: Vec<_> = stats["subscriptions"].as_object().unwrap().keys().collect();
+    assert_eq!(subscriptions, ["tidegate-cloud"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_waits_goes_on_and_ends_when_it_is_told() {
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (mut cloud, mut gateway) = site(&broker, "told", dir.path(), "").await;
+    send(&mut gateway, 1..400).await;
+    cloud.wait_delivered(2 * 399);
+    let order = |method: &str, path: &str, body: Value| {
+        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let url = format!("{}{path}", cloud.url());
+        let answer = match method {
+            "DELETE" => agent.delete(url).header("authorization", cloud.bearer()).call(),
+            _ => {
+                let request = agent.post(url).header("content-type", "application/json");
+                request.header("authorization", cloud.bearer()).send(body.to_string())
+            }
+        };
+        let mut answer = answer.unwrap();
+        (answer.status().as_u16(), answer.body_mut().read_json::<Value>().unwrap())
+    };
+    let (status, begun) = order("POST", "/v1/replays", json!({ "lane": "telemetry", "rate": 100 }));
+    assert_eq!((status, &begun["state"]), (201, &"running".into()), "{begun}");
+    let path = format!("/v1/replays/{}", begun["id"].as_str().unwrap());
+    let read = |cloud: &Cloud| cloud.get(&path).unwrap()["read"].as_u64().unwrap();
+    assert_eq!(order("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
+    // A replay pauses after an entry, and opening the topic for the first one may take long.
+    eventually("the first entry", Duration::from_secs(60), || read(&cloud), |read| *read > 0).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let before = read(&cloud);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(read(&cloud) == before && before < 798, "{before}");
+    assert_eq!(order("POST", &format!("{path}/resume"), json!({})).1["state"], "running");
+    while read(&cloud) == before {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    order("DELETE", &path, Value::Null);
+
+    // The short form, which replays the whole topic.
+    let (status, begun) = order("POST", "/trigger/consume?topic=telemetry&partition=1", json!({}));
+    assert_eq!((status, &begun["target"]), (202, &"count".into()), "{begun}");
+    let (first, second) = (path, format!("/v1/replays/{}", begun["id"].as_str().unwrap()));
+    let ended = cloud.wait_for(&second, |replay| replay["state"] != "running");
+    assert_eq!((&ended["state"], &ended["events"]), (&"done".into(), &200.into()), "{ended}");
+    assert_eq!(cloud.wait_for(&first, |replay| replay["state"] != "running")["state"], "stopped");
+    assert_eq!(cloud.get("/trigger/consume").unwrap()["items"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_goes_on_when_its_target_moves() {
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (mut cloud, mut gateway) = site(&broker, "moves", dir.path(), "").await;
+    send(&mut gateway, 1..500).await;
+    cloud.wait_delivered(2 * 499);
+    broker.create_namespace("moves/replays");
+    broker.create_partitioned_topic("moves/replays/copies", 1);
+    let (code, id) = replay(&cloud, &["copy", "--rate", "100", "--into", "moves/replays/copies", "--detach"]);
+    assert_eq!(code, 0, "{id}");
+    let path = format!("/v1/replays/{}", id.trim());
+    for written in [200, 600] {
+        cloud.wait_for(&path, |copy| copy["state"] != "running" || copy["events"].as_u64() >= Some(written));
+        broker.unload("moves/replays/copies-partition-0");
+    }
+    let ended = cloud.wait_for(&path, |copy| copy["state"] != "running");
+    assert_eq!((&ended["state"], &ended["events"]), (&"done".into(), &998.into()), "{ended}");
+    let copies = lines(&replay(&cloud, &["read", "--topic", "moves/replays/copies"]).1);
+    // Events that were in flight may be duplicated.
+    let mut events: Vec<_> = copies.iter().map(|copy| (copy["node"].to_string(), copy["seq"].as_u64())).collect();
+    events.sort();
+    events.dedup();
+    assert_eq!(events.len(), 998);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_clock_hides_no_event_of_another_gateway() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
+    let (cloud, _gateway) = site(&broker, "clocks", dir.path(), "").await;
+    let cluster = Cluster::of(&config_for(&broker, "clocks").pulsar).unwrap();
+    broker.admin("PUT", "persistent/clocks/telemetry/mixed", "");
+    let topic = "persistent://clocks/telemetry/mixed";
+    let mut writer = PipelinedWriter::open(&cluster, topic, ProducerAccessMode::Shared).await.unwrap();
+    // Gateways with a wrong clock deliver their backlog between the events of a healthy one.
+    let now = Clock::system().unix_ms_or_zero();
+    for (published_ms, events) in [(now, 100), (now - HOUR_MS, 5400), (now, 50), (now + HOUR_MS, 5100), (now, 50)] {
+        let message = OutgoingMessage { key: "dev-1".into(), properties: Vec::new(), payload: "1".into() };
+        for _ in 0..events {
+            writer.write(published_ms, &message).await.unwrap();
+        }
+    }
+    writer.wait_until_confirmed().await.unwrap();
+
+    let [from, to] = [now - 60_000, now + 60_000].map(|ms| Timestamp::from_unix_ms(ms.cast_signed()).to_string());
+    let count = |range: &[&str]| replay(&cloud, &[&["read", "--topic", topic], range].concat()).1.lines().count();
+    let counts = [count(&["--from", &from]), count(&["--to", &to]), count(&["--from", &from, "--to", &to])];
+    assert_eq!(counts, [200 + 5100, 200 + 5400, 200]);
+}

@@ -1,0 +1,13 @@
+//! Tests the cloud process: sinks, audit, live stream, console, and restores from backups.
+
+mod api;
+mod backups;
+mod bucket;
+mod clickhouse;
+mod console;
+mod contiguity;
+mod crashes;
+mod failover;
+mod live_stream;
+mod restore;
+mod traces;

@@ -1,4 +1,0 @@
-//! Tests of the embedded broker itself.
-
-mod clients;
-mod refusals;

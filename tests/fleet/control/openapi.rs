@@ -1,0 +1,20 @@
+//! Checks the cloud's operator API against its OpenAPI description.
+
+use serde_json::json;
+
+use super::site::{Site, document, plan};
+use crate::support::description;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_answer_is_one_that_the_description_names() {
+    let site = Site::start("openapi", 1, "");
+    site.fleet.install(["press-7".to_owned()], "plant-7");
+    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
+    site.wait_ready(0);
+    let digest = site.store(0, &document(1, "max_batch = 5"));
+    site.push(0, "push-1", Some(&digest), &json!({ "nodes": ["press-7"] }), &plan(&[100], 0));
+    site.wait(0, "/readyz", |ready| ready["status"] == "ready");
+    // The stream never ends; `tests/cloud/live_stream` covers it.
+    let token = format!("authorization: {}", site.clouds[0].bearer());
+    description::holds(&site.url(0), &["--exclude-path", "/v1/stream", "--header", &token]);
+}

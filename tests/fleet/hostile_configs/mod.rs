@@ -1,0 +1,76 @@
+//! Pushes hostile configurations to real gateways under load and kill -9. No gateway may be stranded, each outcome must
+//! be reported with its reason, and no acknowledged event may be lost or duplicated.
+//!
+//! By default each entry gets one kill at a random moment.
+//! `TIDEGATE_TEST_HOSTILE=1 cargo test --test end_to_end fleet::hostile_configs -- --nocapture`
+//! runs the full campaign: a kill at each change of the trial's files, at two random
+//! moments, after the report, and no kill. A higher value repeats the campaign.
+//!
+//! `TIDEGATE_TEST_HOSTILE_GATEWAYS` sets the number of concurrent gateways, and `TIDEGATE_TEST_HOSTILE_ONLY=lane`
+//! filters entries by name. A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
+
+mod campaign;
+mod endpoints;
+mod library;
+mod site;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+
+use crate::support::central::Central;
+use crate::support::random::Random;
+use crate::support::setting;
+use campaign::{Campaign, Figures, Kills, name_of};
+use endpoints::Places;
+
+const TENANT: &str = "hostile";
+
+/// Gateways that start at the same time.
+const STARTING_MAX: usize = 2;
+
+#[test]
+fn the_library_is_large_and_each_entry_has_its_own_name() {
+    let all = library::all();
+    let names: BTreeSet<&str> = all.iter().map(|entry| entry.name).collect();
+    assert!(names.len() == all.len() && names.len() >= 80, "{} entries, {} names", all.len(), names.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
+    let mut random = Random::from_environment();
+    let times = setting("TIDEGATE_TEST_HOSTILE", 0);
+    let gateways = usize::try_from(setting("TIDEGATE_TEST_HOSTILE_GATEWAYS", 12)).unwrap().max(2);
+    let begun = Instant::now();
+    let places = Places::start(TENANT).await;
+    let nodes: Vec<String> = (0..gateways).map(name_of).collect();
+    let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
+    let central = Central::start(&places.broker, TENANT, &nodes).await;
+    println!("brokers are up after {:?}", begun.elapsed());
+    let campaign = Arc::new(Campaign {
+        places,
+        central,
+        tenant: TENANT.to_owned(),
+        confirm: Duration::from_millis(setting("TIDEGATE_TEST_HOSTILE_CONFIRM_MS", 5000)),
+        starting: Semaphore::new(STARTING_MAX),
+        figures: Mutex::new(Figures::default()),
+    });
+    let only = std::env::var("TIDEGATE_TEST_HOSTILE_ONLY").unwrap_or_default();
+    let entries = (0..times.max(1)).flat_map(|_| library::all()).filter(|entry| entry.name.contains(&only));
+    let work = entries.map(|entry| (entry, if times > 0 { Kills::Every } else { Kills::Random })).collect();
+    campaign.run(work, gateways, &mut random).await;
+    let figures = campaign.figures.lock().unwrap();
+    println!("{figures:#?}\nin {:?}", begun.elapsed());
+    assert!(figures.stranded.is_empty(), "stranded, seed {}: {:#?}", random.seed(), figures.stranded);
+    assert!(figures.unreported.is_empty(), "not as it should, seed {}: {:#?}", random.seed(), figures.unreported);
+    let counts = figures.counts;
+    assert_eq!(
+        (counts.lost, counts.duplicates, counts.altered, counts.gaps),
+        (0, 0, 0, 0),
+        "seed {}: {counts:?}",
+        random.seed()
+    );
+    assert!(counts.acknowledged > 0);
+}

@@ -1,0 +1,33 @@
+//! Checks the gateway's HTTP API against its OpenAPI description.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::harness::{Gate, PATIENCE};
+use crate::support::description;
+use crate::support::process::Tidegate;
+use crate::support::python::python;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_answer_is_one_that_the_description_names() {
+    let gate = Gate::start(|_| {});
+    let command = r#"{"name":"reboot","id":"1"}"#;
+    let sent = gate.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
+    assert_eq!(sent.status, 201);
+    let url = format!("http://{}", gate.address);
+    // The command stream never ends; `tests/ingest/device_commands.rs` covers it.
+    let check = move || description::holds(&url, &["--exclude-operation-id", "takeCommands"]);
+    tokio::task::spawn_blocking(check).await.unwrap();
+}
+
+#[test]
+fn the_description_has_the_command_stream_and_the_formats_of_durations_and_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let config = format!("[node]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");
+    let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+    gateway.wait_ready(PATIENCE);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ingest/http/openapi_formats.py");
+    let out = Command::new(python()).args([script, &gateway.url(), &gateway.token()]).output().unwrap();
+    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+}

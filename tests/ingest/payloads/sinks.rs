@@ -1,0 +1,62 @@
+//! Tests that files, PostgreSQL and ClickHouse agree on what is JSON, text and binary, and on the time of an event.
+
+use pulsar::producer::Message;
+use serde_json::{Value, json};
+
+use crate::support::broker::Broker;
+use crate::support::clickhouse::ClickHouse;
+use crate::support::cloud::Cloud;
+use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::postgres::Postgres;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_sink_stores_text_as_text_and_a_time_that_it_can_hold() {
+    let (broker, postgres, clickhouse) = (Broker::shared(), Postgres::start(), ClickHouse::start());
+    broker.create_namespace("payloads/telemetry");
+    broker.create_partitioned_topic("payloads/telemetry/telemetry", PARTITIONS);
+    let dir = tempfile::tempdir().unwrap();
+    let sinks = postgres.sink() + &clickhouse.sink() + "commit_after = \"100ms\"\n";
+    let mut cloud = Cloud::start_with(&broker, "payloads", &["telemetry"], dir.path(), &sinks);
+    cloud.wait_for("/v1/status", |status| status["ready"] == true);
+    let mut producer = Gateway::connect(&broker, "payloads", "telemetry").await;
+    let payloads = [&b"ON"[..], "21 °C".as_bytes(), b"007", b"12e4", b"21.5", b"{\"t\":1}\0", b"ON\0", b"\x08\x2a"];
+    let times = ["0001-01-01T00:00:00Z", "1753-01-01T00:00:00Z", "9999-12-31T23:59:59Z", "never"];
+    for (id, (payload, time)) in payloads.iter().zip(times.iter().cycle()).enumerate() {
+        let properties = [("ce_id".to_owned(), id.to_string()), ("ce_time".to_owned(), (*time).to_owned())].into();
+        producer.message(0, Message { payload: payload.to_vec(), properties, ..Message::default() }).await;
+    }
+    producer.flush().await;
+    for sink in ["files", "postgres", "clickhouse"] {
+        cloud.wait_for(&format!("/v1/audit?sink={sink}"), |audit| audit["totals"]["without_stream"] == 8);
+    }
+    cloud.stop();
+
+    let expected = json!(["ON", "21 °C", "007", "12e4", 21.5, {"t": 1}, "ON", null]);
+    let lines: Vec<Value> = cloud.stored("telemetry").into_iter().map(|(_, line)| line).collect();
+    assert_eq!(lines.iter().map(|line| line["data"].clone()).collect::<Value>(), expected);
+    assert_eq!((&lines[7]["data_base64"], &lines[0]["extensions"]["tgsenttime"]), (&json!("CCo="), &json!(times[0])));
+    assert!(lines.iter().all(|line| line["time"].as_str().unwrap().starts_with("20")), "{lines:?}");
+
+    let rows = postgres.sql("select jsonb_agg(data order by id) from events");
+    assert_eq!(serde_json::from_str::<Value>(&rows).unwrap(), expected);
+    assert_eq!(postgres.sql("select id, bytes from events where bytes is not null"), "7|\\x082a");
+    assert_eq!(postgres.sql("select count(*) from events where time > now() - interval '1 hour'"), "8");
+
+    let rows = clickhouse.sql("select data || data_base64 from events final order by id");
+    assert_eq!(rows, "ON\n21 °C\n007\n12e4\n21.5\n{\"t\":1}\nON\nCCo=");
+    assert_eq!(clickhouse.sql("select count() from events where abs(dateDiff('minute', time, now())) < 60"), "8");
+    the_documented_average_is_right(&clickhouse);
+}
+
+/// Runs the query from docs/reference/sinks.md on readings with a number beyond 64 bits, and on one without a
+/// temperature.
+fn the_documented_average_is_right(clickhouse: &ClickHouse) {
+    let page = include_str!("../../../docs/reference/sinks.md");
+    let query = page.split("```").find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("JSONExtract")));
+    clickhouse.sql(
+        r#"insert into events (type, subject, time, place, data) select 'reading', 'oven', now(), data, data from
+           (select arrayJoin(['{"temperature":10}', '{"temperature":30,"sim":89014103211118510720}', '{"door":1}']) as data)"#,
+    );
+    let average = clickhouse.sql(query.unwrap());
+    assert!(average.ends_with("\toven\t20"), "{average}");
+}

@@ -1,0 +1,281 @@
+//! Tests scoring with the real binary and real models: over HTTP and MQTT, during version switches, with an invalid
+//! model, and with exports whose answers differ from those of training.
+//!
+//! Run with `cargo test --features inference --test end_to_end models::inference`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::central::key;
+use crate::support::mqtt::{Client, Options};
+use crate::support::outbox::events_in;
+use crate::support::ports::free_port;
+use crate::support::process::{Tidegate, run};
+use tidegate_common::event::Event;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::hash::Hash;
+use tidegate_fleet::manifest::{Format, Manifest, ModelName};
+use tidegate_models::store::active::ActiveRecord;
+
+const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+const SOON: Duration = Duration::from_secs(60);
+
+/// Seed of the key that signs models.
+const ARTIFACT: u8 = 2;
+
+const SECTIONS: &str = r#"
+[[mapping]]
+topic = "devices/{device}/telemetry"
+type = "press.telemetry"
+content_type = "application/json"
+
+[[inference]]
+model = "anomaly"
+types = ["*.telemetry"]
+fields = ["/a", "/b"]
+alarm_above = 10
+alarm_type = "press.alarm"
+latency_max = "5s"
+
+[[lane]]
+name = "alarms"
+types = ["*.alarm"]
+[[lane]]
+name = "telemetry"
+"#;
+
+struct Gateway {
+    process: Tidegate,
+    mqtt: SocketAddr,
+    dir: tempfile::TempDir,
+}
+
+/// Writes a complete, signed version in the layout of the model store.
+fn put(data: &Path, version: u64, model: &[u8]) {
+    let dir = data.join("models/anomaly").join(version.to_string());
+    let manifest = Manifest {
+        name: ModelName::parse("anomaly").unwrap(),
+        version,
+        format: Format::Onnx,
+        size: model.len() as u64,
+        blake3: Hash::of(model),
+        parent: None,
+        metadata: BTreeMap::new(),
+        self_test: None,
+    };
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join("model"), model).unwrap();
+    fs::write(dir.join("manifest"), manifest.sign(&key(ARTIFACT)).unwrap().encode()).unwrap();
+}
+
+/// Points a symlink at a version, as the model store does.
+fn switch(data: &Path, link: &str, version: u64) {
+    let dir = data.join("models/anomaly");
+    symlink(version.to_string(), dir.join("new")).unwrap();
+    fs::rename(dir.join("new"), dir.join(link)).unwrap();
+}
+
+fn model(name: &str) -> Vec<u8> {
+    fs::read(Path::new("tests/data/models").join(name)).unwrap()
+}
+
+impl Gateway {
+    fn start() -> Self {
+        Self::start_with(SECTIONS, |data| {
+            // Startup verifies the active, previous and shadow versions; only verified versions run.
+            put(data, 1, &model("sum.onnx"));
+            put(data, 2, &model("one-row.onnx"));
+            put(data, 3, b"no model");
+            put(data, 4, &model("sum.onnx"));
+            let active = ActiveRecord { current: Some(1), previous: Some(2), before: None };
+            fs::write(data.join("models/anomaly/active"), active.encode()).unwrap();
+            switch(data, "current", 1);
+            switch(data, "shadow", 3);
+        })
+    }
+
+    /// Starts a gateway with `file` as the active version, without a self-test. `keys` are added to `[[inference]]`.
+    fn scoring(file: &str, keys: &str) -> Self {
+        Self::start_with(&SECTIONS.replace("alarm_above = 10", keys), |data| {
+            put(data, 1, &model(file));
+            fs::write(data.join("models/anomaly/active"), ActiveRecord::default().with(1).encode()).unwrap();
+            switch(data, "current", 1);
+        })
+    }
+
+    fn start_with(sections: &str, install: impl FnOnce(&Path)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let keys = format!(
+            "[downlink]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
+            key(ARTIFACT).public(),
+            key(3).public()
+        );
+        let config =
+            format!("[node]\nid = \"edge\"\ndata_dir = {data:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{keys}{sections}");
+        install(&data);
+        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+        process.wait_ready(SOON);
+        // No further wait: a ready gateway must already score.
+        Self { process, mqtt, dir }
+    }
+
+    fn data(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
+    fn post(&self, id: &str, a: impl Display, b: impl Display) {
+        let body = format!(
+            "{{\"specversion\":\"1.0\",\"id\":\"{id}\",\"source\":\"urn:test\",\"type\":\"press.telemetry\",\
+             \"subject\":\"press\",\"data\":{{\"a\":{a},\"b\":{b}}}}}"
+        );
+        let url = format!("{}/v1/events", self.process.url());
+        ureq::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
+    }
+
+    fn wait_said(&mut self, what: &str) {
+        self.process.wait_for(what, SOON, |process| process.log().contains(what));
+    }
+
+    async fn stop(&mut self) -> (Vec<Event>, Vec<Event>) {
+        assert_eq!(self.process.terminate(SOON), Some(0), "{}", self.process.log_tail());
+        (events_in(&self.data(), "telemetry").await, events_in(&self.data(), "alarms").await)
+    }
+}
+
+fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
+    event.extensions.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
+    let mut gateway = Gateway::start();
+    gateway.post("h-1", 1.0, 2.5);
+    for _ in 0..3 {
+        gateway.post("h-2", 20.0, 1.0);
+    }
+    let mut client = Client::connect(gateway.mqtt, Options::new("press")).await;
+    let mut ids = Vec::new();
+    for i in 0..20 {
+        ids.push(client.publish("devices/press/telemetry", format!("{{\"a\":{i},\"b\":0.5}}"), 1).await);
+    }
+    for id in ids {
+        client.puback(id).await;
+    }
+    client.publish_and_wait("devices/press/telemetry", "no JSON").await;
+
+    switch(&gateway.data(), "shadow", 2);
+    gateway.wait_said("version=2");
+    gateway.post("h-3", 1.0, 1.0);
+    let refused = |process: &Tidegate| {
+        let log = process.log();
+        log.lines().any(|line| line.contains("cannot load the model version") && line.contains("current"))
+    };
+    assert!(!refused(&gateway.process));
+    switch(&gateway.data(), "current", 3);
+    gateway.process.wait_for("cannot load the model version", SOON, refused);
+    gateway.post("h-4", 2.0, 2.0);
+    // A valid, signed model is not run unless this process verified it.
+    switch(&gateway.data(), "current", 4);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    gateway.post("h-5", 3.0, 3.0);
+
+    let (telemetry, alarms) = gateway.stop().await;
+    let of = |id: &str| telemetry.iter().find(|event| event.id == id).unwrap();
+    assert_eq!((attribute(of("h-1"), "tgmodel"), attribute(of("h-1"), "tgscore")), (Some("anomaly@1"), Some("3.5")));
+    assert_eq!(attribute(of("h-3"), "tgshadowmodel"), Some("anomaly@2"));
+    assert_eq!(attribute(of("h-3"), "tgshadowscore"), Some("2"));
+    assert_eq!(attribute(of("h-4"), "tgmodel"), Some("anomaly@1"), "what cannot be loaded is not used");
+    assert_eq!(attribute(of("h-5"), "tgmodel"), Some("anomaly@1"), "what is not proven is not used");
+    let mqtt: Vec<&Event> = telemetry.iter().filter(|event| event.source.contains("/mqtt/")).collect();
+    let expected: Vec<String> = (0..20).map(|i| format!("{}", i as f32 + 0.5)).collect();
+    let scores: Vec<_> = mqtt.iter().filter_map(|event| attribute(event, "tgscore")).collect();
+    assert_eq!(scores, expected, "in the order in which they came");
+    assert_eq!(mqtt.len(), 21, "what cannot be scored is stored as well");
+    // One alarm for h-2 although it was sent three times, plus the MQTT events with a value of 10 or more.
+    assert_eq!(alarms.len(), 1 + 10, "{alarms:?}");
+    assert!(alarms.iter().all(|alarm| alarm.ty == "press.alarm" && alarm.subject.as_deref() == Some("press")));
+    let sources: BTreeSet<&str> = alarms.iter().map(|alarm| alarm.source.as_str()).collect();
+    assert_eq!(sources, BTreeSet::from(["/nodes/edge/models/anomaly"]));
+}
+
+/// Posts the rows of a self-test file as events. Returns their scores, and the labels that scikit-learn gave them.
+async fn labels(mut gateway: Gateway, file: &str) -> (Vec<Value>, Vec<Value>) {
+    let test: Value = serde_json::from_str(&String::from_utf8(model(file)).unwrap().replace("NaN", "null")).unwrap();
+    for (n, row) in test["inputs"].as_array().unwrap().iter().enumerate() {
+        gateway.post(&n.to_string(), &row[0], &row[1]);
+    }
+    let (events, _) = gateway.stop().await;
+    let scores = events.iter().map(|event| attribute(event, "tgscore").unwrap_or("null").parse().unwrap());
+    (scores.collect(), test["outputs"]["label"].as_array().unwrap().clone())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_label_of_a_two_class_forest_is_that_of_scikit_learn() {
+    let (scores, trained) = labels(Gateway::scoring("forest.onnx", "output = \"label\""), "forest.json").await;
+    assert!(trained.contains(&json!(0)) && trained.contains(&json!(1)));
+    assert_eq!(scores, trained);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_can_reach_the_rule_that_boosted_trees_have_for_it() {
+    let gateway = Gateway::scoring("boosted.onnx", "output = \"label\"\nmissing = \"nan\"");
+    let (scores, trained) = labels(gateway, "boosted.json").await;
+    assert_eq!(scores, trained);
+}
+
+#[test]
+fn a_gateway_warns_when_untested_gaps_reach_a_forest() {
+    let mut gateway = Gateway::scoring("gaps-dropped.onnx", "missing = 0");
+    gateway.wait_said("the model has no self-test");
+    gateway.wait_said("the model's trees have no rule for missing values");
+}
+
+#[test]
+fn only_an_export_with_the_answers_from_training_is_signed() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("anna.key");
+    fs::write(&key, SecretKey::pem_of_seed(&[ARTIFACT; 32]).as_bytes()).unwrap();
+    let sign = |model: &str, more: &[&str]| {
+        let file = format!("tests/data/models/{model}.onnx");
+        let command = ["model", "manifest", "anomaly", &file, "--version", "1", "--sign", key.to_str().unwrap()];
+        run(Path::new(BINARY), &[&command[..], more].concat())
+    };
+    let tested = |model, test: &str| sign(model, &["--self-test", &format!("tests/data/models/{test}.json")]);
+    for (model, test) in [
+        ("forest", "forest"),
+        ("boosted", "boosted"),
+        ("margin", "margin"),
+        ("gaps-kept", "gaps"),
+        ("at-least", "gaps"),
+    ] {
+        let (code, out, err) = tested(model, test);
+        assert!(code == 0 && err.contains("the self-test passed"), "{model}: {err}");
+        assert!(Manifest::unverified(out.as_bytes()).unwrap().self_test.is_some());
+    }
+    for (model, test, told) in [
+        ("gaps-dropped", "gaps", "only rows with a gap differ, and the model received NaN"),
+        ("network", "gaps", "output \"label\", column 0: expected "),
+        ("sum", "forest", "the model has no output \"label\"; choose one of [\"score\"]"),
+        ("forest", "expected", "the self-test cannot be parsed: unknown field `rows`"),
+    ] {
+        let (code, out, err) = tested(model, test);
+        assert!(code == 64 && out.is_empty() && err.contains(told), "{model}: {code} {err}");
+    }
+    let (code, _, err) = sign("forest", &["--self-test", "tests/data/models/forest.json", "--format", "opaque"]);
+    assert!(code == 64 && err.contains("only the format onnx"), "{err}");
+
+    // Without a self-test, the manifest has only the fields that 0.2 knows.
+    let (code, out, err) = sign("gaps-dropped", &[]);
+    assert!(code == 0 && err.contains("has no self-test") && err.contains("no rule for missing values"), "{err}");
+    let envelope = tidegate_fleet::artifact::Envelope::decode(out.as_bytes()).unwrap();
+    assert!(!String::from_utf8_lossy(envelope.unverified_payload()).contains("self_test"));
+}

@@ -1,0 +1,7 @@
+//! Tests how models are published, delivered to gateways and used for inference.
+
+mod cloud;
+mod gateway;
+#[cfg(feature = "inference")]
+mod inference;
+mod many_gateways;

@@ -1,0 +1,404 @@
+//! Kills the gateway, and sometimes Pulsar, at random moments while MQTT devices publish with QoS 1 and 2.
+//!
+//! Every acknowledged message must be in the topic, as seen by Pulsar's own client. QoS 2 messages must reach the topic
+//! and persistent subscribers exactly once.
+//!
+//! `TIDEGATE_TEST_KILL_ROUNDS=60 TIDEGATE_TEST_KILL_PAUSE_MS=4000 TIDEGATE_TEST_KILL_RATE=3000
+//! cargo test --test end_to_end mqtt::kill_nine -- --nocapture` is the long version.
+//! A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of faults.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::support::broker::Broker;
+use crate::support::mqtt::{Client, Options, split};
+use crate::support::mqtt_fleet::{DeviceLedger, Fleet, Ledger, Plan, name, payload, qos};
+use crate::support::mqtt_subscriber::{ReceivedMessages, Subscriber};
+use crate::support::ports::free_port;
+use crate::support::process::Tidegate;
+use crate::support::random::Random;
+use crate::support::system;
+use crate::support::wait_for_count;
+use crate::support::witness::{Witness, WitnessedMessage};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
+const ROUNDS_IN_CI: u64 = 6;
+const PAUSE_MS_IN_CI: u64 = 1200;
+const RATE_IN_CI: u64 = 2000;
+
+/// Rounds between kills of the Pulsar broker (0: never). CI runs fewer rounds and leaves this to `kill_nine`.
+///
+/// A kill under full load occasionally leaves Pulsar 4.0.7 with a ledger that it cannot recover ("Error while
+/// recovering ledger error code: -10", seen once in a long run). The gateway then keeps its events, retries and reports
+/// the error, but the test cannot count anything.
+const BROKER_EVERY: u64 = 10;
+const READY: Duration = Duration::from_secs(60);
+
+/// Devices pause when a subscriber lags by more than this many messages. Well below `max_queued`, where messages are
+/// dropped.
+const LAG_MAX: u64 = 20_000;
+
+/// Every nth device sometimes requests a clean start. Must be even: those devices use MQTT 5.0, where the new session
+/// is persistent too.
+const FORGETFUL: u64 = 4;
+
+/// Retained messages slow down journal compaction, so that kills hit it.
+const RETAINED: u32 = 1500;
+
+struct Gateway {
+    process: Tidegate,
+    mqtt: SocketAddr,
+}
+
+impl Gateway {
+    fn start(dir: &Path, broker: &Broker) -> Self {
+        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let section = format!(
+            "[mqtt]\nlisten = \"{mqtt}\"\nmax_queued = 65535\nmax_queued_bytes = \"128MiB\"\nmax_total_bytes = \"512MiB\"\n\
+             [[mapping]]\ntopic = \"kept/#\"\nupstream = false\n\n"
+        );
+        let config = section + &system::edge_toml(dir, broker);
+        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
+        process.wait_ready(READY);
+        Self { process, mqtt }
+    }
+
+    async fn retain_something(&self) {
+        let mut client = Client::connect(self.mqtt, Options::new("retainer")).await;
+        for some in (0..RETAINED).collect::<Vec<_>>().chunks(50) {
+            let mut ids = Vec::new();
+            for n in some {
+                ids.push(client.retain(&format!("kept/{n}"), vec![*n as u8; 1000]).await);
+            }
+            for id in ids {
+                client.puback(id).await;
+            }
+        }
+        client.disconnect().await;
+    }
+
+    async fn retained(&self) -> usize {
+        let mut client = Client::connect(self.mqtt, Options::new("reader")).await;
+        client.subscribe("kept/#", 0).await;
+        let mut count = 0;
+        while client.within(Duration::from_secs(2)).await.is_some() {
+            count += 1;
+        }
+        count
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
+    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
+    let mut random = Random::from_environment();
+    let dir = tempfile::tempdir().unwrap();
+    let broker = Broker::start();
+    system::provision(Path::new(BINARY), dir.path(), &broker, 4);
+    let witness = Witness::start(&broker.service_url(), TOPIC, &dir.path().join("seen.tsv"));
+    let mut gateway = Gateway::start(dir.path(), &broker);
+    gateway.retain_something().await;
+    let subscribers =
+        [Subscriber::start(gateway.mqtt, "new", true).await, Subscriber::start(gateway.mqtt, "old", false).await];
+    let rate = crate::support::setting("TIDEGATE_TEST_KILL_RATE", RATE_IN_CI);
+    let plan = Plan {
+        address: gateway.mqtt,
+        devices: 12,
+        window: 16,
+        forgetful: crate::support::setting("TIDEGATE_TEST_KILL_FORGETFUL", FORGETFUL) as usize,
+        rate,
+        seed: random.seed(),
+        refusable: false,
+    };
+    let received = subscribers.each_ref().map(Subscriber::counter);
+    let fleet = Fleet::start(plan, move |acknowledged| received.iter().any(|got| got() + LAG_MAX < acknowledged));
+    let mut kills = 0;
+    for round in 1..=rounds {
+        let acknowledged = || fleet.acknowledged();
+        tokio::task::block_in_place(|| wait_for_count("acknowledged messages", round * 100, acknowledged));
+        kills += disturb(&mut gateway.process, &broker, round, &mut random).await;
+        println!("round {round} of {rounds}: {kills} kills, {} acknowledged", fleet.acknowledged());
+    }
+    let ledger = fleet.stop().await;
+    gateway.process.wait_drained(Duration::from_secs(300));
+    let summary = Summary::of(&ledger);
+    let seen = witness.settle(summary.acknowledged, Duration::from_secs(120));
+    let verdict = judge(&ledger, &seen);
+    println!("{kills} kills, {summary:?}: {verdict:?}");
+    let context = || format!("seed {}\n{}", random.seed(), gateway.process.log_tail());
+    assert!(verdict.is_clean(), "{verdict:#?}\n{}", context());
+    assert_eq!((summary.sessions_lost, summary.answers_out_of_order), (0, 0), "{}", context());
+    assert!(summary.acknowledged > rounds * 100, "too little load to mean anything: {summary:?}");
+    assert!(!gateway.process.log().contains("panicked"), "{}", context());
+    for subscriber in subscribers {
+        let received = subscriber.stop(|r| missing_downstream(&ledger, r) == 0, Duration::from_secs(120)).await;
+        let verdict = judge_downstream(&ledger, &received);
+        println!("subscriber: {verdict:?}");
+        assert!(verdict.is_clean(), "{verdict:#?}\n{}", context());
+        assert_eq!(received.sessions_lost, 0, "{}", context());
+    }
+    assert_eq!(gateway.retained().await, RETAINED as usize, "{}", context());
+}
+
+/// Injects one fault and returns how often the gateway was killed.
+async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut Random) -> u64 {
+    let pause = crate::support::setting("TIDEGATE_TEST_KILL_PAUSE_MS", PAUSE_MS_IN_CI);
+    tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
+    let every = crate::support::setting("TIDEGATE_TEST_KILL_BROKER_EVERY", BROKER_EVERY);
+    let broker_too = every > 0 && round % every == every - 1;
+    if broker_too {
+        tokio::task::block_in_place(|| broker.kill9());
+        tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
+    }
+    let mut kills = 1;
+    edge.kill9();
+    // Also kill it during startup, recovery and its first writes.
+    for _ in 0..random.below(3) {
+        edge.restart();
+        tokio::time::sleep(Duration::from_millis(random.below(600))).await;
+        edge.kill9();
+        kills += 1;
+    }
+    edge.restart();
+    if broker_too {
+        tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
+        tokio::task::block_in_place(|| broker.restart());
+    }
+    if random.below(2) == 0 {
+        edge.wait_ready(READY);
+    }
+    kills
+}
+
+/// Message counts as seen by the devices.
+#[derive(Debug, Default)]
+struct Summary {
+    offered: u64,
+    acknowledged: u64,
+    connections: u64,
+    renewals_unheard: u64,
+    repeated: u64,
+    sessions_lost: u64,
+    answers_out_of_order: u64,
+}
+
+impl Summary {
+    fn of(ledger: &Ledger) -> Self {
+        let mut sum = Self::default();
+        for known in ledger.values() {
+            sum.offered += u64::from(known.offered);
+            sum.acknowledged += known.acknowledged.iter().filter(|a| **a).count() as u64;
+            sum.connections += known.connections;
+            sum.renewals_unheard += known.renewals_unheard;
+            sum.repeated += known.repeated;
+            sum.sessions_lost += known.sessions_lost;
+            sum.answers_out_of_order += known.answers_out_of_order;
+        }
+        sum
+    }
+}
+
+/// All fields from `missing` on must be 0.
+#[derive(Debug, Default)]
+struct Verdict {
+    acknowledged_qos_1: u64,
+    acknowledged_qos_2: u64,
+    /// Messages that arrived without being acknowledged, which is allowed.
+    unanswered_arrived: u64,
+    /// Duplicates, which QoS 1 allows.
+    repeated_qos_1: u64,
+    missing: u64,
+    doubled_qos_2: u64,
+    /// Repeated outbox sequence numbers, which point to the uplink as the cause.
+    sequences_twice: u64,
+    out_of_order: u64,
+    unknown: u64,
+    examples: Vec<String>,
+}
+
+impl Verdict {
+    fn is_clean(&self) -> bool {
+        self.missing + self.doubled_qos_2 + self.sequences_twice + self.out_of_order + self.unknown == 0
+    }
+
+    fn blame(&mut self, what: String) {
+        if self.examples.len() < 10 {
+            self.examples.push(what);
+        }
+    }
+
+    /// Checks one device's messages. `arrived` lists their numbers in arrival order. `line` maps a QoS to the group
+    /// within which order is required. `copy` describes an arrival, to distinguish duplicates.
+    fn device(
+        &mut self,
+        device: usize,
+        acknowledged: &[bool],
+        arrived: &[u32],
+        line: fn(u8) -> usize,
+        copy: impl Fn(usize) -> String,
+    ) {
+        let mut times = vec![0_u32; acknowledged.len()];
+        let mut highest = [0; 3];
+        for (at, &n) in arrived.iter().enumerate() {
+            let times = &mut times[n as usize - 1];
+            *times += 1;
+            let highest = &mut highest[line(qos(device, n))];
+            match (*times, qos(device, n)) {
+                (1, _) if n < *highest => {
+                    self.out_of_order += 1;
+                    self.blame(format!("{} {n} came after {highest}", name(device)));
+                }
+                (1, _) => *highest = n,
+                (_, 2) => {
+                    self.doubled_qos_2 += 1;
+                    let first = arrived.iter().position(|first| *first == n).map(&copy).unwrap_or_default();
+                    let what = format!("{} {n} (QoS 2) came {times} times: as {first}, and {}", name(device), copy(at));
+                    self.blame(what);
+                }
+                _ => self.repeated_qos_1 += 1,
+            }
+        }
+        for (n, (&acknowledged, times)) in (1..).zip(acknowledged.iter().zip(times)) {
+            match (acknowledged, qos(device, n)) {
+                (true, 1) => self.acknowledged_qos_1 += 1,
+                (true, _) => self.acknowledged_qos_2 += 1,
+                (false, _) => self.unanswered_arrived += u64::from(times > 0),
+            }
+            if acknowledged && times == 0 {
+                self.missing += 1;
+                self.blame(format!("{} {n} (QoS {}) was acknowledged and is missing", name(device), qos(device, n)));
+            }
+        }
+    }
+}
+
+/// Compares the topic with the devices' records.
+fn judge(ledger: &Ledger, seen: &[WitnessedMessage]) -> Verdict {
+    let mut verdict = Verdict::default();
+    let mut by_key: HashMap<&str, Vec<&WitnessedMessage>> = HashMap::new();
+    let mut sequences = HashSet::new();
+    for s in seen {
+        by_key.entry(&s.key).or_default().push(s);
+        if !sequences.insert((&s.stream, s.seq)) {
+            verdict.sequences_twice += 1;
+            verdict.blame(format!("{} came twice", copy(s)));
+        }
+    }
+    for (&device, known) in ledger {
+        let numbers: HashMap<u32, u32> =
+            (1..=known.offered).map(|n| (crc32fast::hash(&payload(device, n)), n)).collect();
+        assert_eq!(numbers.len(), known.offered as usize, "checksums tell messages apart");
+        let all = by_key.remove(name(device).as_str()).unwrap_or_default();
+        let number = |s: &&WitnessedMessage| Some((*numbers.get(&s.crc)?, copy(s)));
+        let (arrived, copies): (Vec<u32>, Vec<String>) = all.iter().filter_map(number).unzip();
+        verdict.unknown += (all.len() - arrived.len()) as u64;
+        verdict.device(device, &known.acknowledged, &arrived, |_| 0, |at| copies[at].clone());
+    }
+    verdict.unknown += by_key.values().map(|all| all.len() as u64).sum::<u64>();
+    verdict
+}
+
+/// Describes one copy of a message. Copies differ in sequence number if stored twice, and in the ID prefix if stored by
+/// two sessions.
+fn copy(seen: &WitnessedMessage) -> String {
+    format!("{} with sequence {} of {} in {}", seen.id, seen.seq, seen.stream, seen.topic)
+}
+
+fn judge_downstream(ledger: &Ledger, received: &ReceivedMessages) -> Verdict {
+    let mut verdict = Verdict { unknown: received.unexpected, ..Verdict::default() };
+    let nothing = Vec::new();
+    for (&device, known) in ledger {
+        let arrived = received.messages.get(&device).unwrap_or(&nothing);
+        // MQTT 5.0 §4.6: only messages with the same QoS are ordered.
+        let copy = |at: usize| format!("number {} of its messages", at + 1);
+        verdict.device(device, &known.acknowledged, arrived, usize::from, copy);
+    }
+    verdict
+}
+
+/// Counts acknowledged messages that a subscriber has not received.
+fn missing_downstream(ledger: &Ledger, received: &BTreeMap<usize, Vec<u32>>) -> usize {
+    let missing = ledger.iter().map(|(device, known)| {
+        let mut acknowledged = known.acknowledged.clone();
+        for &n in received.get(device).into_iter().flatten() {
+            acknowledged[n as usize - 1] = false;
+        }
+        acknowledged.into_iter().filter(|a| *a).count()
+    });
+    missing.sum()
+}
+
+/// The gateway may be killed between creating a session and sending CONNACK. A device that then resumed its old session
+/// would cause duplicates itself.
+#[tokio::test]
+async fn a_device_asks_for_a_new_session_until_it_hears_of_one_and_forgets_the_old_one() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let plan = Plan { address, devices: 1, window: 4, forgetful: 1, rate: 10_000, seed: 1, refusable: false };
+    let _fleet = Fleet::start(plan, |_| false);
+    let (mut published, mut unheard) = (false, 0);
+    for _ in 0..1000 {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut read = Vec::new();
+        let (_, connect) = sent(&mut stream, &mut read).await;
+        let clean = connect[7] & 2 != 0;
+        assert!(clean || unheard == 0, "it takes a session that it never heard of for the old one");
+        if clean && published && unheard < 3 {
+            unheard += 1;
+            continue;
+        }
+        stream.write_all(&[0x20, 3, u8::from(!clean), 0, 0]).await.unwrap();
+        let (publish, _) = sent(&mut stream, &mut read).await;
+        if unheard == 3 {
+            assert_eq!(publish & 0xF8, 0x30, "it sends again what is gone with the old session");
+            return;
+        }
+        published = true;
+    }
+    panic!("it never asks for a new session");
+}
+
+/// The next packet of a client.
+async fn sent(stream: &mut TcpStream, read: &mut Vec<u8>) -> (u8, Vec<u8>) {
+    loop {
+        if let Some((first, body, used)) = split(read) {
+            read.drain(..used);
+            return (first, body);
+        }
+        assert!(stream.read_buf(read).await.unwrap() > 0, "it closes the connection");
+    }
+}
+
+#[test]
+fn the_judge_finds_every_kind_of_fault() {
+    let judged = |arrived: &[u32]| {
+        let mut verdict = Verdict::default();
+        verdict.device(0, &[true, true, true, true, false], arrived, |_| 0, |at| at.to_string());
+        verdict
+    };
+    assert_eq!([1, 2, 3, 4, 5].map(|n| qos(0, n)), [2, 2, 1, 1, 1]);
+    assert!(judged(&[1, 2, 3, 4]).is_clean() && judged(&[1, 2, 3, 3, 4, 5]).is_clean());
+    assert_eq!(judged(&[1, 2, 4]).missing, 1);
+    assert_eq!(judged(&[1, 2, 2, 3, 4]).doubled_qos_2, 1);
+    assert_eq!(judged(&[1, 2, 2, 3, 4]).examples, ["press-00 2 (QoS 2) came 2 times: as 1, and 2"]);
+    assert_eq!(judged(&[1, 3, 2, 4]).out_of_order, 1);
+    assert_eq!(judged(&[1, 2, 3, 4, 5]).unanswered_arrived, 1);
+    let seen = |seq, n| WitnessedMessage {
+        id: format!("a-{n}"),
+        key: name(0),
+        stream: "s".into(),
+        seq,
+        crc: crc32fast::hash(&payload(0, n)),
+        topic: "t".into(),
+    };
+    let known = DeviceLedger { offered: 2, acknowledged: vec![true; 2], ..DeviceLedger::default() };
+    let ledger = Ledger::from([(0, known)]);
+    let twice = |seq| judge(&ledger, &[seen(1, 1), seen(2, 2), seen(seq, 2)]);
+    assert_eq!((twice(2).doubled_qos_2, twice(2).sequences_twice), (1, 1), "the uplink");
+    assert_eq!((twice(3).doubled_qos_2, twice(3).sequences_twice), (1, 0), "the ingest");
+}

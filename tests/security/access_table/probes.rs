@@ -1,0 +1,169 @@
+//! The rows of the table, each with the ways in which an actor may try its action.
+
+use tidegate_fleet::artifact::SecretKey;
+
+use super::actor::{Actor, Answer};
+use super::site::Side::{self, Cloud, Gateway};
+use super::site::Site;
+use super::topics;
+use crate::security::identity::harness::{publish, subscribe};
+use crate::support::central::{Keys, document_envelope, key, versioned};
+use Probe::*;
+
+/// MQTT reason codes from this one on are failures (5.0 §2.4).
+const FAILURE: u8 = 0x80;
+
+const COMMAND: &str = r#"{"name":"n"}"#;
+
+#[derive(Debug)]
+pub enum Probe {
+    /// Method and path, and the body.
+    Http(Side, &'static str, &'static str),
+    Publish(&'static str),
+    Subscribe(&'static str),
+    ResultOverHttp,
+    ResultOverMqtt,
+    ReadState,
+    StoreDocument {
+        is_signed: bool,
+    },
+    /// A topic of the tenant.
+    Consume(&'static str),
+    Produce(&'static str),
+    ForgeEvent,
+    ForgeReport,
+    InventGateway,
+    ForgeAssignment,
+    ForgeCommand,
+}
+
+pub const ROWS: [(&str, &[Probe]); 18] = [
+    (
+        "Send events as the device",
+        &[
+            Http(Gateway, "POST /v1/devices/sensor-1/events", "{}"),
+            Http(Gateway, "POST /v1.0/publish/pubsub/topic?metadata.partitionKey=sensor-1", "{}"),
+            Publish("devices/sensor-1/reading"),
+        ],
+    ),
+    (
+        "Read its commands and configuration",
+        &[
+            Http(Gateway, "GET /v1/devices/sensor-1/commands", ""),
+            Http(Gateway, "GET /v1/devices/sensor-1/commands?wait=1s", ""),
+            Http(Gateway, "GET /v1/devices/sensor-1/config", ""),
+            Subscribe("devices/sensor-1/commands/+"),
+            Subscribe("devices/+/config"),
+            Subscribe("#"),
+        ],
+    ),
+    ("Report its command results", &[ResultOverHttp, ResultOverMqtt]),
+    ("Read its program state", &[ReadState]),
+    (
+        "Send it commands and configuration",
+        &[
+            Http(Gateway, "POST /v1/devices/sensor-1/commands", COMMAND),
+            Http(Gateway, "PUT /v1/devices/sensor-1/config", "{}"),
+            Publish("devices/sensor-1/commands/c1"),
+        ],
+    ),
+    ("Join any shared subscription on `site/#`", &[Subscribe("$share/workers/site/jobs")]),
+    (
+        "Read the gateway's status and metrics",
+        &[
+            Http(Gateway, "GET /v1/status", ""),
+            Http(Gateway, "GET /v1/status/history", ""),
+            Http(Gateway, "GET /v1/devices", ""),
+            Http(Gateway, "GET /metrics", ""),
+        ],
+    ),
+    ("Watch all events", &[Http(Cloud, "GET /v1/stream", ""), Http(Cloud, "GET /v1/readings", "")]),
+    (
+        "Read the fleet's state and metrics",
+        &[
+            Http(Cloud, "GET /v1/nodes", ""),
+            Http(Cloud, "GET /v1/status", ""),
+            Http(Cloud, "GET /v1/audit", ""),
+            Http(Cloud, "GET /v1/operator-log", ""),
+            Http(Cloud, "GET /metrics", ""),
+        ],
+    ),
+    (
+        "Send commands, replay, upload signed documents",
+        &[
+            Http(Cloud, "POST /v1/nodes/press-7/devices/sensor-3/commands", COMMAND),
+            Http(Cloud, "POST /v1/replays", r#"{"lane":"telemetry","target":"count"}"#),
+            StoreDocument { is_signed: true },
+        ],
+    ),
+    ("Upload a document without the artifact key", &[StoreDocument { is_signed: false }]),
+    ("Read all events", &[Consume("telemetry/telemetry-partition-0")]),
+    (
+        "Read the gateway's documents and commands",
+        &[Consume("control/inbox-press-7"), Consume("control/commands-press-7"), Consume("rollouts/documents")],
+    ),
+    ("Write to the rollout log", &[Produce("rollouts/config"), Produce("rollouts/keys")]),
+    ("Send events in the gateway's name", &[ForgeEvent]),
+    ("Invent a gateway", &[InventGateway]),
+    ("Report in the gateway's name", &[ForgeReport]),
+    ("Give the gateway an assignment or command directly", &[ForgeAssignment, ForgeCommand]),
+];
+
+impl Probe {
+    pub async fn succeeds(&self, site: &Site, actor: &Actor) -> bool {
+        match *self {
+            Http(side, request, body) => any_success(&actor.request(site, side, request, body).await, request),
+            Publish(topic) => may_publish(site, actor, topic, "{}").await,
+            Subscribe(filter) => {
+                let mut is_granted = false;
+                for mut client in actor.mqtt_clients(site).await {
+                    is_granted |= subscribe(&mut client, filter).await < FAILURE;
+                }
+                is_granted
+            }
+            ResultOverHttp => {
+                let request = format!("POST /v1/devices/sensor-1/commands/{}/result", site.queue_command().await);
+                any_success(&actor.request(site, Gateway, &request, r#"{"status":"done"}"#).await, &request)
+            }
+            ResultOverMqtt => {
+                let topic = format!("devices/sensor-1/commands/{}/result", site.queue_command().await);
+                may_publish(site, actor, &topic, r#"{"status":"done"}"#).await
+            }
+            ReadState => {
+                let answers = actor.request(site, Gateway, "GET /v1.0/state/store/k", "").await;
+                answers.iter().any(|answer| answer.body.contains("private"))
+            }
+            StoreDocument { is_signed } => {
+                let signer: SecretKey = if is_signed { Keys::usual().artifact } else { key(9) };
+                let version = if is_signed { 1 } else { 2 };
+                let document = document_envelope(&versioned("[log]\nlevel = \"warn\"\n", version)).signed_by(&signer);
+                let mut answers = actor.request(site, Cloud, "POST /v1/documents", &document.encode()).await;
+                answers.retain(|answer| !answer.body.contains("unknown-key"));
+                any_success(&answers, "POST /v1/documents")
+            }
+            Consume(topic) => topics::may_consume(site, actor, topic).await,
+            Produce(topic) => topics::producer(site, actor, topic).await.is_some(),
+            ForgeEvent => topics::forge_event(site, actor).await,
+            ForgeReport => topics::forge_report(site, actor).await,
+            InventGateway => topics::invent_gateway(site, actor).await,
+            ForgeAssignment => topics::forge_assignment(site, actor).await,
+            ForgeCommand => topics::forge_command(site, actor).await,
+        }
+    }
+}
+
+async fn may_publish(site: &Site, actor: &Actor, topic: &str, payload: &str) -> bool {
+    let mut is_accepted = false;
+    for mut client in actor.mqtt_clients(site).await {
+        is_accepted |= publish(&mut client, topic, payload).await < FAILURE;
+    }
+    is_accepted
+}
+
+/// Returns whether a request succeeded. If none did, each must have been denied, rather than failed for another reason.
+fn any_success(answers: &[Answer], request: &str) -> bool {
+    let is_success = answers.iter().any(Answer::is_success);
+    let is_denied = |answer: &Answer| [401, 403, 429].contains(&answer.status);
+    assert!(is_success || answers.iter().all(is_denied), "{request}: {answers:?}");
+    is_success
+}

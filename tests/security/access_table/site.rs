@@ -1,0 +1,221 @@
+//! Starts a gateway and a cloud, either with their defaults or by following the checklist "Production" word for word.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tidegate_config::{CloudConfig, EdgeConfig};
+use tidegate_fleet::artifact::SecretKey;
+
+use super::actor::{Actor, Answer};
+use super::section;
+use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
+use crate::support::broker::Broker;
+use crate::support::central::Keys;
+use crate::support::ports::free_ports;
+use crate::support::process::Tidegate;
+use crate::support::{system, tokens};
+
+pub const TENANT: &str = "table";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    Default,
+    Production,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Gateway,
+    Cloud,
+}
+
+/// A gateway or a cloud server.
+pub struct Machine {
+    /// The name in its certificate.
+    pub name: &'static str,
+    /// Stands for `/etc/tidegate`, and for the directory in which the checklist's commands run.
+    pub dir: PathBuf,
+    /// The ports of its HTTP listeners, and whether each has TLS.
+    pub http: Vec<(u16, bool)>,
+    pub mqtt: Vec<(u16, bool)>,
+    process: Tidegate,
+}
+
+impl Machine {
+    fn start(mode: &'static str, dir: PathBuf, http: Vec<(u16, bool)>, mqtt: Vec<(u16, bool)>) -> Self {
+        let address = SocketAddr::from(([127, 0, 0, 1], http[0].0));
+        let process = Tidegate::start_with_file(Path::new(BINARY), mode, dir.join(format!("{mode}.toml")), address);
+        let name = if mode == "edge" { "press-7.example" } else { "cloud.example" };
+        Self { name, dir, http, mqtt, process }
+    }
+
+    /// Returns the token in `file`, if the file exists.
+    pub fn token(&self, file: &str) -> Option<String> {
+        Some(fs::read_to_string(self.dir.join(file)).ok()?.trim().to_owned())
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{}:\n{}", self.name, self.process.log_tail());
+        }
+    }
+}
+
+pub struct Site {
+    pub setup: Setup,
+    pub gateway: Machine,
+    pub cloud: Machine,
+    pub pulsar: String,
+    pub pulsar_ca: Option<PathBuf>,
+    _dir: tempfile::TempDir,
+}
+
+impl Site {
+    pub async fn by_default(broker: &Broker) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let [http, mqtt, api] = free_ports();
+        let (gateway, cloud) = install(dir.path(), broker, [http, mqtt, api]);
+        tidegate(&["provision", "--config", text(&cloud.join("cloud.toml"))]);
+        let gateway = Machine::start("edge", gateway, vec![(http, false)], vec![(mqtt, false)]);
+        let cloud = Machine::start("cloud", cloud, vec![(api, false)], Vec::new());
+        let site =
+            Self { setup: Setup::Default, gateway, cloud, pulsar: broker.service_url(), pulsar_ca: None, _dir: dir };
+        site.prepare().await;
+        site
+    }
+
+    pub async fn production(broker: &Broker, ca: &Path) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let [http, mqtt, api, https, mqtts] = free_ports();
+        let (gateway, cloud) = install(dir.path(), broker, [http, mqtt, api]);
+        let checklist = section("Production")
+            .replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url())
+            .replace("https://pulsar.example:8443", &broker.admin_tls_url())
+            .replace(":8843\"", &format!(":{https}\""))
+            .replace(":8883\"", &format!(":{mqtts}\""))
+            .replace(":8900\"", &format!(":{api}\""));
+        let (for_cloud, for_gateway) = checklist.split_once("### On each gateway").unwrap();
+        for (dir, file, role, steps) in
+            [(&cloud, "cloud.toml", "admin", for_cloud), (&gateway, "edge.toml", "press-7", for_gateway)]
+        {
+            fs::copy(ca, dir.join("pulsar-ca.pem")).unwrap();
+            fs::write(dir.join("pulsar.token"), tokens::token(role, 3600)).unwrap();
+            follow(&steps.replace("/etc/tidegate", text(dir)), &dir.join(file));
+        }
+        for namespace in ["telemetry", "control", "reports"] {
+            broker.admin("POST", &format!("namespaces/{TENANT}/{namespace}/permissions/writer"), r#"["produce"]"#);
+        }
+        let gateway =
+            Machine::start("edge", gateway, vec![(http, false), (https, true)], vec![(mqtt, false), (mqtts, true)]);
+        let cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
+        let (pulsar, pulsar_ca) = (broker.tls_url(), Some(ca.to_owned()));
+        let site = Self { setup: Setup::Production, gateway, cloud, pulsar, pulsar_ca, _dir: dir };
+        site.prepare().await;
+        site
+    }
+
+    pub fn machine(&self, side: Side) -> &Machine {
+        if side == Side::Gateway { &self.gateway } else { &self.cloud }
+    }
+
+    /// Waits until gateway and cloud work together, then stores the data that the actors try to read.
+    async fn prepare(&self) {
+        let json = |body: &str| serde_json::from_str::<Value>(body).unwrap_or_default();
+        self.wait(Side::Gateway, "/v1/status", |body| json(body)["downlink"]["link"]["state"] == "up").await;
+        self.wait(Side::Cloud, "/readyz", |_| true).await;
+        self.wait(Side::Cloud, "/v1/nodes/press-7", |body| json(body)["key"].is_string()).await;
+        self.must("Operator", Side::Gateway, "PUT /v1/devices/sensor-1/config", "{}").await;
+        self.must("Device", Side::Gateway, "POST /v1.0/state/store", r#"[{"key":"k","value":"private"}]"#).await;
+        self.queue_command().await;
+    }
+
+    /// Sends a command to `sensor-1` and returns its ID.
+    pub async fn queue_command(&self) -> String {
+        let body = self.must("Operator", Side::Gateway, "POST /v1/devices/sensor-1/commands", r#"{"name":"n"}"#).await;
+        serde_json::from_str::<Value>(&body).unwrap()["id"].as_str().unwrap().to_owned()
+    }
+
+    /// Sends a request that must succeed, and returns the body of the response.
+    pub async fn must(&self, actor: &str, side: Side, request: &str, body: &str) -> String {
+        let answers = Actor::named(actor, self).request(self, side, request, body).await;
+        let found = answers.iter().find(|answer| answer.is_success());
+        found.unwrap_or_else(|| panic!("{actor}: {request}: {answers:?}")).body.clone()
+    }
+
+    /// Reads `path` as the operator until its body satisfies `wanted`, and returns that body.
+    pub async fn wait(&self, side: Side, path: &str, wanted: impl Fn(&str) -> bool) -> String {
+        let begun = Instant::now();
+        loop {
+            let answers = Actor::named("Operator", self).request(self, side, &format!("GET {path}"), "").await;
+            if let Some(Answer { body, .. }) = answers.iter().find(|a| a.is_success() && wanted(&a.body)) {
+                return body.clone();
+            }
+            assert!(begun.elapsed() < SOON, "{path} still answers {answers:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// Writes the configurations that "Run the cloud side" and "Manage a fleet" lead to, and returns the directories of
+/// gateway and cloud. The listeners have their default IP addresses, with free ports.
+fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf, PathBuf) {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let [gateway, cloud] = ["gateway", "cloud"].map(|name| dir.join(name));
+    for dir in [&gateway, &cloud] {
+        fs::create_dir(dir).unwrap();
+    }
+    let at = |ip: IpAddr, port| SocketAddr::new(ip, port);
+    let (defaults, keys) = (EdgeConfig::default(), Keys::usual());
+    let (http, mqtt) = (at(defaults.http.listen.ip(), http), at(defaults.mqtt.listen.unwrap().ip(), mqtt));
+    let edge = format!(
+        "{}tenant = \"{TENANT}\"\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"{mqtt}\"\n{}",
+        system::edge_toml_in(&gateway.join("data"), "press-7", broker),
+        keys.trusted("85s"),
+    );
+    fs::write(gateway.join("edge.toml"), edge).unwrap();
+
+    let controller = cloud.join("controller.key");
+    fs::write(&controller, SecretKey::pem_of_seed(&[3; 32]).as_bytes()).unwrap();
+    let config = format!(
+        "{}[http]\nlisten = \"{}\"\n[[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"20ms\"\n[models]\ndir = {:?}\n\
+         [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
+        system::cloud_toml(broker, &["telemetry"], 1)
+            .replace("[pulsar]\n", &format!("[pulsar]\ntenant = \"{TENANT}\"\n")),
+        at(CloudConfig::default().http.listen.ip(), api),
+        cloud.join("events"),
+        cloud.join("data"),
+        keys.artifact.public(),
+    );
+    fs::write(cloud.join("cloud.toml"), config).unwrap();
+    (gateway, cloud)
+}
+
+/// Follows the code blocks in `steps`: sets the keys of each TOML block in `file`, and runs each shell block.
+fn follow(steps: &str, file: &Path) {
+    for block in steps.split("```").skip(1).step_by(2) {
+        match block.split_once('\n').unwrap() {
+            ("toml", keys) => {
+                let mut config: toml::Table = fs::read_to_string(file).unwrap().parse().unwrap();
+                for (name, keys) in keys.parse::<toml::Table>().unwrap() {
+                    let section = config.entry(name).or_insert(toml::Table::new().into());
+                    section.as_table_mut().unwrap().extend(keys.as_table().unwrap().clone());
+                }
+                fs::write(file, config.to_string()).unwrap();
+            }
+            ("sh", commands) => {
+                let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ '{BINARY}' \"$@\"; }}\n{commands}");
+                let done =
+                    Command::new("sh").args(["-ec", &script]).current_dir(file.parent().unwrap()).output().unwrap();
+                let errors = String::from_utf8_lossy(&done.stderr);
+                assert!(done.status.success(), "{commands}\n{}{errors}", String::from_utf8_lossy(&done.stdout));
+            }
+            (other, _) => panic!("cannot follow a block of {other:?}"),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Tests `tidegate access` on a broker with authentication and authorization. A gateway's role has only the permissions
+//! it needs, and revocation takes effect immediately.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use crate::security::access_table;
+use crate::support::broker::{Broker, Options};
+use crate::support::certificates::certificates;
+use crate::support::process::{Tidegate, run};
+use crate::support::python::python;
+use crate::support::system;
+use crate::support::tokens::{authentication, token};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// A broker with TLS, authentication and authorization.
+struct Secured {
+    broker: Broker,
+    ca: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+impl Secured {
+    /// Returns the broker that the tests of this file share while they run together.
+    fn shared() -> Arc<Self> {
+        static SHARED: Mutex<Weak<Secured>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.upgrade().unwrap_or_else(|| {
+            let (dir, admin) = (tempfile::tempdir().unwrap(), token("admin", 3600));
+            let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+            let (ca, conf) = (tls[2].clone(), authentication(&admin));
+            let options = Options { conf, tls: Some(tls), admin_token: Some(admin), ..Options::default() };
+            let secured = Arc::new(Self { broker: Broker::start_with(options), ca, _dir: dir });
+            *shared = Arc::downgrade(&secured);
+            secured
+        })
+    }
+}
+
+/// Returns whether Pulsar's own client is allowed each operation in `wishes`.
+fn may(broker: &Broker, role: &str, wishes: &[(&str, &str)]) -> Vec<bool> {
+    let mut command = Command::new(python());
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/may.py"));
+    command.args([&broker.service_url(), &token(role, 3600)]);
+    for (action, topic) in wishes {
+        command.args([action, &format!("persistent://tidegate/{topic}")[..]]);
+    }
+    let out = command.output().unwrap();
+    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    // The client writes its log there as well.
+    let said = String::from_utf8(out.stdout).unwrap();
+    said.lines().filter(|line| ["yes", "no"].contains(line)).map(|line| line == "yes").collect()
+}
+
+fn start(dir: &Path, node: &str, broker: &Broker) -> Tidegate {
+    let dir = dir.join(node);
+    std::fs::create_dir_all(&dir).unwrap();
+    let file = dir.join("token");
+    std::fs::write(&file, token(node, 3600)).unwrap();
+    let config = format!("{}token_file = {file:?}\n", system::edge_toml_in(&dir.join("data"), node, broker));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", &dir, &config);
+    edge.wait_ready(WITHIN);
+    edge
+}
+
+fn post(edge: &Tidegate) {
+    let post = ureq::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
+    post.send("{}").unwrap();
+}
+
+/// Checks the link state too, because `last_error` remains after recovery.
+fn is_refused(edge: &Tidegate) -> bool {
+    let status = edge.get("/v1/status").unwrap_or_default();
+    let link = &status["lanes"][0]["link"];
+    let remedy = "grant the missing permission to the token's role (docs/reference/security.md)";
+    link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains(remedy))
+}
+
+#[test]
+fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let secured = Secured::shared();
+    let broker = &secured.broker;
+    let cloud = dir.path().join("cloud.toml").display().to_string();
+    std::fs::write(&cloud, system::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
+    let tidegate = |words: &[&str]| {
+        let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", &cloud]].concat());
+        assert_eq!(code, 0, "{words:?}: {out}{err}");
+        out
+    };
+    tidegate(&["provision"]);
+
+    let mut press = start(dir.path(), "press-7", broker);
+    post(&press);
+    press.wait_for("to be refused", WITHIN, is_refused);
+    assert!(
+        tidegate(&["access", "grant", "press-7", "--dry-run"])
+            .contains("press-7 does not yet have permission to\n  produce telemetry/telemetry\n")
+    );
+    assert_eq!(press.backlog(), Some(1));
+    assert!(
+        tidegate(&["access", "grant", "press-7"])
+            .contains("press-7 now has permission to\n  produce telemetry/telemetry\n")
+    );
+    let is_whole = |edge: &Tidegate| {
+        let status = edge.get("/v1/status").unwrap_or_default();
+        status["downlink"]["link"]["state"] == "up" && edge.backlog() == Some(0)
+    };
+    press.wait_for("to deliver, and to hear", WITHIN, is_whole);
+    assert!(
+        tidegate(&["access", "grant", "press-7"])
+            .contains("press-7 already had permission to\n  produce telemetry/telemetry\n")
+    );
+
+    let wishes = [
+        ("produce", "telemetry/alarms"),
+        ("consume", "control/inbox-press-7"),
+        ("consume", "models/pack-a-1"),
+        ("consume", "telemetry/telemetry"),
+        ("produce", "control/inbox-press-7"),
+        ("consume", "control/inbox-press-8"),
+        ("consume", "reports/nodes"),
+        ("produce", "rollouts/config"),
+        ("produce", "models/updates"),
+    ];
+    assert_eq!(may(broker, "press-7", &wishes), [true, true, true, false, false, false, false, false, false]);
+
+    tidegate(&["access", "grant", "press-8"]);
+    let mut other = start(dir.path(), "press-8", broker);
+    other.wait_for("to be connected", WITHIN, is_whole);
+    let out = tidegate(&["access", "revoke", "press-7"]);
+    assert!(
+        out.contains("press-7 no longer has permission to\n  produce telemetry/telemetry\n")
+            && !out.contains("still has"),
+        "{out}"
+    );
+    post(&press);
+    press.wait_for("to be refused at once", WITHIN, is_refused);
+    assert_eq!(press.backlog(), Some(1), "what nobody may send waits");
+    post(&other);
+    other.wait_for("to deliver, whatever the first may", WITHIN, is_whole);
+    assert!(may(broker, "press-7", &wishes).iter().all(|may| !may));
+    assert!(tidegate(&["access", "revoke", "press-7"]).contains("press-7 had no permissions"));
+
+    tidegate(&["access", "grant", "press-7"]);
+    press.wait_for("to go on", WITHIN, is_whole);
+
+    // A topic's permissions are deleted with it.
+    broker.admin("DELETE", "persistent/tidegate/telemetry/telemetry/partitions?force=true", "");
+    press.wait_for("to name the way back from a deleted topic", WITHIN, |edge| {
+        let status = edge.get("/v1/status").unwrap_or_default();
+        let error = status["lanes"][0]["link"]["last_error"].as_str().unwrap_or_default();
+        error.contains("the partitions of") && error.contains("`tidegate provision`")
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_cell_of_the_security_table_holds_after_the_production_checklist() {
+    let secured = Secured::shared();
+    access_table::check_production(&secured.broker, &secured.ca).await;
+}
