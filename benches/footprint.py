@@ -63,7 +63,7 @@ class Edge:
         return answer.status, body
 
     def memory(self):
-        """Resident, in KiB: all of it, its own pages, pages of files (above all the program's)."""
+        """Resident, in KiB: total, anonymous, and file-backed (mostly the program, which the kernel can reclaim)."""
         lines = open(f"/proc/{self.process.pid}/status").read().splitlines()
         fields = dict(line.split(":", 1) for line in lines)
         return [int(fields[name].split()[0]) for name in ("VmRSS", "RssAnon", "RssFile")]
@@ -157,12 +157,12 @@ def draining(binary, events, directory):
 
 def main():
     options = argparse.ArgumentParser(prog="deploy/bench.sh footprint --", description=__doc__)
-    options.add_argument("--binary", default="target/release/tidegate", help="the program (%(default)s)")
+    options.add_argument("--binary", default="target/dist/tidegate", help="the program (%(default)s)")
     options.add_argument("--rounds", type=int, default=5, help="starts of an idle edge (%(default)s)")
     options.add_argument("--backlog", type=int, default=0, metavar="EVENTS", help="also drain so many to a real broker")
     options.add_argument("--dir", help="where the backlog is kept: 700 bytes an event, for outbox and broker (a temporary directory)")
     options.add_argument("--idle-max", type=float, metavar="MB", help="fail when an idle edge takes more")
-    options.add_argument("--own-max", type=float, metavar="MB", help="fail when an idle edge has more memory of its own, beside the program's pages")
+    options.add_argument("--anonymous-max", type=float, metavar="MB", help="fail when an idle edge has more anonymous memory")
     options.add_argument("--start-max", type=float, metavar="MS", help="fail when it takes longer to become ready")
     options.add_argument("--drain-max", type=float, metavar="MB", help="fail when a draining edge takes more")
     given = options.parse_args()
@@ -173,17 +173,17 @@ def main():
         if bound is not None and value > bound:
             failures.append(f"{what}: {value:.1f}, more than {bound}")
 
-    ready, (resident, own, program) = idle(binary, given.rounds)
+    ready, (resident, anonymous, files) = idle(binary, given.rounds)
     print(f"program {os.path.getsize(binary) / 1e6:.1f} MB; ready after {ready:.0f} ms; idle {resident * 1024 / 1e6:.1f} MB resident: "
-          f"{own * 1024 / 1e6:.1f} its own, {program * 1024 / 1e6:.1f} pages of the program (medians of {given.rounds})")
+          f"{anonymous * 1024 / 1e6:.1f} anonymous, {files * 1024 / 1e6:.1f} file-backed (medians of {given.rounds})")
     judge("MB resident when idle", resident * 1024 / 1e6, given.idle_max)
-    judge("MB of its own when idle", own * 1024 / 1e6, given.own_max)
+    judge("MB anonymous when idle", anonymous * 1024 / 1e6, given.anonymous_max)
     judge("ms until ready", ready, given.start_max)
     if given.backlog:
         with tempfile.TemporaryDirectory(dir=given.dir) as directory:
-            events, seconds, (most, own, program), median = draining(binary, given.backlog, directory)
-        print(f"draining {events} events in {seconds:.0f} s: at most {most * 1024 / 1e6:.1f} MB resident ({own * 1024 / 1e6:.1f} its own, "
-              f"{program * 1024 / 1e6:.1f} pages of the program), median {median * 1024 / 1e6:.1f}")
+            events, seconds, (most, anonymous, files), median = draining(binary, given.backlog, directory)
+        print(f"draining {events} events in {seconds:.0f} s: at most {most * 1024 / 1e6:.1f} MB resident ({anonymous * 1024 / 1e6:.1f} anonymous, "
+              f"{files * 1024 / 1e6:.1f} file-backed), median {median * 1024 / 1e6:.1f}")
         judge("MB resident while draining", most * 1024 / 1e6, given.drain_max)
     for failure in failures:
         print(f"FAILED: {failure}", file=sys.stderr)

@@ -38,6 +38,6 @@ fi
 if [ "$which" = broker ]; then
   need python3=python3
   prepare_pulsar_and_client
-  [ -n "${TIDEGATE_BIN:-}" ] || cargo build --release --locked
-  python3 benches/broker.py "${TIDEGATE_BIN:-${CARGO_TARGET_DIR:-target}/release/tidegate}" .work/official-client "$@"
+  [ -n "${TIDEGATE_BIN:-}" ] || cargo build --profile dist --locked
+  python3 benches/broker.py "${TIDEGATE_BIN:-${CARGO_TARGET_DIR:-target}/dist/tidegate}" .work/official-client "$@"
 fi

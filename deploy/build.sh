@@ -11,13 +11,13 @@ usage: deploy/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--symbols] [
 Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
 the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
 
-  --edge         gateway only, without "tidegate cloud" (smaller)
+  --edge         the program for gateways, DIR/tidegate-edge-TARGET: smaller, without the cloud's commands
   --inference    include event scoring with models (larger; see docs/reference/inference.md)
-  --symbols      keep the names of functions, for a profiler or deploy/link-order.sh
+  --symbols      keep the names of functions, for a profiler
   --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
   --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
   --with packages
-                 build with Debian's Rust packages; as root, installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
+                 build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
                  and C compiler; all three targets, and the default for aarch64 and armv7
 
 A build takes seven minutes on two cores and needs 3 GiB of memory. With glibc, host names are resolved through /etc/hosts and DNS
@@ -27,13 +27,13 @@ HELP
 
 fail() { echo "build.sh: $1" >&2; exit "${2:-1}"; }
 
-target='' with='' dir=dist features=() symbols=()
+name=tidegate target='' with='' dir=dist features=() symbols=()
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
-    --edge) features+=(--no-default-features --features edge) ;;
+    --edge) name=tidegate-edge features+=(--no-default-features --features edge) ;;
     --inference) features+=(--features inference) ;;
-    --symbols) symbols=(--config profile.release.package.tidegate.strip=false) ;;
+    --symbols) symbols=(--config profile.dist.package.tidegate.strip=false) ;;
     --with) with=${2:-}; shift ;;
     --dir) dir=${2:-}; shift ;;
     aarch64|x86_64|armv7) target=$1 ;;
@@ -51,15 +51,13 @@ esac
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
 # Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
 flags='-C target-feature=+crt-static -C relocation-model=static'
-# Keeps the functions that a gateway runs together, so that less of the program is in memory.
-flags+=' -C link-arg=-Wl,-T,deploy/link-order.ld'
 # Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
-export CARGO_PROFILE_RELEASE_OPT_LEVEL=s
+export CARGO_PROFILE_DIST_OPT_LEVEL=s
 # Limits "#[inline]" in code optimized for size, without affecting code optimized for speed.
 small='-C llvm-args=-inlinehint-threshold=100'
 # Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
 export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
-build=(build --locked --release --bin tidegate "${features[@]}" "${symbols[@]}")
+build=(build --locked --profile dist --bin tidegate "${features[@]}" "${symbols[@]}")
 linker=cc
 need python3=python3
 
@@ -95,9 +93,7 @@ case $with in
       need "$compiler-gcc=gcc-$compiler"
       need_package libc6-dev-$architecture-cross
       if [ ! -e /usr/lib/rustlib/$triple/lib ]; then
-        if [ "$(id -u)" = 0 ]; then dpkg --add-architecture $architecture
-        else echo "build.sh: before installing the missing packages, run as root: dpkg --add-architecture $architecture && apt-get update" >&2
-        fi
+        as_root dpkg --add-architecture $architecture
         need_package libstd-rust-web-dev:$architecture
       fi
       linker=$compiler-gcc
@@ -110,10 +106,10 @@ case $with in
   *) fail "--with must be cross, packages or here, not $with" 64 ;;
 esac
 
-built=${CARGO_TARGET_DIR:-target}/$triple/release/tidegate
+built=${CARGO_TARGET_DIR:-target}/$triple/dist/tidegate
 readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built was not built for $target"
 if readelf -d "$built" | grep -q NEEDED || readelf -l "$built" | grep -q INTERP; then fail "$built is not static"; fi
 mkdir -p "$dir"
-cp "$built" "$dir/tidegate-$target"
-deploy/sbom.py "$built" "$triple" "$linker" "${features[@]}" >"$dir/tidegate-$target.cdx.json"
-echo "$dir/tidegate-$target: $(stat -c %s "$dir/tidegate-$target") bytes, static"
+cp "$built" "$dir/$name-$target"
+deploy/sbom.py "$built" "$triple" "$linker" "${features[@]}" >"$dir/$name-$target.cdx.json"
+echo "$dir/$name-$target: $(stat -c %s "$dir/$name-$target") bytes, static"

@@ -5,8 +5,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
-need readelf=binutils shellcheck=shellcheck
 command -v dpkg >/dev/null 2>&1 || { echo "not checked: the Debian package (dpkg is not installed)"; exit 0; }
+need strip=binutils shellcheck=shellcheck
 tidegate=$(realpath "${1:-target/debug/tidegate}")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -15,15 +15,14 @@ ok() { checks=$((checks + 1)); echo "ok: $*"; }
 no() { echo "FAILED: $*" >&2; cat "$work/out" >&2; exit 1; }
 
 shellcheck -s sh deploy/debian/*
-shellcheck -x deploy/deb.sh deploy/check-deb.sh
+shellcheck -x deploy/check-deb.sh
 ok "shellcheck"
 
 # Strip the debug binary to keep the package small.
 strip -o "$work/tidegate" "$tidegate" 2>/dev/null || cp "$tidegate" "$work/tidegate"
 mkdir -p "$work/1" "$work/2" "$work/bin"
-export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 # fast compression is enough for a test
-deploy/deb.sh --binary "$work/tidegate" --out "$work/1" >/dev/null
-deploy/deb.sh --binary "$work/tidegate" --version 99.0.0-1 --out "$work/2" >/dev/null
+quick_deb "$work/tidegate" --output "$work/1/"
+quick_deb "$work/tidegate" --output "$work/2/" --deb-version 99.0.0-1
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 [ "$(dpkg-deb --field "$work"/1/*.deb Version)" = "$version-1" ] || no "version"
 ok "$(basename "$work"/1/*.deb): $(($(stat -c %s "$work"/1/*.deb) / 1024)) KiB, Depends: $(dpkg-deb --field "$work"/1/*.deb Depends)"
@@ -33,19 +32,19 @@ mkdir -p "$root/var/lib/dpkg/info" "$root/var/lib/dpkg/updates" "$root/run/syste
 touch "$root/var/lib/dpkg/status"
 cat >"$work/bin/systemctl" <<STUB
 #!/bin/sh
-echo "\$*" >>"$work/orders"
+echo "\$*" >>"$work/calls"
 STUB
 chmod +x "$work/bin/systemctl"
-touch "$work/orders"
+touch "$work/calls"
 # Without a chroot, the maintainer scripts get DPKG_ROOT. --force-depends is needed because the new root has no libc6.
 package() {
-  : >"$work/orders"
+  : >"$work/calls"
   PATH="$work/bin:$PATH" dpkg --root="$root" --force-script-chrootless --force-not-root --force-depends --log=/dev/null "$@" >"$work/out" 2>&1 || no "dpkg $*"
 }
-ordered() { [ "$(cat "$work/orders")" = "$1" ] || no "unexpected systemctl calls: $(cat "$work/orders")"; }
+called() { [ "$(cat "$work/calls")" = "$1" ] || no "unexpected systemctl calls: $(cat "$work/calls")"; }
 
 package --install "$work"/1/*.deb
-ordered daemon-reload
+called daemon-reload
 "$root/usr/bin/tidegate" --version | grep -qx "tidegate $version" || no "the program"
 "$root/usr/bin/tidegate" check --edge "$root/etc/tidegate/edge.toml" >"$work/out" || no "the edge's configuration"
 "$root/usr/bin/tidegate" check --cloud "$root/etc/tidegate/cloud.toml" >"$work/out" || no "the cloud's configuration"
@@ -63,13 +62,13 @@ echo '# mine' >>"$root/etc/tidegate/edge.toml"
 mkdir -p "$root/var/lib/tidegate"
 echo event >"$root/var/lib/tidegate/event"
 package --install "$work"/2/*.deb
-ordered "daemon-reload
+called "daemon-reload
 --no-block try-restart tidegate-edge.service tidegate-cloud.service"
 grep -q '# mine' "$root/etc/tidegate/edge.toml" || no "the configuration was replaced"
 ok "upgraded: running services are restarted and the configuration is kept"
 
 package --remove tidegate
-ordered "--quiet disable --now tidegate-edge.service tidegate-cloud.service
+called "--quiet disable --now tidegate-edge.service tidegate-cloud.service
 daemon-reload"
 [ ! -e "$root/usr/bin/tidegate" ] || no "the program is left"
 [ -e "$root/var/lib/tidegate/event" ] || no "removal deleted data"

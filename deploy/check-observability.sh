@@ -105,7 +105,7 @@ print(f"ok: {len(names) - len(later)} metrics in {len(texts)} queries are export
 PYTHON
 checks=$((checks + 1))
 
-command -v promtool >/dev/null 2>&1 || [ "$(id -u)" != 0 ] || need_server prometheus || true
+has promtool || ! can_install || need_server prometheus || true
 if command -v promtool >/dev/null 2>&1; then
   promtool check rules deploy/prometheus/rules.yml >/dev/null
   (cd deploy/prometheus && promtool test rules rules_test.yml >/dev/null)

@@ -31,15 +31,21 @@ int main(int count, char **words) {
 }
 C
 deploy/sbom.py "$program" "$target-unknown-linux-gnu" cc >"$program.cdx.json"
-export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 SOURCE_DATE_EPOCH=1700000000
+edge_name=tidegate-edge-$version-$target edge_program=$work/tidegate-edge-$target
+(cat "$program" && echo edge) | install /dev/stdin "$edge_program"
+deploy/sbom.py "$edge_program" "$target-unknown-linux-gnu" cc --no-default-features --features edge >"$edge_program.cdx.json"
+export SOURCE_DATE_EPOCH=1700000000
 release() { deploy/release.sh "$target" --programs "$work" "$@" >/dev/null; }
 
 release --out "$files" --tag "v$version"
 deb=tidegate_$version-1_$(dpkg --print-architecture).deb
-(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" "$name.cdx.json" "$name.tar.gz" "$deb" install.sh | sort | cmp - <(sort SHA256SUMS)) ||
+(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" {"$name","$edge_name"}.{cdx.json,tar.gz} "$deb" install.sh |
+  sort | cmp - <(sort SHA256SUMS)) ||
   no "SHA256SUMS does not list exactly the files of the release"
 dpkg-deb --fsys-tarfile "$files/$deb" | tar -xO ./usr/bin/tidegate | cmp - "$program" || no "the package has another program"
-ok "archive, package, root file system, bill of materials and installer have their checksums"
+[ "$(dpkg-deb --contents "$files/$deb" | grep -c -e man1/tidegate.1.gz -e completions/tidegate)" = 2 ] ||
+  no "the package lacks the man page or the completions"
+ok "archives, package, root file system, bill of materials and installer have their checksums"
 
 (umask 077 && release --out "$work/again")
 cmp "$files/SHA256SUMS" "$work/again/SHA256SUMS" || no "a second run made different files"
@@ -85,7 +91,8 @@ refuses 'use --release' installer --binary "$program"
 [ -z "$(ls -A "$root")" ] || no "a refused installation left files behind"
 ok "the installer refuses a damaged, unlisted or wrong archive, and changes nothing"
 
-installer --release "$name.tar.gz" >/dev/null
+installer --release "$edge_name.tar.gz" >/dev/null
+cmp "$edge_program" "$installed" || no "the gateways' archive has another program"
 installer --release "$name.tar.gz" --service openrc >/dev/null
 installer --release "$name.tar.gz" --role cloud >/dev/null
 cmp "$program" "$installed" || no "another program was installed"
@@ -111,9 +118,9 @@ ok "a used directory, a wrong tag and an outdated bill of materials stop the rel
 shellcheck -x deploy/release.sh deploy/check-release.sh
 ok "shellcheck"
 if command -v actionlint >/dev/null 2>&1; then
-  actionlint .github/workflows/release.yml
+  actionlint .github/workflows/*.yml
   ok "actionlint"
 else
-  echo "not checked: the workflow (actionlint is not on this machine)"
+  echo "not checked: the workflows (actionlint is not on this machine)"
 fi
 echo "$checks passed, 0 failed"

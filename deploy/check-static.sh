@@ -1,18 +1,21 @@
 #!/usr/bin/env bash
 # Builds the static ARM binary, checks its size and runs it, emulated if necessary. The gateway accepts events over HTTP and MQTT,
 # is killed, restarts and drains to a real broker, where the official Pulsar client counts the events.
-# usage: deploy/check-static.sh [--binary FILE] [aarch64|x86_64|armv7]    (aarch64, built by deploy/build.sh; FILE: a prebuilt binary)
+# usage: deploy/check-static.sh [--full] [--binary FILE] [aarch64|x86_64|armv7]
+#   The default is the gateways' program for aarch64. --full: the program with the cloud. FILE: built by deploy/build.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
-readonly BYTES_MAX=15500000 # the current size; the goal is 8 MB
+# Limits without inference. x86-64 code is about an eighth larger than ARM code.
+readonly EDGE_BYTES_MAX=14000000 FULL_BYTES_MAX=19000000
 readonly EVENTS=300 # per protocol
-target=aarch64 binary=''
+target=aarch64 binary='' name=tidegate-edge build=(--edge) bytes_max=$EDGE_BYTES_MAX
 while [ $# -gt 0 ]; do
   case $1 in
+    --full) name=tidegate build=() bytes_max=$FULL_BYTES_MAX ;;
     --binary) binary=${2:-}; shift ;;
     aarch64|x86_64|armv7) target=$1 ;;
-    *) sed -n 4p "$0" >&2; exit 64 ;;
+    *) sed -n 4,5p "$0" >&2; exit 64 ;;
   esac
   shift
 done
@@ -31,11 +34,11 @@ ok() { checks=$((checks + 1)); echo "ok: $*"; }
 no() { echo "FAILED: $*" >&2; [ ! -e "$work/edge.log" ] || tail -n 20 "$work/edge.log" >&2; exit 1; }
 
 if [ -z "$binary" ]; then
-  deploy/build.sh "$target" --dir "$work"
-  binary=$work/tidegate-$target
+  deploy/build.sh "$target" "${build[@]}" --dir "$work"
+  binary=$work/$name-$target
 fi
 bytes=$(stat -c %s "$binary")
-[ "$bytes" -le $BYTES_MAX ] || no "$binary has $bytes bytes; at most $BYTES_MAX are allowed"
+[ "$bytes" -le $bytes_max ] || no "$binary has $bytes bytes; at most $bytes_max are allowed"
 ok "$target: $bytes bytes, static"
 
 run=()

@@ -34,7 +34,7 @@ mkdir -p "$root/root/tidegate/dist" "$root/data"
 cp -r deploy config "$root/root/tidegate/"
 strip -o "$root/root/tidegate/dist/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$root/root/tidegate/dist/v1"
 chmod 0755 "$root/root/tidegate/dist/v1"
-DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 deploy/deb.sh --binary "$root/root/tidegate/dist/v1" --out "$root/root/tidegate/dist" >/dev/null
+quick_deb "$root/root/tidegate/dist/v1" --output "$root/root/tidegate/dist/"
 # The data is on a separate disk, so that it can be frozen on its own.
 truncate -s 256M "$work/data.img"
 mke2fs -q -t ext4 "$work/data.img"

@@ -1,15 +1,24 @@
 #!/usr/bin/env bash
-# Sourced by the other scripts to check their prerequisites. Installs missing packages when run as root on Debian or Ubuntu;
-# otherwise prints what to install.
+# Sourced by the other scripts to install their prerequisites. On Debian and Ubuntu it installs missing packages, as
+# root or with sudo. Elsewhere it prints what to install.
 
-# need_package PACKAGE …: like need, for packages that provide no command to look for.
-need_package() {
-  local package missing=()
-  for package in "$@"; do
-    is_installed "$package" || missing+=("a-command-that-never-exists=$package")
-  done
-  need "${missing[@]}"
+# Programs that need_tool has installed. Debian keeps mosquitto, ip and mkfs in sbin, which is not in a user's PATH.
+tools_dir=${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/tools
+export PATH="$PATH:$tools_dir/bin:/usr/sbin:/sbin"
+
+has() { command -v "$1" >/dev/null 2>&1; }
+
+# as_root COMMAND …
+as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
+
+can_install() { has apt-get && { [ "$(id -u)" = 0 ] || has sudo; }; }
+
+update_package_lists() {
+  as_root apt-get update -q >/dev/null || echo "apt-get update failed; trying with the existing package lists" >&2
 }
+
+# is_available PACKAGE: whether apt can install it.
+is_available() { can_install && apt-cache policy "$1" 2>/dev/null | grep -q 'Candidate: [0-9]'; }
 
 # is_installed PACKAGE[:ARCHITECTURE]: defaults to this machine's architecture; dpkg alone would match any.
 is_installed() {
@@ -18,27 +27,47 @@ is_installed() {
   dpkg-query -W -f '${db:Status-Status} ${Architecture}\n' "$1" 2>/dev/null | grep -Eqx "installed ($architecture|all)"
 }
 
+# install_packages [PACKAGE …]
+install_packages() {
+  [ $# -gt 0 ] || return 0
+  if can_install; then
+    echo "installing Debian packages: $*" >&2
+    update_package_lists
+    as_root env DEBIAN_FRONTEND=noninteractive \
+      apt-get -o DPkg::Lock::Timeout=600 install -y -qq --no-install-recommends "$@" >/dev/null && return
+  fi
+  echo "missing: $* (Debian's package names). Install them, and try again." >&2
+  return 64
+}
+
 # need COMMAND=PACKAGE …: installs the PACKAGE of each COMMAND that is not found.
 need() {
   local pair missing=()
-  for pair in "$@"; do
-    command -v "${pair%%=*}" >/dev/null 2>&1 || missing+=("${pair#*=}")
-  done
-  [ ${#missing[@]} -eq 0 ] && return 0
-  if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
-    echo "installing Debian packages: ${missing[*]}" >&2
-    apt-get update -q >/dev/null 2>&1 || echo "apt-get update failed; trying with the existing package lists" >&2
-    DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=600 install -y -q --no-install-recommends "${missing[@]}" >&2
-  else
-    echo "missing: ${missing[*]} (Debian's package names). Install them, or run this as root, and try again." >&2
-    return 64
-  fi
+  for pair in "$@"; do has "${pair%%=*}" || missing+=("${pair#*=}"); done
+  install_packages "${missing[@]}"
 }
 
-# need_rust: checks that cargo is installed and recent enough.
+# need_package PACKAGE …: like need, for packages that provide no command to look for.
+need_package() {
+  local package missing=()
+  for package in "$@"; do is_installed "$package" || missing+=("$package"); done
+  install_packages "${missing[@]}"
+}
+
+# need_rust: installs Rust if there is none, and checks that it is recent enough.
 need_rust() {
-  [ -f "$HOME/.cargo/env" ] && . "$HOME/.cargo/env"
-  if ! command -v cargo >/dev/null 2>&1; then
+  # shellcheck source=/dev/null
+  [ ! -f "$HOME/.cargo/env" ] || . "$HOME/.cargo/env"
+  if ! has cargo && can_install; then
+    update_package_lists
+    # Debian 12 has no rustup, but keeps a recent Rust for building browsers.
+    if is_available rustup; then
+      need_package rustup ca-certificates && rustup toolchain install stable
+    elif is_available cargo-web; then
+      need_package rustc-web cargo-web ca-certificates
+    fi
+  fi
+  if ! has cargo; then
     echo "missing: Rust (cargo). Install it with rustup, see the page 'Install Rust' on rust-lang.org, and try again." >&2
     return 64
   fi
@@ -55,28 +84,55 @@ need_new_rust() {
   fi
 }
 
+# need_tool NAME VERSION: installs a cargo subcommand for this user, unless it is in PATH. It takes conda-forge's
+# package if micromamba is installed, and otherwise builds the tool. Debian's packages are missing or too old.
+need_tool() {
+  has "$1" && return
+  echo "installing $1 $2 in $tools_dir" >&2
+  mkdir -p "$tools_dir/bin"
+  if has micromamba && micromamba create -y -q -p "$tools_dir/$1" -c conda-forge "$1>=$2" >/dev/null 2>&1; then
+    ln -sf "$tools_dir/$1/bin/$1" "$tools_dir/bin/"
+  else
+    echo "building $1, which takes a few minutes once" >&2
+    # A debug build compiles several times faster, and is fast enough for these tools.
+    env -u RUSTFLAGS -u CARGO_TARGET_DIR -u CARGO_BUILD_BUILD_DIR CARGO_PROFILE_DEV_DEBUG=0 \
+      cargo install --quiet --locked --debug --root "$tools_dir" --version "$2" "$1"
+  fi
+}
+
+need_nextest() { need_tool cargo-nextest 0.9.132; }
+need_cargo_deny() { need_tool cargo-deny 0.19.0; }
+need_cargo_deb() { need_tool cargo-deb 3.8.0; }
+
 # need_server PACKAGE: installs a server that the tests start themselves. A temporary policy-rc.d keeps the package from
 # starting it on the default port.
 need_server() {
-  local policy=/usr/sbin/policy-rc.d mine=
-  if [ "$(id -u)" = 0 ] && [ ! -e "$policy" ]; then
-    printf '#!/bin/sh\nexit 101\n' >"$policy" && chmod +x "$policy" && mine=1
+  local policy=/usr/sbin/policy-rc.d mine='' result=0
+  if can_install && [ ! -e "$policy" ]; then
+    printf '#!/bin/sh\nexit 101\n' | as_root install -m 755 /dev/stdin "$policy" && mine=1
   fi
-  local result=0
   need_package "$1" || result=$?
   if [ -n "$mine" ]; then
-    rm -f "$policy"
-    command -v systemctl >/dev/null 2>&1 && systemctl disable "$1" >/dev/null 2>&1
+    as_root rm -f "$policy"
+    ! has systemctl || as_root systemctl disable "$1" >/dev/null 2>&1 || true
   fi
   return "$result"
 }
 
-# need_mosquitto: the broker for the bridge tests. Debian installs it in /usr/sbin.
-need_mosquitto() {
-  command -v mosquitto >/dev/null 2>&1 || [ -x /usr/sbin/mosquitto ] || need_server mosquitto
-}
+need_mosquitto() { has mosquitto || need_server mosquitto; }
 
-# need_postgres: the database for the sink tests. Debian installs it in a versioned directory.
-need_postgres() {
-  compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need_server postgresql
+# need_postgres: Debian installs it in a versioned directory.
+need_postgres() { compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need_server postgresql; }
+
+# quick_deb PROGRAM [OPTION OF cargo-deb …]: packages a program that is already built, for a test.
+quick_deb() {
+  local target
+  need_rust
+  need_cargo_deb
+  need dpkg-shlibdeps=dpkg-dev gzip=gzip
+  target=$(mktemp -d)
+  install -D "$1" "$target/release/tidegate"
+  CARGO_TARGET_DIR=$target cargo deb --quiet --locked --no-build --no-strip --fast --compress-type gzip --compress-system \
+    "${@:2}" >/dev/null
+  rm -rf "$target"
 }

@@ -10,10 +10,11 @@ usage: deploy/release.sh [aarch64] [armv7] [x86_64] [--out DIR] [--programs DIR]
 
 Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
 
-  tidegate-VERSION-TARGET.tar.gz          the static program, service files, example configuration and guides
+  tidegate-edge-VERSION-TARGET.tar.gz     for gateways: the static program, service files, example configuration and guides
+  tidegate-VERSION-TARGET.tar.gz          for servers: the same, but its program also has the cloud and the broker
   tidegate_VERSION-1_ARCHITECTURE.deb     the Debian package
   tidegate-VERSION-TARGET-rootfs.tar.gz   the root file system of the container image, for "docker import"
-  tidegate-VERSION-TARGET.cdx.json        the bill of materials, in CycloneDX format
+  *.cdx.json                              the bill of materials of each program, in CycloneDX format
   install.sh, SHA256SUMS                  the installer, and the checksums of all other files
 
   --out DIR        where to write them; must be new or empty (default: dist/release)
@@ -47,8 +48,7 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 [ -z "$(ls -A "$out" 2>/dev/null)" ] || fail "$out is not empty; delete it or choose another --out" 64
 [ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) ||
   fail 'the time of the last commit is unknown; set SOURCE_DATE_EPOCH' 64
-# Ubuntu's dpkg-deb would use zstd, which Debian 11 cannot unpack.
-export SOURCE_DATE_EPOCH LC_ALL=C DPKG_DEB_COMPRESSOR_TYPE=${DPKG_DEB_COMPRESSOR_TYPE:-xz}
+export SOURCE_DATE_EPOCH LC_ALL=C
 umask 022
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -62,14 +62,14 @@ pack() {
   tar --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --mode=u=rwX,go=rX,a-s --numeric-owner --owner="$1" --group="$1" "${@:2}"
 }
 
-check_program() { # TARGET PROGRAM
+check_program() { # TARGET PROGRAM [OPTION OF build.sh]
   local file printed
   for file in "$2" "$2.cdx.json"; do
-    [ -f "$file" ] || fail "$file is missing; run deploy/build.sh $1 --dir $programs"
+    [ -f "$file" ] || fail "$file is missing; run deploy/build.sh $1${3:+ $3} --dir $programs"
   done
   # build.sh writes the bill of materials only for a static program of the right architecture.
   grep -q "\"$(sha256sum <"$2" | cut -d ' ' -f 1)\"" "$2.cdx.json" ||
-    fail "$2.cdx.json describes another program; run deploy/build.sh $1 --dir $programs"
+    fail "$2.cdx.json describes another program; run deploy/build.sh $1${3:+ $3} --dir $programs"
   printed=$("$(runner "$1")" "$2" --version) || fail "$2 does not start; build it again"
   [ "$printed" = "tidegate $version" ] || fail "$2 is \"$printed\", but Cargo.toml has version $version; build it again"
 }
@@ -93,22 +93,44 @@ make_rootfs() {
   gzip -9n <"$root.tar" >"$work/out/$1-rootfs.tar.gz"
 }
 
+# TARGET TRIPLE PROGRAM: cargo-deb takes the program and its pages from a target directory.
+make_deb() {
+  local built=$work/target/$2/release
+  install -D "$3" "$built/tidegate"
+  mkdir "$built/man" "$built/completions"
+  "$(runner "$1")" "$3" completions bash >"$built/completions/tidegate"
+  "$(runner "$1")" "$3" man "$built/man" >/dev/null
+  gzip -9n "$built"/man/*.1
+  CARGO_TARGET_DIR=$work/target cargo deb --quiet --locked --no-build --no-strip --variant static --target "$2" \
+    --output "$work/out/" >/dev/null
+}
+
 # Find missing tools before the builds, which take minutes.
-need dpkg-deb=dpkg python3=python3 readelf=binutils
+need python3=python3 readelf=binutils cc=build-essential
+need_rust
+need_cargo_deb
 for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; done
 if [ -z "$programs" ]; then
   programs=dist
-  for target in "${targets[@]}"; do deploy/build.sh "$target" --with "$with" --dir "$programs"; done
+  for target in "${targets[@]}"; do
+    deploy/build.sh "$target" --with "$with" --dir "$programs"
+    deploy/build.sh "$target" --with "$with" --dir "$programs" --edge
+  done
 fi
 
 for target in "${targets[@]}"; do
   program=$programs/tidegate-$target name=tidegate-$version-$target
-  case $target in aarch64) architecture=arm64 ;; armv7) architecture=armhf ;; x86_64) architecture=amd64 ;; esac
+  edge_program=$programs/tidegate-edge-$target edge_name=tidegate-edge-$version-$target
+  triple=$target-unknown-linux-gnu
+  [ "$target" != armv7 ] || triple+=eabihf
   check_program "$target" "$program"
+  check_program "$target" "$edge_program" --edge
   make_archive "$name" "$program"
+  make_archive "$edge_name" "$edge_program"
   make_rootfs "$name" "$program"
-  deploy/deb.sh --binary "$program" --arch "$architecture" --runner "$(runner "$target")" --out "$work/out" >/dev/null
+  make_deb "$target" "$triple" "$program"
   cp "$program.cdx.json" "$work/out/$name.cdx.json"
+  cp "$edge_program.cdx.json" "$work/out/$edge_name.cdx.json"
 done
 cp deploy/install.sh "$work/out"
 (cd "$work/out" && sha256sum -- *) >"$work/SHA256SUMS"

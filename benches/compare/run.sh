@@ -15,11 +15,11 @@ Measures the servers in turns on one real Pulsar broker, five rounds each, and p
   drain   of a backlog against the official Go client
   outbox  against a bare write and fdatasync
 
-  --before PROGRAM   also measure an earlier build: the result of `cargo build --release` in another checkout
+  --before PROGRAM   also measure an earlier build: the result of `cargo build --profile dist` in another checkout
   --quick            one short round, for a first look; a full run takes about twenty minutes
   --debug            with a debug build, to try this script; its figures mean nothing
 
-The first call builds Tidegate and its benchmarks with the release profile, which adds to that time.
+The first call builds Tidegate and its benchmarks with the dist profile, which adds to that time.
 TIDEGATE_BIN names another program to measure, such as a static one from deploy/build.sh. The tables are also in
 .work/compare/result.md, next to the output of each part. Keep the machine idle, because all parts share its cores.
 HELP

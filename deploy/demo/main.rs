@@ -1,5 +1,5 @@
 //! Runs the demo behind `deploy/demo.sh`. Devices post events to an edge while the broker and the edge are killed and
-//! restarted. The demo then looks for every acknowledged event in the cloud's files.
+//! restarted. The demo then looks for every acknowledged event in the cloud's files, and leaves the system running.
 //!
 //! The exit code is 0 only if no event is missing, duplicated, altered or out of order.
 
@@ -57,9 +57,9 @@ struct Options {
     /// Replay real readings: CSV files with a header line
     #[arg(long, value_name = "FILE", num_args = 1..)]
     data: Vec<PathBuf>,
-    /// Leave everything running at the end, and print commands to try
+    /// Stop everything after the summary
     #[arg(long)]
-    keep: bool,
+    exit: bool,
 }
 
 struct System {
@@ -104,14 +104,15 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
         Some(r) => Arc::new(move |d, n| r.row(d as u64 * per_device + n - 1)),
         None => Arc::new(simulated),
     };
-    let fleet = Fleet::start(Plan {
+    let plan = Plan {
         url: system.edge.url(),
         devices: usize::try_from(options.devices).map_err(|e| e.to_string())?,
         events_per_device: per_device,
         rate: options.rate,
         data,
         prefix: "device-".into(),
-    });
+    };
+    let fleet = Fleet::start(plan.clone());
     let is_shown = |cloud: &Tidegate| cloud.get("/v1/readings").is_some_and(|page| page["total"].as_u64() > Some(0));
     system.cloud.wait_for("to show the first event", START_MAX, is_shown);
     say(&format!("the first event is in the console {:.2} s after the start", started.elapsed().as_secs_f64()));
@@ -121,7 +122,10 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     let arrivals = support::files::read_events(&system.events_dir)?;
     let verdict = judge(&ledger, arrivals);
     print_table(&verdict, &timings, &system);
-    if options.keep {
+    if verdict.is_clean() && !options.exit {
+        // New names, because devices with the old ones would repeat their event IDs.
+        let _devices =
+            Fleet::start(Plan { events_per_device: u64::MAX, rate: options.devices, prefix: "live-".into(), ..plan });
         keep(system);
     }
     Ok(verdict)
@@ -136,7 +140,7 @@ fn start(options: &Options) -> Result<System, String> {
     let dir = dir.canonicalize().map_err(|e| e.to_string())?;
     say(if options.pulsar { "starting Apache Pulsar" } else { "starting the embedded broker" });
     let broker =
-        if options.pulsar { Broker::pulsar(&dir, options.keep)? } else { Broker::embedded(&options.tidegate, &dir) };
+        if options.pulsar { Broker::pulsar(&dir, !options.exit)? } else { Broker::embedded(&options.tidegate, &dir) };
     let events_dir = dir.join("events");
     let (pulsar, admin) = (broker.service_url(), broker.admin_url());
     let cloud_toml = format!(
@@ -291,7 +295,7 @@ fn print_table(v: &Verdict, t: &Timings, system: &System) {
 
 fn keep(mut system: System) {
     println!();
-    println!("Everything is left running; press Ctrl-C to stop it.");
+    println!("Everything is left running, and each live-N device posts once per second. Press Ctrl-C to stop.");
     println!("See the devices' charts at {}/#/devices", system.cloud.url());
     println!("Also try:");
     println!(
