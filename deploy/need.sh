@@ -95,8 +95,8 @@ need_tool() {
   else
     echo "building $1, which takes a few minutes once" >&2
     # A debug build compiles several times faster, and is fast enough for these tools.
-    env -u RUSTFLAGS -u CARGO_TARGET_DIR -u CARGO_BUILD_BUILD_DIR CARGO_PROFILE_DEV_DEBUG=0 \
-      cargo install --quiet --locked --debug --root "$tools_dir" --version "$2" "$1"
+    env -u RUSTFLAGS -u RUSTC_WORKSPACE_WRAPPER -u CARGO_TARGET_DIR -u CARGO_BUILD_BUILD_DIR \
+      CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --root "$tools_dir" --version "$2" "$1"
   fi
 }
 

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Source this to install MQTT.js and the Dapr SDK, which the ingest tests use as clients. Sets TIDEGATE_TEST_NODE. Keep the
-# versions in sync with tests/support/node.rs.
+# Source this to install MQTT.js and the Dapr SDK, which the ingest tests use as clients. Sets TIDEGATE_TEST_NODE.
 node="$PWD/.work/node"
 if ! [ -e "$node/node_modules/mqtt/package.json" ] || ! [ -e "$node/node_modules/@dapr/dapr/package.json" ]; then
   need node=nodejs npm=npm

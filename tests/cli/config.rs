@@ -251,14 +251,12 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
     const SERVICE: u32 = 4242;
     let desk = ConfigWorkspace::new();
     fs::create_dir(desk.path("tls")).unwrap();
-    if chown(desk.path("tls"), Some(SERVICE), Some(SERVICE)).is_err() {
-        eprintln!("skipped: this user cannot give a directory away");
-        return;
-    }
+    chown(desk.path("tls"), Some(SERVICE), Some(SERVICE)).unwrap();
     desk.key("./tls/controller.key", "controller");
     let made = fs::metadata(desk.path("tls/controller.key")).unwrap();
     assert_eq!((made.uid(), made.gid(), made.mode() & 0o777), (SERVICE, SERVICE, 0o600));

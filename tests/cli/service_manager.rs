@@ -104,14 +104,13 @@ fn metric(http: &str, name: &str) -> f64 {
 struct Disk(PathBuf);
 
 impl Disk {
-    /// Returns `None` and prints the reason if this user may not mount.
-    fn mount(dir: &Path) -> Option<Self> {
+    fn mount(dir: &Path) -> Self {
         let (image, at) = (dir.join("disk.img"), dir.join("disk"));
         std::fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
         std::fs::create_dir(&at).unwrap();
-        let made = run("mkfs.ext4", &["-q", image.to_str()?]);
-        let mounted = made && run("mount", &["-o", "loop", image.to_str()?, at.to_str()?]);
-        mounted.then_some(Self(at))
+        assert!(run("mkfs.ext4", &["-q", image.to_str().unwrap()]));
+        assert!(run("mount", &["-o", "loop", image.to_str().unwrap(), at.to_str().unwrap()]));
+        Self(at)
     }
 
     /// Makes all writes block in the kernel.
@@ -183,12 +182,10 @@ fn a_gateway_asks_to_be_started_again_while_a_file_of_its_configuration_is_not_t
 }
 
 #[test]
+#[ignore = "needs root and mounts"]
 fn a_disk_that_hangs_is_told_and_no_reason_to_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(disk) = Disk::mount(dir.path()) else {
-        eprintln!("skipped: this user cannot mount a file system in a file");
-        return;
-    };
+    let disk = Disk::mount(dir.path());
     let mut manager = Manager::start(dir.path(), &disk.0.join("data"), 6);
     manager.hears("READY=1");
     assert_eq!(post(&manager.http), 202);

@@ -310,8 +310,9 @@ async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a network interface"]
 async fn one_address_cannot_shut_out_the_others() {
-    let Some(address) = address_in_network() else { return println!("this machine is in no network: not tried") };
+    let address = address_in_network().expect("this machine has no default route");
     let running = running_with(|config| config.http.listen = ([0, 0, 0, 0], 0).into());
     let port = running.address.port();
     let silent: Vec<_> = (0..560).map(|_| TcpStream::connect((address, port)).unwrap()).collect();

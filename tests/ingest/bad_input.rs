@@ -165,14 +165,12 @@ fn slow_heads_and_slow_bodies_are_closed_in_bounded_time() {
 }
 
 #[test]
+#[ignore = "needs many open files"]
 fn ten_thousand_connections_do_not_lock_out_a_device() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let address = edge.url().trim_start_matches("http://").to_owned();
-    if tidegate_common::sys::limits::raise_open_files(10_500).unwrap() < 10_500 {
-        println!("skipped: this user may not open 10,500 files; `ulimit -Hn` says how many");
-        return;
-    }
+    assert!(tidegate_common::sys::limits::raise_open_files(10_500).unwrap() >= 10_500, "see `ulimit -Hn`");
     let idle: Vec<TcpStream> =
         (0..10_000).map(|i| TcpStream::connect(&address).unwrap_or_else(|e| panic!("{i}: {e}"))).collect();
     let answer = post(&edge, "application/json", &[], b"{\"still\":\"here\"}");

@@ -19,11 +19,7 @@ struct Machine {
 }
 
 impl Machine {
-    fn new() -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can act as another user");
-            return None;
-        }
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("private")).unwrap();
@@ -35,7 +31,7 @@ impl Machine {
         assert_eq!(edge.terminate(SOON), Some(0));
         let owner = format!("{SERVICE}:{SERVICE}");
         assert!(Command::new("chown").args(["-R", &owner]).arg(at("data")).status().unwrap().success());
-        Some(Self { edge, dir })
+        Self { edge, dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -62,8 +58,9 @@ impl Machine {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_writes_only_where_the_service_may_write() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     let (code, out) = machine.run(&["doctor"]);
     assert!(code == 0 && out.contains("syncing 4 KiB takes"), "{out}");
     // The doctor removes such a directory, which looks like its own, before it measures.
@@ -76,8 +73,9 @@ fn doctor_writes_only_where_the_service_may_write() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn outbox_commands_create_no_file_through_a_link_and_none_of_roots() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     machine.link("data/lock", "private/made");
     for command in ["verify", "peek", "export", "status"] {
         let (_, out) = machine.run(&["outbox", command]);
@@ -89,16 +87,18 @@ fn outbox_commands_create_no_file_through_a_link_and_none_of_roots() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_model_rollback_creates_no_file_through_a_link() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     machine.link("data/models", "private");
     let (code, out) = machine.run(&["model", "rollback", "anomaly"]);
     assert!(code != 0 && machine.private_files() == 0, "{out}");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_secret_of_roots_is_not_sent_as_the_local_token() {
-    let Some(mut machine) = Machine::new() else { return };
+    let mut machine = Machine::new();
     fs::rename(machine.path("data/local.token"), machine.path("private/secret")).unwrap();
     machine.link("data/local.token", "private/secret");
     // This gateway runs as root, so it accepts the secret if it gets it.
@@ -109,8 +109,9 @@ fn a_secret_of_roots_is_not_sent_as_the_local_token() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_support_bundle_holds_nothing_from_behind_a_link() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     fs::write(machine.path("private/notes"), "only for root\n").unwrap();
     fs::create_dir(machine.path("private/plans")).unwrap();
     machine.link("data/edge.log", "private/notes");
@@ -123,8 +124,9 @@ fn a_support_bundle_holds_nothing_from_behind_a_link() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn keys_and_devices_use_no_file_of_roots_through_a_link() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     let (data, private) = (machine.path("data"), machine.path("private"));
     let attempt = |words: &[&str]| run(Path::new(BINARY), words).0;
     machine.link("data/tls", "private");

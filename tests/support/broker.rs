@@ -15,8 +15,8 @@ use super::ports::free_ports;
 use super::proxy::Proxy;
 
 pub struct Broker {
-    /// Comes first, so that the process ends before its directory is deleted.
-    server: Box<dyn Server>,
+    /// Comes first, so that the process ends before its directory is deleted. `None` if another process runs it.
+    server: Option<Box<dyn Server>>,
     name: String,
     ports: Ports,
     has_tls: bool,
@@ -97,8 +97,12 @@ impl Broker {
         Self::launch(selected(), options)
     }
 
-    /// Returns the broker shared by concurrently running tests. Use your own topics or tenants.
+    /// Returns a broker that other tests may use too: the Pulsar that deploy/test.sh has started, or one for the tests
+    /// of this process. Use your own topics or tenants.
     pub fn shared() -> Arc<Self> {
+        if let Ok(port) = std::env::var("TIDEGATE_TEST_SHARED_PULSAR") {
+            return Arc::new(Self::attach(port.parse().unwrap()));
+        }
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.upgrade().unwrap_or_else(|| {
             let broker = Arc::new(Self::start_with(Options { name: Some("shared"), ..Options::default() }));
@@ -108,7 +112,7 @@ impl Broker {
     }
 
     /// Starts a real Pulsar, which takes 3 to 15 s. Only for tests of what the embedded broker is not meant to do;
-    /// docs/reference/pulsar.md lists them.
+    /// their `#[ignore]` says "needs Pulsar".
     pub fn pulsar() -> Self {
         Self::pulsar_with(Options::default())
     }
@@ -124,6 +128,17 @@ impl Broker {
 
     pub fn embedded_with(options: Options) -> Self {
         Self::launch(Kind::Embedded, options)
+    }
+
+    /// Uses a running Pulsar, whose admin API is on the port after `service`.
+    fn attach(service: u16) -> Self {
+        let ports = Ports { service, admin: service + 1, tls_service: 0, tls_admin: 0, advertised: None };
+        let dir = tempfile::tempdir().unwrap();
+        Self { server: None, name: "shared".to_owned(), ports, has_tls: false, dir, admin_token: None, proxy: None }
+    }
+
+    fn server(&self) -> &dyn Server {
+        self.server.as_deref().expect("a test must not stop the shared Pulsar")
     }
 
     fn launch(kind: Kind, options: Options) -> Self {
@@ -142,6 +157,7 @@ impl Broker {
             Kind::Embedded => Box::new(Embedded::start(&name, dir.path(), ports, &options)),
             Kind::Pulsar => Box::new(Pulsar::start(&name, dir.path(), ports, &options)),
         };
+        let server = Some(server);
         Self { server, name, ports, has_tls: options.tls.is_some(), dir, admin_token: options.admin_token, proxy }
     }
 
@@ -188,21 +204,21 @@ impl Broker {
 
     /// Returns the broker's process ID, which changes on restart.
     pub fn pid(&self) -> u32 {
-        self.server.pid()
+        self.server().pid()
     }
 
     /// Kill -9; the data stays.
     pub fn kill9(&self) {
-        self.server.kill9();
+        self.server().kill9();
     }
 
     /// Restarts the broker after [`Broker::kill9`] or [`Broker::stop`], and waits until it is ready.
     pub fn restart(&self) {
-        self.server.restart();
+        self.server().restart();
     }
 
     pub fn stop(&self) {
-        self.server.stop();
+        self.server().stop();
     }
 
     /// Creates `tenant/namespace` (and the tenant) with deduplication on and retention.

@@ -44,6 +44,7 @@ pub mod topic;
 pub mod tried;
 pub mod witness;
 
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
@@ -79,4 +80,11 @@ pub fn setting(name: &str, default: u64) -> u64 {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
         Err(_) => default,
     }
+}
+
+/// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.
+fn installed(name: &str, default: &str) -> PathBuf {
+    let path = std::env::var_os(name).map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join(default), Into::into);
+    assert!(path.exists(), "{} is missing; run deploy/test.sh --install", path.display());
+    path
 }

@@ -1,31 +1,38 @@
-//! Allocates free ports for test servers, each once per process.
+//! Allocates free ports for test servers, so that tests in different processes never get the same one.
 //!
 //! The ports lie outside Linux's ephemeral range (32768 to 60999 by default), so no outgoing connection takes one
 //! before its server binds.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, TcpListener, UdpSocket};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
 
 const FIRST: u16 = 10_000;
-const COUNT: u16 = 22_000;
+const BLOCKS: u16 = 440;
+const BLOCK_PORTS: u16 = 50;
 
-/// Next port offset. Starts at random, so that concurrent test processes rarely collide. deploy/tests.py keeps its
-/// processes apart with `TIDEGATE_TEST_PORT_OFFSET`.
-static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| {
-    let given = std::env::var("TIDEGATE_TEST_PORT_OFFSET").ok().map(|offset| offset.parse().unwrap());
-    let begin = given.unwrap_or_else(|| RandomState::new().hash_one(std::process::id())) % u64::from(COUNT);
-    AtomicU32::new(u32::try_from(begin).unwrap())
-});
+/// The unused ports of this process's newest block.
+static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
 
 /// Returns a port that was free a moment ago.
 pub fn free_port() -> u16 {
-    for _ in 0..COUNT {
-        let turn = NEXT.fetch_add(1, Ordering::Relaxed) % u32::from(COUNT);
-        let port = FIRST + u16::try_from(turn).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
+    let mut unused = UNUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
+        match unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
+            Some(port) => return port,
+            None => *unused = reserve_block(),
+        }
+    }
+}
+
+/// Reserves a block of ports by listening on its first port until the process ends.
+fn reserve_block() -> Range<u16> {
+    let start = u16::try_from(RandomState::new().hash_one(()) % u64::from(BLOCKS)).unwrap();
+    for first in (0..BLOCKS).map(|n| FIRST + (start + n) % BLOCKS * BLOCK_PORTS) {
+        if let Ok(listener) = TcpListener::bind(("127.0.0.1", first)) {
+            std::mem::forget(listener);
+            return first + 1..first + BLOCK_PORTS;
         }
     }
     panic!("no free port from {FIRST} on")

@@ -11,11 +11,11 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts a tmpfs. Prints the reason and returns `None` if this user may not mount.
-    pub fn tmpfs(bytes: u64) -> Option<Self> {
+    /// Mounts a tmpfs. Panics if this user may not mount.
+    pub fn tmpfs(bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mounted = mount(&["-t", "tmpfs", "-o", &format!("size={bytes}"), "tidegate-test"], dir.path())?;
-        Some(Self { mounted, _dir: dir })
+        let mounted = mount(&["-t", "tmpfs", "-o", &format!("size={bytes}"), "tidegate-test"], dir.path());
+        Self { mounted, _dir: dir }
     }
 
     pub fn path(&self) -> &Path {
@@ -23,23 +23,15 @@ impl Mount {
     }
 }
 
-/// Mounts the ext4 `image` at `place`. Returns `None` if this user may not mount.
-pub fn mounted(options: &str, image: &Path, place: &Path) -> Option<Mounted> {
-    mount(&["-t", "ext4", "-o", options, image.to_str()?], place)
+/// Mounts the ext4 `image` at `place`. Panics if this user may not mount.
+pub fn mounted(options: &str, image: &Path, place: &Path) -> Mounted {
+    mount(&["-t", "ext4", "-o", options, image.to_str().unwrap()], place)
 }
 
-fn mount(args: &[&str], place: &Path) -> Option<Mounted> {
-    match Command::new("mount").args(args).arg(place).output() {
-        Ok(out) if out.status.success() => Some(Mounted(place.to_owned())),
-        Ok(out) => {
-            eprintln!("skipped: cannot mount {args:?}: {}", String::from_utf8_lossy(&out.stderr).trim());
-            None
-        }
-        Err(e) => {
-            eprintln!("skipped: cannot run mount: {e}");
-            None
-        }
-    }
+fn mount(args: &[&str], place: &Path) -> Mounted {
+    let out = Command::new("mount").args(args).arg(place).output().unwrap();
+    assert!(out.status.success(), "cannot mount {args:?} at {place:?}: {}", String::from_utf8_lossy(&out.stderr));
+    Mounted(place.to_owned())
 }
 
 /// Unmounts when dropped.

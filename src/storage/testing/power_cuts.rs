@@ -58,25 +58,25 @@ pub struct Cut {
 }
 
 impl Recording {
-    /// Runs `workload` on a new disk. Prints the reason and returns `None` if that is not possible here.
-    pub fn of<T>(seed: u64, workload: impl FnOnce(Disk<'_>) -> T) -> Option<(Self, T)> {
-        let dir = Mount::tmpfs(8 * DISK_BYTES)?;
+    /// Runs `workload` on a new disk. Needs root, FUSE and QEMU's storage daemon.
+    pub fn of<T>(seed: u64, workload: impl FnOnce(Disk<'_>) -> T) -> (Self, T) {
+        let dir = Mount::tmpfs(8 * DISK_BYTES);
         let (path, disk) = (dir.path(), Disk(dir.path()));
         let blank = File::create(path.join("blank")).unwrap();
         blank.set_len(DISK_BYTES).unwrap();
         run("mke2fs", &["-q", "-t", "ext4", "-b", "4096"], &[&path.join("blank")]);
         run("cp", &["--sparse=always"], &[&path.join("blank"), &path.join("data")]);
         fs::create_dir(disk.root()).unwrap();
-        let daemon = Daemon::start(path)?;
+        let daemon = Daemon::start(path);
         // Half of the runs disable ext4's safeguards for programs that omit syncs.
         let options = if (seed / 2).is_multiple_of(2) { "loop" } else { "loop,data=writeback,noauto_da_alloc" };
-        let file_system = mounted(options, &path.join("disk"), &disk.root())?;
+        let file_system = mounted(options, &path.join("disk"), &disk.root());
         let result = workload(disk);
         drop(file_system);
         drop(daemon);
         let log = entries(&mut File::open(path.join("log")).unwrap());
         assert!(log.iter().filter(|entry| entry.is_flush).count() > 100, "the disk was not asked to flush");
-        Some((Self { seed, dir, log }, result))
+        (Self { seed, dir, log }, result)
     }
 
     /// Simulates `cuts` power failures at different moments. Call it only once.
@@ -113,7 +113,8 @@ impl Recording {
             }
             let name = format!("seed {}, power cut after request {request} of {}", self.seed, self.log.len());
             let root = Disk(path).root();
-            let _mounted = mounted("loop", &path.join("cut"), &root).unwrap_or_else(|| panic!("{name}: cannot mount"));
+            println!("{name}");
+            let _mounted = mounted("loop", &path.join("cut"), &root);
             Cut { root, moment: before.last().map_or(0, |entry| entry.end), name, _mounted }
         })
     }
@@ -128,7 +129,7 @@ fn run(program: &str, options: &[&str], paths: &[&Path]) {
 struct Daemon(Child);
 
 impl Daemon {
-    fn start(dir: &Path) -> Option<Self> {
+    fn start(dir: &Path) -> Self {
         File::create(dir.join("log")).and(File::create(dir.join("disk"))).unwrap();
         let node = |more: &str| ["--blockdev".to_owned(), more.to_owned()];
         let child = Command::new("qemu-storage-daemon")
@@ -139,22 +140,13 @@ impl Daemon {
             .current_dir(dir)
             .stderr(Stdio::inherit())
             .spawn();
-        let daemon = match child {
-            Ok(child) => Self(child),
-            Err(e) => {
-                eprintln!("skipped: cannot run qemu-storage-daemon (Debian: qemu-system-common): {e}");
-                return None;
-            }
-        };
+        let daemon = Self(child.expect("cannot run qemu-storage-daemon (Debian: qemu-system-common)"));
         let start = Instant::now();
         while fs::metadata(dir.join("disk")).unwrap().len() != DISK_BYTES {
-            if start.elapsed() > Duration::from_secs(20) {
-                eprintln!("skipped: qemu-storage-daemon shows no disk; it needs FUSE");
-                return None;
-            }
+            assert!(start.elapsed() < Duration::from_secs(20), "qemu-storage-daemon shows no disk; it needs FUSE");
             std::thread::sleep(Duration::from_millis(20));
         }
-        Some(daemon)
+        daemon
     }
 }
 

@@ -12,7 +12,6 @@ use std::path::Path;
 use actor::Actor;
 use site::{Setup, Site};
 
-use super::has_network;
 use crate::support::broker::Broker;
 
 /// Returns the text below a second-level heading of the security reference.
@@ -83,17 +82,12 @@ async fn check(site: &Site) {
 
 /// Checks the second answer of each cell. `tests/security/pulsar_roles.rs` calls this, because it has a broker with authorization.
 pub async fn check_production(broker: &Broker, ca: &Path) {
-    if !has_network() {
-        return;
-    }
     check(&Site::production(broker, ca).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a network interface and Python"]
 async fn each_cell_of_the_security_table_holds_by_default() {
-    if !has_network() {
-        return;
-    }
     let broker = Broker::shared();
     check(&Site::by_default(&broker).await).await;
 }

@@ -231,9 +231,10 @@ fn judge(server: &Server, history: &History, promise: &Promise, ledger_max: u64)
 }
 
 #[test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
 fn a_power_cut_costs_the_broker_nothing_that_it_has_confirmed() {
     for (seed, cuts) in power_cuts::plan(40) {
-        let Some((recording, histories)) = Recording::of(seed, |disk| record(disk, seed)) else { return };
+        let (recording, histories) = Recording::of(seed, |disk| record(disk, seed));
         println!("seed {seed}: {cuts} cuts, {} receipts", histories.iter().map(|h| h.ids.len()).sum::<usize>());
         for cut in recording.cuts(cuts) {
             // A failed test shows the output.

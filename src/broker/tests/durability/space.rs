@@ -94,16 +94,18 @@ fn at_disk_max_producers_are_refused_until_consumers_catch_up() {
 }
 
 #[test]
+#[ignore = "needs root and mounts"]
 fn the_broker_refuses_producers_before_its_disk_is_full() {
-    let Some(mount) = Mount::tmpfs(4 * MIB) else { return };
+    let mount = Mount::tmpfs(4 * MIB);
     fill_and_drain(mount.path(), 16 * MIB, "must stay free", || {
         assert!(files::free_bytes(mount.path()).unwrap() > MIB / 2);
     });
 }
 
 #[test]
+#[ignore = "needs root and mounts"]
 fn a_broker_whose_disk_others_filled_delivers_restarts_and_recovers() {
-    let Some(mount) = Mount::tmpfs(8 * MIB) else { return };
+    let mount = Mount::tmpfs(8 * MIB);
     let (dir, hog) = (mount.path(), mount.path().join("hog"));
     let fill_disk = || assert!(fs::write(&hog, vec![1; 8 << 20]).is_err());
     let server = start(dir, 16 * MIB, &Clock::system(), (-1, -1));
@@ -135,8 +137,9 @@ fn a_broker_whose_disk_others_filled_delivers_restarts_and_recovers() {
 }
 
 #[test]
+#[ignore = "needs root and mounts"]
 fn acknowledgments_free_a_disk_that_has_no_byte_left() {
-    let Some(mount) = Mount::tmpfs(4 * MIB) else { return };
+    let mount = Mount::tmpfs(4 * MIB);
     let server = start(mount.path(), 4 * MIB, &Clock::system(), (60, -1));
     publish(&server, 0..600);
     server.stop();

@@ -47,8 +47,9 @@ fn vast() -> Settings {
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_needs() {
-    let Some(mount) = Mount::tmpfs(1 << 20) else { return };
+    let mount = Mount::tmpfs(1 << 20);
     let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
     for _ in 0..10 {
@@ -62,8 +63,9 @@ async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_n
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_disk_that_others_filled_loses_nothing_and_is_used_again_once_they_leave() {
-    let Some(mount) = Mount::tmpfs(2 << 20) else { return };
+    let mount = Mount::tmpfs(2 << 20);
     let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
     let first = journal.append(&[b"first"]).unwrap();

@@ -98,7 +98,7 @@ async fn child() {
 }
 
 /// Runs the child on a new disk. Prints the reason and returns `None` if that is not possible here.
-fn record(seed: u64, without: &str) -> Option<(Recording, AckHistory)> {
+fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
     Recording::of(seed, |Disk(dir)| {
         let run = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "outbox::tests::cuts::child", "--ignored", "--nocapture", "--test-threads=1"])
@@ -150,9 +150,10 @@ async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
 async fn a_power_cut_at_any_moment_costs_nothing_that_was_acknowledged() {
     for (seed, cuts) in power_cuts::plan(80) {
-        let Some((recording, account)) = record(seed, "nothing") else { return };
+        let (recording, account) = record(seed, "nothing");
         println!("seed {seed}: {} events acknowledged", account.acknowledged.len());
         cut(&recording, &account, cuts).await.unwrap();
     }
@@ -161,9 +162,10 @@ async fn a_power_cut_at_any_moment_costs_nothing_that_was_acknowledged() {
 /// Verifies that the simulation detects bugs by skipping each of these syncs once. Missing directory syncs go
 /// undetected, because ext4 commits a file's name when the file is synced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
 async fn a_sync_that_is_left_out_is_found_by_power_cuts() {
     for without in ["events", "notes"] {
-        let Some((recording, account)) = record(2, without) else { return };
+        let (recording, account) = record(2, without);
         let found = cut(&recording, &account, 60).await;
         println!("without syncs of {without}: {found:?}");
         assert!(found.is_err(), "nobody misses syncs of {without}");

@@ -8,12 +8,12 @@ use super::*;
 use crate::native::faults::REFUSED_INODE;
 use crate::testing::{Mount, mounted};
 
-/// Returns a small tmpfs and an outbox configuration on it, or `None` if this user may not mount.
-fn small_disk(bytes: u64) -> Option<(Mount, EdgeConfig)> {
-    let mount = Mount::tmpfs(bytes)?;
+/// Returns a small tmpfs and an outbox configuration on it.
+fn small_disk(bytes: u64) -> (Mount, EdgeConfig) {
+    let mount = Mount::tmpfs(bytes);
     let (_, mut config) = config(&["a"]);
     config.node.data_dir = mount.path().join("data");
-    Some((mount, config))
+    (mount, config)
 }
 
 fn batch() -> Vec<Event> {
@@ -43,8 +43,9 @@ async fn append_until_taken(writer: &OutboxWriter, within: Duration, events: imp
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_nearly_full_disk_refuses_before_it_is_full_and_drains() {
-    let Some((mount, mut config)) = small_disk(24 << 20) else { return };
+    let (mount, mut config) = small_disk(24 << 20);
     config.outbox.max_bytes = 64 << 20; // a sixteenth, 4 MiB, is kept free
     let outbox = open(&config);
     let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
@@ -57,8 +58,9 @@ async fn a_nearly_full_disk_refuses_before_it_is_full_and_drains() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itself() {
-    let Some((mount, mut config)) = small_disk(32 << 20) else { return };
+    let (mount, mut config) = small_disk(32 << 20);
     config.outbox.max_bytes = 1 << 30;
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
     outbox.0.context.budget.clear_watermark();
@@ -87,13 +89,14 @@ async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itse
 
 /// `TIDEGATE_TEST_FULL_ROUNDS=100` sets the number of rounds.
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost() {
-    let Some(mount) = Mount::tmpfs(64 << 20) else { return };
+    let mount = Mount::tmpfs(64 << 20);
     let (image, place) = (mount.path().join("image"), mount.path().join("fs"));
     fs::File::create(&image).unwrap().set_len(40 << 20).unwrap();
     assert!(Command::new("mke2fs").args(["-q", "-t", "ext4"]).arg(&image).status().unwrap().success());
     fs::create_dir(&place).unwrap();
-    let Some(_file_system) = mounted("loop", &image, &place) else { return };
+    let _file_system = mounted("loop", &image, &place);
     let (_dir, mut config) = config(&["a"]);
     config.node.data_dir = place.join("data");
     config.outbox.durability = Durability::Disk;
@@ -131,8 +134,9 @@ async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost(
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_start_on_a_full_disk_delivers_what_it_holds() {
-    let Some((mount, mut config)) = small_disk(24 << 20) else { return };
+    let (mount, mut config) = small_disk(24 << 20);
     config.outbox.durability = Durability::Disk;
     let outbox = open(&config);
     let last = outbox.writer("a").unwrap().append(batch()).await.unwrap().last;
@@ -151,8 +155,9 @@ async fn a_start_on_a_full_disk_delivers_what_it_holds() {
 
 /// A snapshot keeps the space of what is removed, and so does a hard link.
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn old_events_stay_where_giving_them_up_makes_no_room() {
-    let Some((mount, mut config)) = small_disk(14 << 20) else { return };
+    let (mount, mut config) = small_disk(14 << 20);
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -177,8 +182,9 @@ async fn old_events_stay_where_giving_them_up_makes_no_room() {
 
 /// Another program once writes as much as was evicted. A hard link that keeps one segment's space has the same effect.
 #[tokio::test]
+#[ignore = "needs root and mounts"]
 async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_later() {
-    let Some((mount, mut config)) = small_disk(14 << 20) else { return };
+    let (mount, mut config) = small_disk(14 << 20);
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();

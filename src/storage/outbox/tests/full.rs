@@ -331,10 +331,11 @@ async fn nothing_is_held_open_of_what_was_given_up() {
 /// Samples usage every 10 ms on a dedicated file system that counts every page. `TIDEGATE_TEST_OVERLOAD_S=600` sets the
 /// duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and mounts"]
 async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
     const BUDGET: u64 = 16 << 20;
     const EVENTS: u64 = 30_000;
-    let Some(mount) = Mount::tmpfs(8 * BUDGET) else { return };
+    let mount = Mount::tmpfs(8 * BUDGET);
     let (_dir, mut config) = config(&["refuse", "drop", "thin"]);
     config.node.data_dir = mount.path().join("data");
     config.outbox.max_bytes = BUDGET;

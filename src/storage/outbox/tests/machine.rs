@@ -30,18 +30,10 @@ until [ -b /dev/nvme1n1 ]; do /bin/busybox usleep 10000; done
 exec /child --exact outbox::tests::kill::child --ignored --nocapture --test-threads=1 >/dev/ttyS1
 ";
 
-fn done(command: &mut Command) -> Option<String> {
-    match command.output() {
-        Ok(out) if out.status.success() => Some(String::from_utf8_lossy(&out.stdout).into_owned()),
-        Ok(out) => {
-            eprintln!("skipped: {command:?}: {}", String::from_utf8_lossy(&out.stderr).trim());
-            None
-        }
-        Err(e) => {
-            eprintln!("skipped: cannot run {command:?}: {e}");
-            None
-        }
-    }
+fn done(command: &mut Command) -> String {
+    let out = command.output().unwrap_or_else(|e| panic!("cannot run {command:?}: {e}"));
+    assert!(out.status.success(), "{command:?}: {}", String::from_utf8_lossy(&out.stderr));
+    String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
 /// The disks of the machine and its kernel.
@@ -51,17 +43,17 @@ struct Machine {
 }
 
 impl Machine {
-    /// Builds the machine's disks. Prints the reason and returns `None` if a prerequisite is missing.
-    fn build() -> Option<Self> {
-        let kernel = done(&mut Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kernel.sh")))?;
+    /// Builds the machine's disks.
+    fn build() -> Self {
+        let kernel = done(&mut Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kernel.sh")));
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         for made in ["bin", "data", "dev", "proc"] {
             fs::create_dir_all(root.join(made)).unwrap();
         }
-        done(Command::new("cp").arg("/bin/busybox").arg(root.join("bin")))?;
+        done(Command::new("cp").arg("/bin/busybox").arg(root.join("bin")));
         let program = std::env::current_exe().unwrap();
-        done(Command::new("strip").arg("-o").arg(root.join("child")).arg(&program))?;
+        done(Command::new("strip").arg("-o").arg(root.join("child")).arg(&program));
         // One of Debian's two busybox packages needs shared libraries. The other is static, which makes ldd fail.
         for program in [Path::new("/bin/busybox"), &program] {
             let libraries = Command::new("ldd").arg(program).output().unwrap();
@@ -78,13 +70,13 @@ impl Machine {
             let image = dir.path().join(disk);
             File::create(&image).unwrap().set_len(bytes).unwrap();
             let content = content.map(|root| [Path::new("-d"), root]);
-            done(Command::new("mke2fs").args(["-q", "-t", "ext4"]).args(content.into_iter().flatten()).arg(&image))?;
+            done(Command::new("mke2fs").args(["-q", "-t", "ext4"]).args(content.into_iter().flatten()).arg(&image));
         }
         fs::remove_dir_all(root).unwrap();
-        Some(Self { dir, kernel: kernel.trim().to_owned() })
+        Self { dir, kernel: kernel.trim().to_owned() }
     }
 
-    fn start(&self, round: u64, without: &str) -> Option<Running> {
+    fn start(&self, round: u64, without: &str) -> Running {
         // Clears the previous round's output, since the machine may be switched off before it opens its serial line.
         for said in ["console", "said"] {
             File::create(self.dir.path().join(said)).unwrap();
@@ -102,13 +94,7 @@ impl Machine {
             qemu.args(["-drive", &format!("file={},format=raw,if=none,id={disk}", path(disk))])
                 .args(["-device", &format!("nvme,drive={disk},serial={disk}")]);
         }
-        match qemu.spawn() {
-            Ok(child) => Some(Running(child)),
-            Err(e) => {
-                eprintln!("skipped: cannot run qemu-system-x86_64 (Debian: qemu-system-x86): {e}");
-                None
-            }
-        }
+        Running(qemu.spawn().expect("cannot run qemu-system-x86_64 (Debian: qemu-system-x86)"))
     }
 
     /// Returns the complete lines that the child has printed so far.
@@ -132,16 +118,15 @@ impl Drop for Running {
     }
 }
 
-/// Switches the machine off `cuts` times and returns the first problem found, or `None` after printing a missing
-/// prerequisite.
-async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> {
-    let machine = Machine::build()?;
+/// Switches the machine off `cuts` times and returns the first problem found.
+async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
+    let machine = Machine::build();
     let place = machine.dir.path().join("fs");
     fs::create_dir(&place).unwrap();
     let (mut dice, mut account, mut boot) = (Dice(seed), AckHistory::new(seed), Duration::ZERO);
     for round in 0..cuts {
         let start = Instant::now();
-        let mut running = machine.start(round, without)?;
+        let mut running = machine.start(round, without);
         // Some rounds cut the power during startup, while the previous failure is being recovered.
         if round % 4 == 3 {
             std::thread::sleep(boot / 2 + boot.mul_f64(dice.roll(1000) as f64 / 1500.0));
@@ -158,34 +143,33 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> 
         }
         drop(running);
         if let Err(wrong) = account.hear(round, machine.said().lines()) {
-            return Some(Err(format!("after cut {round}: {wrong}")));
+            return Err(format!("after cut {round}: {wrong}"));
         }
         if round % 3 == 2 || round + 1 == cuts {
-            let _file_system = mounted("loop", &machine.dir.path().join("data"), &place)?;
+            let _file_system = mounted("loop", &machine.dir.path().join("data"), &place);
             if let Err(wrong) = account.judge(&place).await {
-                return Some(Err(format!("after cut {round}: {wrong}")));
+                return Err(format!("after cut {round}: {wrong}"));
             }
         }
     }
     println!("seed {seed}: {cuts} cuts, {} events acknowledged", account.heard());
     assert!(account.heard() > 200, "the machine did next to nothing");
-    Some(Ok(()))
+    Ok(())
 }
 
 #[tokio::test]
+#[ignore = "needs root, mounts and QEMU"]
 async fn a_machine_that_is_switched_off_has_everything_it_acknowledged() {
     let cuts = setting("TIDEGATE_TEST_MACHINE_CUTS").unwrap_or(4);
     let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(|| tidegate_common::sys::random::bits() >> 32);
-    if let Some(result) = cut(cuts, seed, "nothing").await {
-        result.unwrap();
-    }
+    cut(cuts, seed, "nothing").await.unwrap();
 }
 
 /// Verifies that the simulated power failures detect a missing sync.
 #[tokio::test]
+#[ignore = "needs root, mounts and QEMU"]
 async fn a_machine_that_does_not_sync_is_found_out_when_it_is_switched_off() {
-    if let Some(result) = cut(3, 1, "events").await {
-        println!("{result:?}");
-        assert!(result.is_err(), "nobody misses the syncs");
-    }
+    let result = cut(3, 1, "events").await;
+    println!("{result:?}");
+    assert!(result.is_err(), "nobody misses the syncs");
 }

@@ -1,0 +1,51 @@
+# The checks that take too long for a pull request. docs/explanation/reliability.md describes the campaigns.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 330
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: Advisories
+            run: cargo deny --locked check advisories
+          - name: Static programs for aarch64
+            run: deploy/check-static.sh aarch64; deploy/check-static.sh --full aarch64
+          - name: Static programs for armv7
+            run: deploy/check-static.sh armv7; deploy/check-static.sh --full armv7
+          - name: systemd in a virtual machine
+            run: deploy/demo.sh --exit; deploy/check-systemd.sh target/debug/tidegate
+          - name: Anomaly example
+            run: deploy/examples/anomaly/run.sh --quick
+          - name: End-to-end tests on Pulsar
+            run: deploy/test.sh --pulsar --profile campaign --test-threads 3
+          - name: Property tests
+            run: PROPTEST_CASES=30000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
+          - name: Kills
+            run: TIDEGATE_TEST_KILL_ROUNDS=100 deploy/test.sh --all --profile campaign kill_nine:: ::kill::
+          - name: Power cuts and damage
+            run: >-
+              TIDEGATE_TEST_CUTS=2000 TIDEGATE_TEST_MACHINE_CUTS=50 TIDEGATE_TEST_DAMAGE=5000 TIDEGATE_TEST_FAULTS=1
+              deploy/test.sh --all --profile campaign ::cuts:: ::machine:: ::damage:: outbox::tests::faults::
+          - name: Links, backups and hostile configurations
+            run: >-
+              TIDEGATE_TEST_LINK_FAULTS=100 TIDEGATE_TEST_COPY_RUNS=200 TIDEGATE_TEST_HOSTILE=3
+              deploy/test.sh --all --profile campaign link_chaos:: random_steps:: hostile_configs::
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/debian
+        with:
+          run: ${{ matrix.run }}
