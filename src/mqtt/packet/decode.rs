@@ -1,6 +1,6 @@
 //! Decodes a client's bytes into packets, and rejects everything that the MQTT standards forbid. [pure]
 //!
-//! Property identifiers and reason codes come from mqtt-protocol-core, but the parsing does not. Its version 0.7.9
+//! The parser is our own, although the mqtt-protocol-core crate has one. That crate's version 0.7.9
 //! accepts 49 of the 125 forbidden packets in `tests/witness.rs`. It also rejects some packets that 5.0 allows (a
 //! password without a user name), which no wrapper can undo, and it cannot tell reason 0x81 from 0x82 for properties.
 //!
@@ -10,7 +10,6 @@
 //! decoder accepts.
 
 mod connect;
-mod kind;
 mod oversized;
 mod publish;
 mod subscribe;
@@ -18,11 +17,8 @@ mod subscribe;
 use std::borrow::Cow;
 
 use bytes::{Buf, BytesMut};
-use mqtt_protocol_core::mqtt::packet::PropertyId;
-use mqtt_protocol_core::mqtt::result_code::{
-    AuthReasonCode, DisconnectReasonCode, PubackReasonCode, PubcompReasonCode, PubrecReasonCode, PubrelReasonCode,
-};
 
+use super::codes::{AUTH_REASONS, DISCONNECT_REASONS, PUBACK_REASONS, PUBREL_REASONS, PacketKind, PropertyId};
 use super::error::{ErrorReply, PacketError, ProtocolViolation, forbidden, malformed, violation};
 use super::properties::{self, DOES_NOT_BELONG, PropertyBlock};
 use super::reader::{LENGTH_TOO_LONG, OVERLONG, PacketReader};
@@ -30,8 +26,6 @@ use super::{Ack, Disconnect, Packet, ReasonCode, Version};
 
 pub use oversized::Oversized;
 pub use subscribe::FILTERS_MAX;
-
-use kind::PacketKind;
 
 /// A stateful packet decoder for one client connection.
 #[derive(Clone, Debug)]
@@ -186,10 +180,10 @@ impl Decoder {
         }
         let packet = match header.kind {
             PacketKind::Publish => publish::publish(header.flags, body, version).map(|p| Packet::Publish(Box::new(p))),
-            PacketKind::Puback => ack::<PubackReasonCode>(body, version).map(Packet::Puback),
-            PacketKind::Pubrec => ack::<PubrecReasonCode>(body, version).map(Packet::Pubrec),
-            PacketKind::Pubrel => ack::<PubrelReasonCode>(body, version).map(Packet::Pubrel),
-            PacketKind::Pubcomp => ack::<PubcompReasonCode>(body, version).map(Packet::Pubcomp),
+            PacketKind::Puback => ack(body, version, PUBACK_REASONS).map(Packet::Puback),
+            PacketKind::Pubrec => ack(body, version, PUBACK_REASONS).map(Packet::Pubrec),
+            PacketKind::Pubrel => ack(body, version, PUBREL_REASONS).map(Packet::Pubrel),
+            PacketKind::Pubcomp => ack(body, version, PUBREL_REASONS).map(Packet::Pubcomp),
             PacketKind::Subscribe => subscribe::subscribe(body, version).map(|s| Packet::Subscribe(Box::new(s))),
             PacketKind::Unsubscribe => subscribe::unsubscribe(body, version).map(|u| Packet::Unsubscribe(Box::new(u))),
             PacketKind::Pingreq => body.end().map(|()| Packet::Pingreq),
@@ -246,10 +240,10 @@ fn reject_connect(fault: ProtocolViolation, version: Option<Version>) -> PacketE
 const REASON: ProtocolViolation = forbidden("the reason code is not valid for this packet type (MQTT 5.0 §2.4)");
 
 /// Decodes PUBACK, PUBREC, PUBREL or PUBCOMP (MQTT 5.0 §3.4 to §3.7). The reason code and properties are optional.
-fn ack<Code: TryFrom<u8>>(body: &mut PacketReader<'_>, version: Version) -> Result<Ack, ProtocolViolation> {
+fn ack(body: &mut PacketReader<'_>, version: Version, allowed: &[u8]) -> Result<Ack, ProtocolViolation> {
     let mut ack = Ack { packet_id: body.packet_id()?, reason: ReasonCode::SUCCESS, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
-        ack.reason = reason::<Code>(body)?;
+        ack.reason = reason(body, allowed)?;
         if !body.is_empty() {
             ack.reason_string = properties::reason_string(body)?.map(str::to_owned);
         }
@@ -258,16 +252,16 @@ fn ack<Code: TryFrom<u8>>(body: &mut PacketReader<'_>, version: Version) -> Resu
     Ok(ack)
 }
 
-fn reason<Code: TryFrom<u8>>(body: &mut PacketReader<'_>) -> Result<ReasonCode, ProtocolViolation> {
+fn reason(body: &mut PacketReader<'_>, allowed: &[u8]) -> Result<ReasonCode, ProtocolViolation> {
     let code = body.u8()?;
-    if Code::try_from(code).is_ok() { Ok(ReasonCode(code)) } else { Err(REASON) }
+    if allowed.contains(&code) { Ok(ReasonCode(code)) } else { Err(REASON) }
 }
 
 /// Decodes a DISCONNECT packet (MQTT 5.0 §3.14, 3.1.1 §3.14).
 fn disconnect(body: &mut PacketReader<'_>, version: Version) -> Result<Disconnect, ProtocolViolation> {
     let mut disconnect = Disconnect { reason: ReasonCode::SUCCESS, session_expiry_s: None, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
-        disconnect.reason = reason::<DisconnectReasonCode>(body)?;
+        disconnect.reason = reason(body, DISCONNECT_REASONS)?;
         if !is_client_reason(disconnect.reason) {
             return Err(forbidden("a reason code that only a server sends (MQTT 5.0 §3.14.2.1)"));
         }
@@ -295,7 +289,7 @@ fn is_client_reason(reason: ReasonCode) -> bool {
 /// Decodes an AUTH packet (MQTT 5.0 §3.15). A client must name a method, and must not send the success code.
 fn auth(body: &mut PacketReader<'_>) -> Result<ReasonCode, ProtocolViolation> {
     const NO_METHOD: ProtocolViolation = forbidden("AUTH without an authentication method (MQTT 5.0 §3.15.2.2.2)");
-    let reason = if body.is_empty() { ReasonCode::SUCCESS } else { reason::<AuthReasonCode>(body)? };
+    let reason = if body.is_empty() { ReasonCode::SUCCESS } else { reason(body, AUTH_REASONS)? };
     if reason == ReasonCode::SUCCESS {
         return Err(forbidden("AUTH with success, which only a server sends (MQTT 5.0 §3.15.2.1)"));
     }

@@ -3,8 +3,8 @@
 mod body;
 
 use bytes::{BufMut, BytesMut};
-use mqtt_protocol_core::mqtt::packet::FixedHeader;
 
+use super::codes::PacketKind;
 use super::{Packet, Publish, ReasonCode, Version};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -99,26 +99,26 @@ pub fn return_code(reason: ReasonCode) -> u8 {
 }
 
 fn first_byte(packet: &Packet) -> u8 {
-    let header = match packet {
+    let kind = match packet {
         Packet::Publish(publish) | Packet::Oversized(publish, _) => {
-            return FixedHeader::Publish as u8 | publish_flags(publish);
+            return PacketKind::Publish.first_byte() | publish_flags(publish);
         }
-        Packet::Connect(_) => FixedHeader::Connect,
-        Packet::Connack(_) => FixedHeader::Connack,
-        Packet::Puback(_) => FixedHeader::Puback,
-        Packet::Pubrec(_) => FixedHeader::Pubrec,
-        Packet::Pubrel(_) => FixedHeader::Pubrel,
-        Packet::Pubcomp(_) => FixedHeader::Pubcomp,
-        Packet::Subscribe(_) => FixedHeader::Subscribe,
-        Packet::Suback(_) => FixedHeader::Suback,
-        Packet::Unsubscribe(_) => FixedHeader::Unsubscribe,
-        Packet::Unsuback(_) => FixedHeader::Unsuback,
-        Packet::Pingreq => FixedHeader::Pingreq,
-        Packet::Pingresp => FixedHeader::Pingresp,
-        Packet::Disconnect(_) => FixedHeader::Disconnect,
-        Packet::Auth(_) => FixedHeader::Auth,
+        Packet::Connect(_) => PacketKind::Connect,
+        Packet::Connack(_) => PacketKind::Connack,
+        Packet::Puback(_) => PacketKind::Puback,
+        Packet::Pubrec(_) => PacketKind::Pubrec,
+        Packet::Pubrel(_) => PacketKind::Pubrel,
+        Packet::Pubcomp(_) => PacketKind::Pubcomp,
+        Packet::Subscribe(_) => PacketKind::Subscribe,
+        Packet::Suback(_) => PacketKind::Suback,
+        Packet::Unsubscribe(_) => PacketKind::Unsubscribe,
+        Packet::Unsuback(_) => PacketKind::Unsuback,
+        Packet::Pingreq => PacketKind::Pingreq,
+        Packet::Pingresp => PacketKind::Pingresp,
+        Packet::Disconnect(_) => PacketKind::Disconnect,
+        Packet::Auth(_) => PacketKind::Auth,
     };
-    header as u8
+    kind.first_byte()
 }
 
 fn publish_flags(publish: &Publish) -> u8 {

@@ -3,6 +3,7 @@
 //! [`decode`] parses and validates a client's bytes, and [`encode`] writes the server's packets. Field names follow
 //! MQTT 5.0. Fields that 3.1.1 lacks keep their default values.
 
+mod codes;
 pub mod decode;
 pub mod encode;
 mod error;

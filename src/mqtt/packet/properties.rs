@@ -1,7 +1,6 @@
 //! Reads the property block of an MQTT 5.0 packet (§2.2.2), rejecting duplicate and misplaced properties. [pure]
 
-use mqtt_protocol_core::mqtt::packet::PropertyId;
-
+use super::codes::PropertyId;
 use super::error::{ProtocolViolation, forbidden, malformed, violation};
 use super::reader::PacketReader;
 use super::{Properties, ReasonCode};
@@ -44,9 +43,9 @@ impl<'a> PropertyBlock<'a> {
         if self.reader.is_empty() {
             return Ok(None);
         }
-        let id = PropertyId::try_from(self.reader.u8()?)
-            .map_err(|_| malformed("unknown property identifier (MQTT 5.0 §2.2.2.2)"))?;
-        let bit = 1 << id.as_u8();
+        let id =
+            PropertyId::of(self.reader.u8()?).ok_or(malformed("unknown property identifier (MQTT 5.0 §2.2.2.2)"))?;
+        let bit = 1 << id as u8;
         if id == PropertyId::UserProperty {
             self.user += 1;
             if self.user > USER_PROPERTIES_MAX {

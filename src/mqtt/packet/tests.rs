@@ -2,6 +2,7 @@
 
 mod allowed;
 mod any;
+mod codes;
 mod examples;
 mod forbidden;
 mod oversized;

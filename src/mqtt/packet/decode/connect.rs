@@ -3,8 +3,8 @@
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use mqtt_protocol_core::mqtt::packet::PropertyId;
 
+use super::super::codes::PropertyId;
 use super::super::error::{ProtocolViolation, forbidden, malformed, violation};
 use super::super::properties::{DOES_NOT_BELONG, PropertyBlock};
 use super::super::reader::PacketReader;

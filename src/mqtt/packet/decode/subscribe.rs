@@ -1,7 +1,6 @@
 //! Decodes SUBSCRIBE and UNSUBSCRIBE packets (§3.8 and §3.10 in both MQTT 5.0 and 3.1.1). [pure]
 
-use mqtt_protocol_core::mqtt::packet::PropertyId;
-
+use super::super::codes::PropertyId;
 use super::super::error::{ProtocolViolation, forbidden, malformed, violation};
 use super::super::properties::{DOES_NOT_BELONG, PropertyBlock};
 use super::super::reader::PacketReader;

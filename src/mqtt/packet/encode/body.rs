@@ -1,8 +1,7 @@
 //! Encodes the variable header and payload of each packet type. Runs twice per packet: once to measure, once to
 //! write. [pure]
 
-use mqtt_protocol_core::mqtt::packet::PropertyId;
-
+use super::super::codes::PropertyId;
 use super::super::{
     Ack, Connack, Connect, Disconnect, FilterOptions, Packet, Properties, Publish, ReasonCode, SubscriptionAck,
     Version, Will,
@@ -23,7 +22,7 @@ pub(super) fn body<S: Sink>(packet: &Packet, version: Version, to: &mut S) {
             if v5 {
                 block(to, &|to| {
                     if let Some(number) = subscribe.subscription_id {
-                        to.u8(PropertyId::SubscriptionIdentifier.as_u8());
+                        to.u8(PropertyId::SubscriptionIdentifier as u8);
                         to.variable(number as usize);
                     }
                 });
@@ -98,7 +97,7 @@ fn publish<S: Sink>(publish: &Publish, v5: bool, to: &mut S) {
 
 fn message_properties(properties: &Properties, to: &mut dyn Sink) {
     if let Some(utf8) = properties.payload_is_utf8 {
-        to.bytes(&[PropertyId::PayloadFormatIndicator.as_u8(), u8::from(utf8)]);
+        to.bytes(&[PropertyId::PayloadFormatIndicator as u8, u8::from(utf8)]);
     }
     optional_u32(to, PropertyId::MessageExpiryInterval, properties.message_expiry_s);
     optional_u16(to, PropertyId::TopicAlias, properties.topic_alias.map(Into::into));
@@ -106,7 +105,7 @@ fn message_properties(properties: &Properties, to: &mut dyn Sink) {
     optional_field(to, PropertyId::CorrelationData, properties.correlation_data.as_deref());
     user_properties(to, &properties.user);
     for number in &properties.subscription_ids {
-        to.u8(PropertyId::SubscriptionIdentifier.as_u8());
+        to.u8(PropertyId::SubscriptionIdentifier as u8);
         to.variable(*number as usize);
     }
     optional_field(to, PropertyId::ContentType, properties.content_type.as_deref());
@@ -195,10 +194,10 @@ fn connect_properties(connect: &Connect, to: &mut dyn Sink) {
     let aliases = connect.topic_alias_maximum;
     optional_u16(to, PropertyId::TopicAliasMaximum, (aliases > 0).then_some(aliases));
     if connect.request_response_information {
-        to.bytes(&[PropertyId::RequestResponseInformation.as_u8(), 1]);
+        to.bytes(&[PropertyId::RequestResponseInformation as u8, 1]);
     }
     if !connect.request_problem_information {
-        to.bytes(&[PropertyId::RequestProblemInformation.as_u8(), 0]);
+        to.bytes(&[PropertyId::RequestProblemInformation as u8, 0]);
     }
     optional_field(to, PropertyId::AuthenticationMethod, connect.authentication_method.as_deref());
     user_properties(to, &connect.user_properties);
@@ -214,7 +213,7 @@ fn options(filter: &FilterOptions) -> u8 {
 
 fn user_properties(to: &mut dyn Sink, properties: &[(String, String)]) {
     for (name, value) in properties {
-        to.u8(PropertyId::UserProperty.as_u8());
+        to.u8(PropertyId::UserProperty as u8);
         to.field(name.as_bytes());
         to.field(value.as_bytes());
     }
@@ -222,21 +221,21 @@ fn user_properties(to: &mut dyn Sink, properties: &[(String, String)]) {
 
 fn optional_u16(to: &mut dyn Sink, id: PropertyId, value: Option<u16>) {
     if let Some(value) = value {
-        to.u8(id.as_u8());
+        to.u8(id as u8);
         to.u16(value);
     }
 }
 
 fn optional_u32(to: &mut dyn Sink, id: PropertyId, value: Option<u32>) {
     if let Some(value) = value {
-        to.u8(id.as_u8());
+        to.u8(id as u8);
         to.u32(value);
     }
 }
 
 fn optional_field<B: AsRef<[u8]> + ?Sized>(to: &mut dyn Sink, id: PropertyId, value: Option<&B>) {
     if let Some(value) = value {
-        to.u8(id.as_u8());
+        to.u8(id as u8);
         to.field(value.as_ref());
     }
 }
