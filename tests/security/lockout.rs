@@ -29,7 +29,7 @@ fn site() -> (Site, rcgen::KeyPair, tempfile::TempDir) {
 }
 
 fn jwt(key: &rcgen::KeyPair) -> String {
-    let key = EncodingKey::from_ec_pem(key.serialize_pem().as_bytes()).unwrap();
+    let key = EncodingKey::from_ec_der(&key.serialize_der());
     encode(&Header::new(Algorithm::ES256), &json!({ "sub": "signed", "exp": 4_000_000_000_u64 }), &key).unwrap()
 }
 

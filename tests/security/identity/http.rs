@@ -34,7 +34,7 @@ pub fn site() -> (Site, rcgen::KeyPair) {
 }
 
 pub fn jwt(key: &rcgen::KeyPair, device: &str, expires_s: i64) -> String {
-    let key = EncodingKey::from_ec_pem(key.serialize_pem().as_bytes()).unwrap();
+    let key = EncodingKey::from_ec_der(&key.serialize_der());
     encode(&Header::new(Algorithm::ES256), &json!({ "sub": device, "exp": expires_s }), &key).unwrap()
 }
 

@@ -279,7 +279,7 @@ mod tests {
         std::fs::write(&file, &public).unwrap();
         let (jwt_issuer, jwt_audience) = (Some("https://id".to_owned()), Some("tidegate".to_owned()));
         let keys = Keys::load(&file, &Identity { jwt_issuer, jwt_audience, ..Identity::default() }).unwrap();
-        let private = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+        let private = EncodingKey::from_ec_der(&pair.serialize_der());
         let claims = json!({ "sub": "press-7", "exp": NOW_S, "iss": "https://id", "aud": "tidegate" });
         let judge = |claim: &str, value: Value| {
             let mut claims = claims.clone();

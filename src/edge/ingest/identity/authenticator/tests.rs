@@ -208,7 +208,7 @@ async fn a_signed_token_gives_its_bearer_the_rights_that_it_names_and_no_others(
     let (mode, jwt_key_file) = (Some(IdentityMode::Required), Some(file));
     let gate = Authenticator::open();
     gate.set(&edge::Identity { mode, jwt_key_file, ..edge::Identity::default() }).unwrap();
-    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+    let key = EncodingKey::from_ec_der(&pair.serialize_der());
     let comes = async |rights: serde_json::Value| {
         let claims = json!({ "sub": "a", "exp": 4_000_000_000_u64, "tidegate": rights });
         let token = encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap();
@@ -233,7 +233,7 @@ async fn an_expired_jwt_stays_expired_when_the_clock_falls_back_to_1970() {
     Arc::get_mut(&mut gate.0).unwrap().clock = clock;
     let (mode, jwt_key_file) = (Some(IdentityMode::Required), Some(file));
     gate.set(&edge::Identity { mode, jwt_key_file, ..edge::Identity::default() }).unwrap();
-    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+    let key = EncodingKey::from_ec_der(&pair.serialize_der());
     let is_accepted = async |expires_s: u64| {
         let token = encode(&Header::new(Algorithm::ES256), &json!({ "sub": "a", "exp": expires_s }), &key).unwrap();
         let presented = PresentedCredentials { user: None, secret: None, bearer: Some(&token), ..shown("", "") };
