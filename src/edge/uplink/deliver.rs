@@ -32,6 +32,7 @@ use queue::Queue;
 use tidegate_common::event::record;
 use tidegate_common::observe::spans::{self, Span};
 use tidegate_pulsar::names::{RunStart, Stream};
+use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
@@ -435,7 +436,7 @@ impl<'a> DeliverySession<'a> {
             BrokerMessage::Rejected { id, code, message } => {
                 let seq = self.ids.seq(id);
                 let what = format!("event {seq} on {}", self.topic);
-                let error = connection::refused(&self.connection.broker, what, code, message.clone());
+                let error = refused(&self.connection.broker, what, code, message.clone());
                 return self.handle_send_error(seq, (code, &message), error);
             }
             BrokerMessage::Closed => {

@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::assignment::{Assignment, Sha256Digest};
+use super::assignment::Assignment;
+use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind};
 use super::keys::KeyId;
 use super::message::InboxMessage;

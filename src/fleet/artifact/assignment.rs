@@ -1,16 +1,13 @@
 //! Assignments: signed statements of which document and which models a node runs. [pure]
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
+use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
 use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
-use tidegate_common::sys::digest::sha256;
-use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size in bytes of the JSON that tells a gateway which configuration and models to run.
@@ -29,56 +26,6 @@ pub const TEXT_BYTES_MAX: usize = 512;
 ///
 /// At one assignment per second it lasts 285 million years.
 pub const NUMBER_MAX: u64 = (1 << 53) - 1;
-
-/// The SHA-256 digest of a payload, serialized as hexadecimal text.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Sha256Digest([u8; 32]);
-
-impl Sha256Digest {
-    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
-    }
-
-    pub const fn bytes(self) -> [u8; 32] {
-        self.0
-    }
-
-    pub fn of(bytes: &[u8]) -> Self {
-        Self(sha256(bytes))
-    }
-
-    /// Parses a digest from 64 hexadecimal digits.
-    pub fn parse(text: &str) -> Option<Self> {
-        parse_hex(text).map(Self)
-    }
-}
-
-impl fmt::Display for Sha256Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.0))
-    }
-}
-
-impl fmt::Debug for Sha256Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl TryFrom<String> for Sha256Digest {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("a SHA-256 digest must have 64 hexadecimal digits")
-    }
-}
-
-impl From<Sha256Digest> for String {
-    fn from(digest: Sha256Digest) -> Self {
-        digest.to_string()
-    }
-}
 
 /// A reference to a configuration document, by digest and version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,6 +15,7 @@
 pub mod acceptance;
 pub mod assignment;
 pub mod command;
+mod digest;
 pub mod envelope;
 pub mod json;
 pub mod keyring;
@@ -22,18 +23,21 @@ pub mod keys;
 pub mod message;
 pub mod model;
 pub mod rejection;
+mod role;
 pub mod trust;
 
 pub use acceptance::{DesiredState, Document, InboxVerdict, LastAccepted, VerifyContext, verify_inbox_message};
-pub use assignment::{Assignment, DocumentRef, Sha256Digest};
+pub use assignment::{Assignment, DocumentRef};
 pub use command::Command;
+pub use digest::Sha256Digest;
 pub use envelope::{Envelope, EnvelopeError, PayloadKind, VerifiedPayload};
 pub use keyring::Keyring;
 pub use keys::{KeyError, KeyId, PublicKey, SecretKey};
 pub use message::{InboxMessage, MESSAGE_BYTES_MAX};
 pub use model::{Mode, ModelAssignment};
 pub use rejection::Rejection;
-pub use trust::{Role, TrustStore};
+pub use role::Role;
+pub use trust::TrustStore;
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::assignment::Sha256Digest;
+use super::digest::Sha256Digest;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum number of models per node. Each uses disk space and adds an entry to every report.

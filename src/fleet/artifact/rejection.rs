@@ -1,9 +1,9 @@
 //! Errors for signed messages that a gateway rejects, each with its cause and remedy. [pure]
 
-use super::assignment::Sha256Digest;
+use super::digest::Sha256Digest;
 use super::envelope::PayloadKind;
 use super::keys::KeyId;
-use super::trust::Role;
+use super::role::Role;
 use crate::assignment_number::AssignmentNumber;
 use tidegate_common::event::time::Timestamp;
 

@@ -7,52 +7,11 @@ use super::envelope::{Envelope, PayloadKind, Signature, VerifiedPayload};
 use super::keyring::Keyring;
 use super::keys::{KeyError, KeyId, PublicKey};
 use super::rejection::Rejection;
+use super::role::Role;
 use tidegate_config::edge::Downlink;
 
 /// Maximum number of characters of untrusted input quoted in a rejection.
 pub(crate) const ECHO_MAX: usize = 64;
-
-/// The role of a key, which determines what it may sign.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// A root key signs keyrings, which add and revoke other keys.
-    Root,
-    /// An artifact key signs configuration documents and model manifests.
-    Artifact,
-    /// A controller key signs device commands and the assignments that tell each gateway what to run.
-    Controller,
-}
-
-impl Role {
-    pub const ALL: [Self; 3] = [Self::Root, Self::Artifact, Self::Controller];
-
-    /// Returns the role whose keys may sign payloads of `kind`.
-    pub fn of(kind: PayloadKind) -> Self {
-        match kind {
-            PayloadKind::Config => Self::Artifact,
-            PayloadKind::Assignment | PayloadKind::Command => Self::Controller,
-            PayloadKind::Keyring => Self::Root,
-        }
-    }
-
-    /// Returns the name of the configuration setting that lists the keys of this role.
-    pub fn key(self) -> &'static str {
-        match self {
-            Self::Root => "downlink.root_keys",
-            Self::Artifact => "downlink.artifact_keys",
-            Self::Controller => "downlink.controller_keys",
-        }
-    }
-
-    /// Returns the role as a phrase for error messages, such as "a root key".
-    pub(super) fn article(self) -> &'static str {
-        match self {
-            Self::Root => "a root key",
-            Self::Artifact => "an artifact key",
-            Self::Controller => "a controller key",
-        }
-    }
-}
 
 /// The trusted keys of a gateway by role, and the IDs of revoked keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

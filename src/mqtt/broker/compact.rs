@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::Broker;
 use super::outgoing::{self, OutgoingDelivery};
 use super::record::{BrokerRecord, MessageId, QueuedDelivery, SessionId};
-use super::session::{ClientSession, Slot};
+use super::session::ClientSession;
+use super::table::Slot;
 use crate::packet::QoS;
 
 /// Approximate size of a record in bytes, excluding strings and payloads.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::outgoing::Queue;
 use super::record::{AppMessage, BrokerRecord, Millis};
-use super::session::{ClientSession, Connection, Slot, Will};
+use super::session::{ClientSession, Connection, Will};
 use super::session_memory::LimitKind;
+use super::table::Slot;
 use super::{
     ALIASES_OUT_MAX, Broker, BrokerEffects, CLIENT_ID_BYTES_MAX, ClientIdentity, ConnectionId, DeniedOperation, Timer,
     WILL_BYTES_MAX, WINDOW_MAX, reschedule, wake,

@@ -2,7 +2,8 @@
 
 use super::queue_budget::SessionUsage;
 use super::record::{AppMessage, BrokerRecord, Millis};
-use super::session::{ClientSession, NEVER, Slot};
+use super::session::{ClientSession, NEVER};
+use super::table::Slot;
 use super::{
     Broker, BrokerEffects, ClosingConnection, ConnectionId, NOTICE_INTERVAL_MS, Notice, Source, Timer, reschedule,
 };

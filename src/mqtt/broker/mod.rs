@@ -43,9 +43,10 @@ use recent_ends::RecentlyEndedSessions;
 use record::{AppMessage, BrokerRecord, MessageId, Millis, SessionId};
 use retained::{RetainedMessage, RetainedUsage};
 use route::Target;
-use session::{ClientSession, Slot, SubscriptionOptions};
+use session::{ClientSession, SubscriptionOptions};
 pub use session_memory::{LimitKind, MemoryLimit};
 use session_owners::SessionOwners;
+use table::Slot;
 use table::Table;
 
 use super::packet::{Packet, PacketId, QoS, ReasonCode};
@@ -380,7 +381,7 @@ type ClientName = (Arc<str>, Arc<str>);
 pub struct Broker {
     limits: Limits,
     authority: Arc<dyn Authority>,
-    sessions: Table,
+    sessions: Table<ClientSession>,
     connections: HashMap<ConnectionId, Slot>,
     /// Closed connections whose messages the caller is still storing.
     closing: HashMap<ConnectionId, ClosingConnection>,

@@ -5,11 +5,27 @@ use std::sync::Arc;
 
 use super::Limits;
 use super::record::{AppMessage, MessageId, Millis, QueuedDelivery, SessionId};
-use super::route::NewDelivery;
 use crate::packet::{PacketId, QoS};
 
 /// Memory overhead of a queued message in bytes: queue slots, reference counts and map entries.
 const ENTRY_BYTES: usize = 128;
+
+/// A message about to be queued for one client, with that client's QoS and flags.
+pub(super) struct NewDelivery<'a> {
+    pub id: MessageId,
+    pub message: &'a Arc<AppMessage>,
+    pub qos: QoS,
+    pub retain: bool,
+    pub ids: Vec<u32>,
+    /// The full filter of the shared subscription that matched, if any.
+    pub share: Option<Arc<str>>,
+}
+
+impl NewDelivery<'_> {
+    pub fn bytes(&self) -> usize {
+        bytes(self.message) + extra_bytes(&self.ids, self.share.as_deref())
+    }
+}
 
 /// A message queued for one client, with its delivery state.
 #[derive(Clone, Debug)]

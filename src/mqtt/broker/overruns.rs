@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Broker;
-use super::session::Slot;
+use super::table::Slot;
 use tidegate_common::observe::limit::Limit;
 
 /// Number of clients that get their own entry. Further clients are added to the first entry for the same limit, because

@@ -1,7 +1,7 @@
 //! Handles all client packets other than CONNECT and PUBLISH. [pure]
 
 use super::record::{BrokerRecord, Millis};
-use super::session::Slot;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, ConnectionId, wake};
 use crate::packet::{Ack, Disconnect, Packet, PacketId, QoS, ReasonCode, Version};
 

@@ -6,8 +6,8 @@ use super::inbound::{INCOMING_BYTES, IncomingPublish, Stage};
 use super::packets::ack;
 use super::record::{self, AppMessage, BrokerRecord, Millis};
 use super::retained;
-use super::session::Slot;
 use super::session_memory::{self, LimitKind};
+use super::table::Slot;
 use super::{
     Broker, BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome,
     RefusedPublish, StoreFailure, UNRELEASED_FACTOR,

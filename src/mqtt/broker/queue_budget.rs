@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use super::record::Millis;
-use super::session::{ClientSession, Slot};
+use super::session::ClientSession;
 use super::session_memory;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use tidegate_common::observe::limit::Limit;
 

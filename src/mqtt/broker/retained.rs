@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, device_of};
-use super::session::Slot;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
 use tidegate_common::sys::fair_share::FairShare;
 

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::outgoing;
+use super::outgoing::NewDelivery;
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis};
 use super::retained::RetainedMessage;
-use super::route::NewDelivery;
-use super::session::{Slot, SubscriptionOptions};
+use super::session::SubscriptionOptions;
+use super::table::Slot;
 use super::{Broker, BrokerEffects};
 use crate::packet::QoS;
 use crate::permissions::is_denied;

@@ -3,10 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::outgoing::{self, OutgoingDelivery};
+use super::outgoing::{self, NewDelivery, OutgoingDelivery};
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
-use super::session::{ClientSession, Slot, SubscriptionOptions};
+use super::session::{ClientSession, SubscriptionOptions};
 use super::session_memory::LimitKind;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, Source, shared_subscriptions, wake};
 use crate::packet::{PacketId, QoS};
 use crate::permissions::is_denied;
@@ -47,23 +48,6 @@ impl Target {
         self.qos = self.qos.max(other.qos);
         self.retain_as_published |= other.retain_as_published;
         self.ids.append(&mut other.ids);
-    }
-}
-
-/// A message about to be queued for one client, with that client's QoS and flags.
-pub(super) struct NewDelivery<'a> {
-    pub id: MessageId,
-    pub message: &'a Arc<AppMessage>,
-    pub qos: QoS,
-    pub retain: bool,
-    pub ids: Vec<u32>,
-    /// The full filter of the shared subscription that matched, if any.
-    pub share: Option<Arc<str>>,
-}
-
-impl NewDelivery<'_> {
-    fn bytes(&self) -> usize {
-        outgoing::bytes(self.message) + outgoing::extra_bytes(&self.ids, self.share.as_deref())
     }
 }
 

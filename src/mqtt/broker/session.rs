@@ -13,9 +13,6 @@ use super::retained_delivery::RetainedDeliveries;
 use super::{ClientName, ConnectionId, TopicPermissions};
 use crate::packet::{FilterOptions, QoS, RetainHandling, Version};
 
-/// The index of a session in the broker's table, reused after the session ends.
-pub(super) type Slot = u32;
-
 /// The session expiry interval that means "never expires" (MQTT 5.0 §3.1.2.11.2).
 pub(super) const NEVER: u32 = u32::MAX;
 

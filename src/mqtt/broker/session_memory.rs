@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::inbound::INCOMING_BYTES;
 use super::record::Millis;
-use super::session::{ClientSession, Slot, Will};
+use super::session::{ClientSession, Will};
+use super::table::Slot;
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::sys::fair_share::FairShare;

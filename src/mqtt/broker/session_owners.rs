@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::outgoing::OutgoingDelivery;
 use super::record::Millis;
-use super::session::Slot;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice, reschedule};
 use crate::topic::Filter;
 use tidegate_common::observe::limit::Limit;

@@ -4,10 +4,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::outgoing::{self, OutgoingDelivery};
+use super::outgoing::{self, NewDelivery, OutgoingDelivery};
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
-use super::route::NewDelivery;
-use super::session::{ClientSession, Slot, SubscriptionOptions};
+use super::session::{ClientSession, SubscriptionOptions};
+use super::table::Slot;
 use super::{Authority, Broker, BrokerEffects, Limits, TopicPermissions};
 use crate::packet::QoS;
 use crate::permissions::is_denied;

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 
 use super::record::{BrokerRecord, Millis};
-use super::session::{Slot, SubscriptionOptions};
+use super::session::SubscriptionOptions;
 use super::session_memory::{self, LimitKind};
+use super::table::Slot;
 use super::{Broker, BrokerEffects, DeniedOperation};
 use crate::packet::{FilterOptions, Packet, ReasonCode, RetainHandling, Subscribe, SubscriptionAck, Unsubscribe};
 use crate::permissions::is_hidden;

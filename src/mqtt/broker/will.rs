@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::record::{AppMessage, BrokerRecord, Millis};
-use super::session::{Slot, Will};
+use super::session::Will;
+use super::table::Slot;
 use super::{Broker, BrokerEffects, LastWill, Timer, WithheldWill, reschedule};
 
 impl Broker {

@@ -20,7 +20,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::io::poll_read_buf;
 
-use super::error::LinkError;
+use super::address::Address;
+use super::error::{LinkError, refused};
 use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Check, KeepAlive};
 use super::requests;
@@ -69,60 +70,8 @@ const READ_BYTES: usize = 2 << 10;
 /// Maximum capacity of an empty buffer, in bytes. A larger buffer is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
 
-/// Pulsar's default ports.
-const PORT: u16 = 6650;
-const PORT_TLS: u16 = 6651;
-
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Address {
-    pub host: String,
-    pub port: u16,
-    pub tls: bool,
-}
-
-impl Address {
-    /// Parses a `pulsar://` or `pulsar+ssl://` service URL.
-    pub fn parse(url: &str) -> Result<Self, LinkError> {
-        let unfit = |reason| LinkError::Url { url: url.to_owned(), reason };
-        let (tls, rest) = match url.split_once("://") {
-            Some(("pulsar", rest)) => (false, rest),
-            Some(("pulsar+ssl", rest)) => (true, rest),
-            _ => return Err(unfit("the scheme must be pulsar:// or pulsar+ssl://")),
-        };
-        let rest = rest.trim_end_matches('/');
-        // The port follows the last colon, unless that colon is inside the brackets of an IPv6 address.
-        let (host, port) = match rest.rsplit_once(':') {
-            Some((host, port)) if !port.ends_with(']') => {
-                (host, port.parse().map_err(|_| unfit("the port is not a valid number"))?)
-            }
-            _ => (rest, if tls { PORT_TLS } else { PORT }),
-        };
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        if host.is_empty() || host.contains(['/', ',', ' ', '@']) {
-            return Err(unfit("the URL must contain exactly one host"));
-        }
-        Ok(Self { host: host.to_owned(), port, tls })
-    }
-
-    /// Returns `host:port`, with brackets around an IPv6 address.
-    pub fn authority(&self) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{}", self.host, self.port)
-        } else {
-            format!("{}:{}", self.host, self.port)
-        }
-    }
-}
-
-/// Formats the address as a service URL that [`Address::parse`] accepts.
-impl std::fmt::Display for Address {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}://{}", if self.tls { "pulsar+ssl" } else { "pulsar" }, self.authority())
-    }
-}
 
 /// Credentials, TLS settings and timeout for connections to brokers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -539,17 +488,6 @@ impl Connection {
     fn lost(&self, reason: impl ToString) -> LinkError {
         LinkError::Lost { broker: self.broker.clone(), reason: reason.to_string() }
     }
-}
-
-/// Builds the error for a request that `broker` rejected. Keeps only the first line of the message, which may contain a
-/// stack trace.
-pub fn refused(broker: &str, what: impl Into<String>, code: i32, message: String) -> LinkError {
-    let code = ServerError::try_from(code).unwrap_or(ServerError::UnknownError);
-    let message: String = message.lines().next().unwrap_or_default().chars().take(300).collect();
-    // Some brokers report a missing topic as an authorization error (`ServerCnx.handlePartitionMetadataRequest`).
-    let is_missing = ["not exist", "not found", "NotFound", "DoesNotExist"].iter().any(|words| message.contains(words));
-    let code = if code == ServerError::AuthorizationError && is_missing { ServerError::TopicNotFound } else { code };
-    LinkError::Refused { broker: broker.to_owned(), what: what.into(), code, message }
 }
 
 /// Returns `true` if this Pulsar send error code proves that the message was not stored and affects no later messages.

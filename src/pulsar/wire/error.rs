@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pulsar::message::proto::ServerError;
 
-use super::connection::Address;
+use super::address::Address;
 use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
@@ -193,6 +193,17 @@ impl LinkError {
     pub fn protocol(broker: &str, error: WireError) -> Self {
         Self::Protocol { broker: broker.to_owned(), reason: error.to_string() }
     }
+}
+
+/// Builds the error for a request that `broker` rejected. Keeps only the first line of the message, which may contain a
+/// stack trace.
+pub fn refused(broker: &str, what: impl Into<String>, code: i32, message: String) -> LinkError {
+    let code = ServerError::try_from(code).unwrap_or(ServerError::UnknownError);
+    let message: String = message.lines().next().unwrap_or_default().chars().take(300).collect();
+    // Some brokers report a missing topic as an authorization error (`ServerCnx.handlePartitionMetadataRequest`).
+    let is_missing = ["not exist", "not found", "NotFound", "DoesNotExist"].iter().any(|words| message.contains(words));
+    let code = if code == ServerError::AuthorizationError && is_missing { ServerError::TopicNotFound } else { code };
+    LinkError::Refused { broker: broker.to_owned(), what: what.into(), code, message }
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use pulsar::message::proto::{
     BaseCommand, CommandLookupTopic, base_command::Type, command_lookup_topic_response::LookupType,
 };
 
-use super::connection::{Address, refused};
-use super::error::LinkError;
+use super::address::Address;
+use super::error::{LinkError, refused};
 use super::requests::unexpected;
 
 /// Maximum number of redirects per lookup (the Java client's default).

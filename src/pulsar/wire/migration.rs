@@ -4,7 +4,7 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use super::connection::Address;
+use super::address::Address;
 use super::error::LinkError;
 
 /// The command's type, which is also its field number in `BaseCommand` (PulsarApi.proto).

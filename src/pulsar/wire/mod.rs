@@ -9,6 +9,7 @@
 //! - restarts a reader at the earliest message after a reconnect, and silently reconnects an exclusive producer,
 //! - decompresses without a limit, and disconnects at an undecodable message, which is then redelivered forever.
 
+mod address;
 pub mod cluster;
 pub mod connection;
 pub mod entry;
@@ -22,8 +23,9 @@ pub mod permits;
 pub mod requests;
 pub mod traffic;
 
+pub use address::Address;
 pub use cluster::{Cluster, Pool};
-pub use connection::{Address, Connection, Connector};
+pub use connection::{Connection, Connector};
 pub use entry::{EntryError, Payload};
 pub use error::LinkError;
 pub use frame::{Entry, Frame};

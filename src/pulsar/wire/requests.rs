@@ -12,7 +12,7 @@ use pulsar::message::proto::{
 };
 
 use super::LinkError;
-use super::connection::refused;
+use super::error::refused;
 use super::permits;
 
 /// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use super::block::{self, BlockHeader, BlockSearch};
 use super::codec::{self, Codec};
 use super::cursor::{SeqRange, uncovered};
+use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::wear::PAGE_BYTES;
 use super::{Seq, StoredEvent};
 
 /// Number of bytes read from a segment file at a time.

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::Seq;
-use super::lane_scan::is_damage;
+use super::metadata::is_damage;
 
 const FILE: &str = "mark";
 /// Bytes reserved for each of the two checkpoint copies in the file: one page. Only one copy is written between syncs,

@@ -21,8 +21,8 @@ use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Codec};
+use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::wear::PAGE_BYTES;
 use super::{DIR, Seq, StoredEvent, metadata};
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;

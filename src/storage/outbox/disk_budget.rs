@@ -8,6 +8,9 @@ use std::time::Instant;
 use super::free_space::FreeSpaceCache;
 use tidegate_common::sys::files;
 
+/// Size in bytes of a file system page, the smallest unit that is read or written.
+pub const PAGE_BYTES: u64 = 4096;
+
 /// Minimum number of bytes that the outbox leaves free on the file system.
 ///
 /// The space is for other programs and the outbox's metadata files. A small outbox leaves a sixteenth of its budget

@@ -12,7 +12,7 @@ use super::lane::TOP_DEVICES;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::metadata::Identity;
-use super::segment_writer::SPARE;
+use super::segment::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
 use tidegate_common::sys::files::{DirLock, LockHolder};

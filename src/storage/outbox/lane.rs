@@ -14,21 +14,20 @@ use tokio::sync::Notify;
 use super::block::BlockHeader;
 use super::checkpoint::{Checkpoint, CheckpointFile};
 use super::codec::Codec;
-use super::commit::Queue;
+use super::commit_queue::Queue;
 use super::cursor::{Cursor, SeqRange};
 use super::dead_letters::DeadLetters;
-use super::disk_budget::{DiskBudget, OutOfSpace};
+use super::disk_budget::{DiskBudget, OutOfSpace, PAGE_BYTES};
 use super::eviction::Evictor;
 use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
 use super::loss_log::{self, Loss, LossLog, LossReason};
 use super::maintenance::MaintenanceSignal;
-use super::metadata::{SegmentSummary, add_loss, write_loss_log, write_runs};
+use super::metadata::{SegmentSummary, add_loss, write_loss_log, write_reserve, write_runs};
 use super::metrics::LaneMetrics;
 use super::redelivery::RedeliveryWindow;
 use super::runs::Runs;
-use super::segment::{self, ActiveSegment, PreparedSegment};
+use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::usage::{self, LaneUsage, SegmentUsage};
-use super::wear::PAGE_BYTES;
 use super::{LaneStatus, RunId, Seq};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
@@ -97,7 +96,7 @@ pub struct OutboxLane {
     /// The highest sequence number that may be assigned.
     ///
     /// The limit is saved to disk in advance, so that no number is reused after a power cut.
-    pub reserved: Mutex<Seq>,
+    reserved: Mutex<Seq>,
     /// Ensures that only one thread at a time removes or replaces segments.
     pub removal_lock: Mutex<()>,
     policy: Mutex<EvictionPolicy>,
@@ -362,6 +361,18 @@ impl OutboxLane {
 
     pub fn set_policy(&self, policy: EvictionPolicy) {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
+    }
+
+    /// Durably reserves the sequence numbers up to `through`, so that none is reused after a power cut.
+    ///
+    /// Reserves one segment ahead, so that opening the next segment needs no write.
+    pub fn reserve_numbers(&self, through: Seq) -> io::Result<()> {
+        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        if *reserved < through {
+            write_reserve(&self.settings.dir, through + EVENTS_MAX)?;
+            *reserved = through + EVENTS_MAX;
+        }
+        Ok(())
     }
 
     /// Reserves `bytes` of disk space for a commit, on top of the `reserved` bytes that it holds. Fails if the lane's

@@ -9,7 +9,7 @@ use super::block_index::{BlockIndex, FILE};
 use super::checkpoint;
 use super::cursor::{Cursor, SeqRange};
 use super::loss_log::LossLog;
-use super::metadata::{SegmentSummary, read_loss_log, read_reserve};
+use super::metadata::{SegmentSummary, is_damage, read_loss_log, read_reserve};
 use super::segment;
 
 #[derive(Clone, Debug)]
@@ -154,14 +154,6 @@ fn scan_segment(
         ..SegmentSummary::default()
     };
     Ok((ScannedSegment { first, summary: Some(seal), sealed: false, disk }, has_file && whole))
-}
-
-/// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
-/// files) are transient or fixable, and must not make an intact segment count as lost.
-pub fn is_damage(error: &io::Error) -> bool {
-    const BROKEN: [i32; 3] = [libc::EIO, libc::EUCLEAN, libc::EBADMSG];
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
-        || error.raw_os_error().is_some_and(|e| BROKEN.contains(&e))
 }
 
 /// Returns the last sequence number of the newest segment.

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
 use super::metadata::SegmentSummary;
 use super::metrics::OutboxMetrics;
-use super::segment::{self, EVENTS_MAX, PreparedSegment};
-use super::segment_writer::{self, SPARE};
+use super::segment::{self, EVENTS_MAX, PreparedSegment, SPARE};
 use super::wear::WearTracker;
 use tidegate_common::sys::tasks::panic_message;
 use tidegate_common::sys::watchdog::WatchedWork;
@@ -133,7 +132,8 @@ fn prepare(lane: &OutboxLane, unprepared: &mut Option<Instant>) {
         return;
     }
     let dir = lane.settings.dir.join(SPARE);
-    let made = segment_writer::reserve(lane, last.max(first + EVENTS_MAX) + EVENTS_MAX)
+    let made = lane
+        .reserve_numbers(last.max(first + EVENTS_MAX) + EVENTS_MAX)
         .and_then(|()| PreparedSegment::create(&dir, lane.settings.durable));
     match made {
         Ok(made) => {

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::lane_scan::is_damage;
 use super::loss_log::{Loss, LossLog};
 use super::runs::Run;
 use super::usage::UsageSummary;
-use super::wear::PAGE_BYTES;
 use super::{OpenError, Seq};
 use tidegate_common::sys::{files, random};
 
@@ -364,6 +363,14 @@ pub fn unframe_start<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<(T, usi
     let mut ends = bytes.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(i, _)| i + 1);
     let end = ends.nth(1)?;
     Some((unframe(&bytes[..end])?, end))
+}
+
+/// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
+/// files) are transient or fixable, and must not make an intact segment count as lost.
+pub fn is_damage(error: &io::Error) -> bool {
+    const BROKEN: [i32; 3] = [libc::EIO, libc::EUCLEAN, libc::EBADMSG];
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
+        || error.raw_os_error().is_some_and(|e| BROKEN.contains(&e))
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@
 //! outbox/wear                         bytes written to disk by the last run
 //! outbox/imported_events              hashes of imported events (earlier releases: imported_names, imported)
 //! ```
-//! An event is written through `OutboxWriter` → [`commit`] (one thread per lane, one flush per group) → [`segment_writer`] →
-//! [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads segment files without sled.
-//! [`codec`] optionally compresses and encrypts.
+//! An event is written through `OutboxWriter` → [`commit_queue`] → [`commit`] (one thread per lane, one flush per
+//! group) → [`segment_writer`] → [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads
+//! segment files without sled. [`codec`] optionally compresses and encrypts.
 //!
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
 //! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
@@ -26,6 +26,7 @@ mod block_index;
 mod checkpoint;
 mod codec;
 mod commit;
+mod commit_queue;
 mod cursor;
 mod dead_letter_retry;
 mod dead_letter_writer;
@@ -85,7 +86,7 @@ use tidegate_config::edge::{self, Durability, OnFull};
 use wear::WearTracker;
 
 pub use codec::Codec;
-pub use commit::PipelinePosition;
+pub use commit_queue::PipelinePosition;
 pub use dead_letter_retry::SCAN_INTERVAL;
 pub use dead_letter_writer::{DeadLetterError, DeadLetterWriter};
 pub use dedup_window::RecoveredIds;

@@ -13,14 +13,14 @@ use super::dedup_window::{DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, a
 use super::disk_budget::DiskBudget;
 use super::eviction;
 use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
-use super::lane_scan::{LaneScan, is_damage, scan_lane};
+use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::maintenance::KEEP_BYTES_MAX;
-use super::metadata::{LANE_BYTES, SegmentSummary, read_runs, write_loss_log};
+use super::metadata::{LANE_BYTES, SegmentSummary, is_damage, read_runs, write_loss_log};
 use super::metrics::LaneMetrics;
 use super::runs::{RunId, Runs};
 use super::segment;
-use super::segment_writer::SPARE;
+use super::segment::SPARE;
 use super::usage::{Sampler, SegmentUsage};
 use super::{OpenError, Seq};
 use tidegate_common::event::content::Content;

@@ -14,10 +14,13 @@ use std::path::{Path, PathBuf};
 
 use super::Seq;
 use super::block::EncodedBlock;
-use super::wear::PAGE_BYTES;
+use super::disk_budget::PAGE_BYTES;
 use super::{block_index, sled_threads};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
+
+/// Directory name of the segment that is prepared to become the next active one.
+pub const SPARE: &str = "next";
 
 /// Maximum number of values per sled tree. With at most nine, sled neither rewrites pages nor creates blob files, which
 /// it does not sync (see the module documentation).

@@ -16,18 +16,14 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 
 use super::block::EncodedBlock;
-use super::disk_budget::OutOfSpace;
+use super::disk_budget::{OutOfSpace, PAGE_BYTES};
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
 use super::maintenance;
-use super::metadata::{SegmentSummary, write_reserve};
-use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
-use super::wear::PAGE_BYTES;
+use super::metadata::SegmentSummary;
+use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment, SPARE};
 use super::{AppendError, Seq};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
-
-/// Directory name of the segment that is prepared to become the next active one.
-pub const SPARE: &str = "next";
 
 /// Minimum time after a failed commit before the disk is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -190,7 +186,7 @@ impl SegmentWriter {
 
     fn open_next(&mut self, first: Seq) -> io::Result<()> {
         let settings = &self.lane.settings;
-        reserve(&self.lane, first + EVENTS_MAX)?;
+        self.lane.reserve_numbers(first + EVENTS_MAX)?;
         self.lane.mark_used()?;
         // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
         let mut slot = self.lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
@@ -300,18 +296,6 @@ impl SegmentWriter {
         self.failed = Some((failure.clone(), Instant::now()));
         failure
     }
-}
-
-/// Durably reserves the sequence numbers up to `through`, so that none is reused after a power cut.
-///
-/// Reserves one segment ahead, so that opening the next segment needs no write.
-pub fn reserve(lane: &OutboxLane, through: Seq) -> io::Result<()> {
-    let mut reserved = lane.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-    if *reserved < through {
-        write_reserve(&lane.settings.dir, through + EVENTS_MAX)?;
-        *reserved = through + EVENTS_MAX;
-    }
-    Ok(())
 }
 
 /// Removes every segment in `lane_dir` whose first sequence number is `first` or later.

@@ -77,7 +77,7 @@ impl HungLane {
     /// Completes the queued appends and returns the event count of each. Waits up to a second if none is queued.
     pub fn complete_appends(&self) -> Vec<usize> {
         let group = self.lane.queue.take(None).unwrap_or_default();
-        let answer = |append: super::commit::AppendRequest| {
+        let answer = |append: super::commit_queue::AppendRequest| {
             let events = append.ends.len();
             let durable = AppendReceipt { accepted: events as u64, repeated: 0, first: 1, last: 1 };
             let _ = append.reply.send(Ok(durable)); // the receiver may be gone

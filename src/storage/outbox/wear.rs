@@ -12,9 +12,6 @@ use super::metrics::OutboxMetrics;
 use super::{DIR, metadata};
 use tidegate_common::sys::machine;
 
-/// Size in bytes of a file system page, the smallest unit that is read or written.
-pub const PAGE_BYTES: u64 = 4096;
-
 /// Name of the file with the last run's statistics, which is read while the gateway is stopped.
 const FILE: &str = "wear";
 

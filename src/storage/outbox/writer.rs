@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::commit::{AppendRequest, PerEvent, PipelinePosition, QueueError};
+use super::commit_queue::{AppendRequest, PerEvent, PipelinePosition, QueueError};
 use super::dedup_window::{Fingerprint, Fingerprints, Sender};
 use super::lane::OutboxLane;
 use super::{AppendError, AppendReceipt};

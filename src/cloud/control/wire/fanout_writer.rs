@@ -17,7 +17,7 @@ use super::writer::append;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_pulsar::wire::connection::refused;
+use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
 use tidegate_pulsar::wire::requests::{close_producer, last_sequence, producer};
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::topic::{Cluster, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_pulsar::wire::connection::refused;
+use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::requests::{last_sequence, producer};
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};

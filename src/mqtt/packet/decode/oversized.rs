@@ -6,10 +6,10 @@
 
 use bytes::{Buf, BytesMut};
 
+use super::super::codes::PacketKind;
 use super::super::error::{PacketError, ProtocolViolation, violation};
 use super::super::reader::PacketReader;
 use super::super::{Publish, QoS, ReasonCode, Version};
-use super::kind::PacketKind;
 use super::{publish, reject, remaining_length};
 
 /// Maximum size in bytes of the headers of an oversized PUBLISH: 64 KiB for the longest topic and 64 KiB for

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::disk_budget::PAGE_BYTES;
 use super::kill::Dice;
-use super::wear::PAGE_BYTES;
 use super::*;
 use crate::testing::Mount;
 use tidegate_config::edge::Lane as Lanes;

@@ -19,7 +19,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::commit::AppendRequest;
+use super::commit_queue::AppendRequest;
 use super::testing::{config, open};
 use super::*;
 use crate::testing::{Seeded, setting};

@@ -10,7 +10,7 @@ use super::unacked::{self, AckInstruction, EntryStatus, Key};
 use super::{ChannelState, Effect, LinkChannel, LinkCore, SentReport, send};
 use crate::link::unpack::Incoming;
 use crate::link::{COMMANDS_MAX, REPORTS_MAX, ReportError};
-use tidegate_pulsar::wire::connection::refused;
+use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::requests::{self, Start};
 use tidegate_pulsar::wire::{EntryError, LinkError};
 

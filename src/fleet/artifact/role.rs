@@ -1,0 +1,45 @@
+//! The roles of signing keys, and what each may sign. [pure]
+
+use super::envelope::PayloadKind;
+
+/// The role of a key, which determines what it may sign.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// A root key signs keyrings, which add and revoke other keys.
+    Root,
+    /// An artifact key signs configuration documents and model manifests.
+    Artifact,
+    /// A controller key signs device commands and the assignments that tell each gateway what to run.
+    Controller,
+}
+
+impl Role {
+    pub const ALL: [Self; 3] = [Self::Root, Self::Artifact, Self::Controller];
+
+    /// Returns the role whose keys may sign payloads of `kind`.
+    pub fn of(kind: PayloadKind) -> Self {
+        match kind {
+            PayloadKind::Config => Self::Artifact,
+            PayloadKind::Assignment | PayloadKind::Command => Self::Controller,
+            PayloadKind::Keyring => Self::Root,
+        }
+    }
+
+    /// Returns the name of the configuration setting that lists the keys of this role.
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Root => "downlink.root_keys",
+            Self::Artifact => "downlink.artifact_keys",
+            Self::Controller => "downlink.controller_keys",
+        }
+    }
+
+    /// Returns the role as a phrase for error messages, such as "a root key".
+    pub(super) fn article(self) -> &'static str {
+        match self {
+            Self::Root => "a root key",
+            Self::Artifact => "an artifact key",
+            Self::Controller => "a controller key",
+        }
+    }
+}

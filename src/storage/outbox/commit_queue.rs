@@ -1,0 +1,321 @@
+//! The bounded queue in which appends wait for their lane's commit thread, which takes them out in groups.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+
+use super::dedup_window::Fingerprint;
+use super::{AppendError, AppendReceipt};
+use crate::gather::Gather;
+
+/// Maximum number of queued appends per lane. It is enough for one append from each of the 10,240 allowed HTTP
+/// connections.
+const QUEUE_APPENDS_MAX: usize = 16_384;
+
+/// Maximum queued bytes per lane. Enough for two 16 MiB bodies, and affordable on a gateway with 512 MB of memory.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+
+/// Maximum size of a group commit, in bytes. It limits how long the first append in the group waits.
+const GROUP_BYTES_MAX: usize = 1 << 20;
+
+/// Queued bytes at which a commit stops waiting for more senders. A larger one would save little, because copying
+/// then costs more than syncing.
+const GATHER_BYTES_MAX: usize = 128 << 10;
+
+/// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// One value for each event of an append. Most appends have a single event, which needs no allocation.
+pub type PerEvent<T> = SmallVec<[T; 1]>;
+
+/// A batch of encoded events that is queued for the thread that writes a lane to disk.
+#[derive(Debug)]
+pub struct AppendRequest {
+    /// The encoded event records, concatenated.
+    pub records: Vec<u8>,
+    /// End offset of each record in `records`.
+    pub ends: PerEvent<usize>,
+    /// The fingerprint of each event that has an ID from its sender, for deduplication.
+    pub fingerprints: PerEvent<Option<Fingerprint>>,
+    /// The sender of the events, or `None` for the gateway itself.
+    pub sender: Option<Arc<str>>,
+    /// The append's position in a pipelined series, if any. Rejecting one append also rejects the rest of the series.
+    pub position: Option<PipelinePosition>,
+    pub reply: oneshot::Sender<Result<AppendReceipt, AppendError>>,
+}
+
+/// Links the appends that a sender submits without waiting for replies. Once one is rejected, all later ones are too,
+/// so that a retry cannot reorder events.
+#[derive(Clone, Debug)]
+pub struct PipelinePosition {
+    number: u64,
+    /// Number of the first rejected append in the pipeline.
+    first_rejected: Arc<AtomicU64>,
+}
+
+impl Default for PipelinePosition {
+    fn default() -> Self {
+        Self { number: 0, first_rejected: Arc::new(AtomicU64::new(u64::MAX)) }
+    }
+}
+
+impl PipelinePosition {
+    pub fn next(&self) -> Self {
+        Self { number: self.number + 1, first_rejected: self.first_rejected.clone() }
+    }
+
+    /// Marks this append as rejected, which also rejects all later ones.
+    pub fn refuse(&self) {
+        self.first_rejected.fetch_min(self.number, Ordering::Relaxed);
+    }
+
+    /// Returns whether this append or an earlier one was rejected.
+    pub fn is_refused(&self) -> bool {
+        self.first_rejected.load(Ordering::Relaxed) <= self.number
+    }
+}
+
+impl AppendRequest {
+    pub(super) fn record(&self, i: usize) -> &[u8] {
+        let start = if i == 0 { 0 } else { self.ends[i - 1] };
+        &self.records[start..self.ends[i]]
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Queue {
+    /// How long the first append of a commit waits for more to arrive.
+    wait: Duration,
+    state: Mutex<QueueState>,
+    /// Wakes the committer when enough appends are queued or the queue is closed.
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct QueueState {
+    waiting: VecDeque<AppendRequest>,
+    bytes: usize,
+    closed: bool,
+    /// Number of appends and of bytes at which the commit thread is woken. Waking it for every append would cost more
+    /// than the append itself.
+    wake_at: (usize, usize),
+    /// Whether the queued appends should be committed without waiting for more.
+    flush_requested: bool,
+}
+
+impl QueueState {
+    fn has_enough(&self) -> bool {
+        let (appends, bytes) = self.wake_at;
+        self.waiting.len() >= appends || self.bytes >= bytes
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueError {
+    Busy,
+    Closed,
+}
+
+impl Queue {
+    pub fn new(wait: Duration) -> Self {
+        Self { wait, ..Self::default() }
+    }
+
+    /// Queues an append, or returns it with the error. An empty queue accepts an append of any size.
+    pub fn push(&self, append: AppendRequest) -> Result<(), (QueueError, Box<AppendRequest>)> {
+        let mut state = self.lock();
+        if state.closed {
+            return Err((QueueError::Closed, Box::new(append)));
+        }
+        let bytes = append.records.len();
+        let full = state.waiting.len() >= QUEUE_APPENDS_MAX || state.bytes.saturating_add(bytes) > QUEUE_BYTES_MAX;
+        if full && !state.waiting.is_empty() {
+            return Err((QueueError::Busy, Box::new(append)));
+        }
+        let had_enough = state.has_enough();
+        state.bytes += bytes;
+        state.waiting.push_back(append);
+        let wakes = !had_enough && state.has_enough();
+        drop(state);
+        if wakes {
+            self.changed.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Commits the queued appends without waiting for more.
+    pub fn flush(&self) {
+        if !self.wait.is_zero() {
+            let mut state = self.lock();
+            state.flush_requested = !state.waiting.is_empty();
+            drop(state);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Rejects further appends. Queued ones are still committed.
+    pub fn close(&self) {
+        self.lock().closed = true;
+        self.changed.notify_all();
+    }
+
+    /// Closes the queue and drops all queued appends. Their senders see a closed reply channel.
+    pub(super) fn abandon(&self) {
+        let mut state = self.lock();
+        state.closed = true;
+        state.waiting.clear();
+        state.bytes = 0;
+    }
+
+    /// Waits for the appends of the next commit. Returns an empty list after [`IDLE_MAX`] without any, and `None` once
+    /// the queue is closed and empty.
+    pub(super) fn take(&self, gather: Option<Gather>) -> Option<Vec<AppendRequest>> {
+        let mut state = self.lock();
+        if let Some(Gather { appends, timeout }) = gather.filter(|_| self.wait.is_zero()) {
+            state = self.wait(state, (appends, GATHER_BYTES_MAX), timeout);
+        }
+        state = self.wait(state, (1, GROUP_BYTES_MAX), IDLE_MAX);
+        if !self.wait.is_zero() && !state.waiting.is_empty() {
+            state = self.wait(state, (QUEUE_APPENDS_MAX, GROUP_BYTES_MAX), self.wait);
+        }
+        if state.waiting.is_empty() && state.closed {
+            return None;
+        }
+        let mut group = Vec::with_capacity(state.waiting.len());
+        let mut bytes = 0;
+        while bytes < GROUP_BYTES_MAX
+            && let Some(append) = state.waiting.pop_front()
+        {
+            bytes += append.records.len();
+            group.push(append);
+        }
+        state.bytes -= bytes;
+        state.flush_requested &= !state.waiting.is_empty();
+        Some(group)
+    }
+
+    /// Returns the number of queued appends.
+    pub(super) fn waiting(&self) -> usize {
+        self.lock().waiting.len()
+    }
+
+    fn wait<'a>(
+        &self,
+        mut state: MutexGuard<'a, QueueState>,
+        wake_at: (usize, usize),
+        timeout: Duration,
+    ) -> MutexGuard<'a, QueueState> {
+        state.wake_at = wake_at;
+        let few = |s: &mut QueueState| !s.has_enough() && !s.closed && !s.flush_requested;
+        self.changed.wait_timeout_while(state, timeout, few).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    fn push(queue: &Queue, bytes: usize) -> Result<(), QueueError> {
+        queue.push(append(bytes)).map_err(|(why, _)| why)
+    }
+
+    fn append(bytes: usize) -> AppendRequest {
+        AppendRequest {
+            records: vec![0; bytes],
+            ends: [bytes].into(),
+            fingerprints: [None].into(),
+            sender: None,
+            position: None,
+            reply: oneshot::channel().0,
+        }
+    }
+
+    #[test]
+    fn the_queue_is_bounded_by_number_and_bytes_and_ends_when_closed() {
+        let queue = Queue::default();
+        assert_eq!(push(&queue, QUEUE_BYTES_MAX + 1), Ok(()), "one alone may be larger");
+        assert_eq!(push(&queue, 1), Err(QueueError::Busy));
+        assert_eq!(queue.take(None).map(|g| g.len()), Some(1));
+        for _ in 0..QUEUE_APPENDS_MAX {
+            assert_eq!(push(&queue, 1), Ok(()));
+        }
+        assert_eq!(push(&queue, 1), Err(QueueError::Busy));
+        queue.close();
+        assert_eq!(push(&queue, 1), Err(QueueError::Closed));
+        assert_eq!(queue.take(None).map(|g| g.len()), Some(QUEUE_APPENDS_MAX), "what waits is still committed");
+        assert!(queue.take(None).is_none());
+    }
+
+    #[test]
+    fn the_first_waits_for_others_until_the_time_or_the_group_is_over() {
+        let queue = Queue::new(Duration::from_secs(20));
+        (0..2).for_each(|_| push(&queue, GROUP_BYTES_MAX / 2).unwrap());
+        assert_eq!(queue.take(None).map(|group| group.len()), Some(2), "a whole group does not wait");
+        std::thread::scope(|scope| {
+            push(&queue, 1).unwrap();
+            scope.spawn(|| {
+                for bytes in [1, GROUP_BYTES_MAX] {
+                    std::thread::sleep(Duration::from_millis(20));
+                    push(&queue, bytes).unwrap();
+                }
+            });
+            assert_eq!(queue.take(None).map(|group| group.len()), Some(3), "only the last one fills the group");
+        });
+        let (begun, queue) = (Instant::now(), Queue::new(Duration::from_millis(50)));
+        (0..2).for_each(|_| push(&queue, 1).unwrap());
+        assert_eq!(queue.take(None).map(|group| group.len()), Some(2));
+        assert!(begun.elapsed() >= Duration::from_millis(50));
+    }
+
+    #[test]
+    fn who_hurries_does_so_for_what_waits_and_not_for_what_comes_later() {
+        let begun = Instant::now();
+        let queue = Queue::new(Duration::from_secs(20));
+        (0..2).for_each(|_| push(&queue, 1).unwrap());
+        queue.flush();
+        assert_eq!(queue.take(None).map(|group| group.len()), Some(2));
+        assert!(begun.elapsed() < Duration::from_secs(20));
+        let (begun, queue) = (Instant::now(), Queue::new(Duration::from_millis(50)));
+        queue.flush();
+        push(&queue, 1).unwrap();
+        assert_eq!(queue.take(None).map(|group| group.len()), Some(1));
+        assert!(begun.elapsed() >= Duration::from_millis(50));
+    }
+
+    #[test]
+    fn a_commit_waits_for_the_expected_senders_unless_it_is_large() {
+        let (queue, begun) = (Queue::default(), Instant::now());
+        let gather = Some(Gather { appends: 3, timeout: Duration::from_secs(20) });
+        for (sizes, expected) in [(&[1, 1, 1][..], 3), (&[1, GATHER_BYTES_MAX], 2)] {
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    for bytes in sizes {
+                        std::thread::sleep(Duration::from_millis(20));
+                        push(&queue, *bytes).unwrap();
+                    }
+                });
+                assert_eq!(queue.take(gather).map(|group| group.len()), Some(expected));
+            });
+        }
+        assert!(begun.elapsed() < Duration::from_secs(20), "a commit waited for its timeout");
+    }
+
+    #[test]
+    fn a_group_is_bounded_by_bytes() {
+        let queue = Queue::default();
+        for _ in 0..5 {
+            assert_eq!(push(&queue, GROUP_BYTES_MAX / 2), Ok(()));
+        }
+        assert_eq!(queue.take(None).map(|g| g.len()), Some(2));
+    }
+}
