@@ -3,8 +3,6 @@
 # "input" contains only the keys that the document sets: input.uplink.pulsar is undefined unless the document sets it.
 # Sizes are in bytes, durations are in seconds, addresses include the port, and secrets appear as "(secret)".
 # A document passes when "deny" is empty. Adjust the hosts and limits to your deployment.
-# A renamed key is there under both names, whichever the document uses (identity.max_events_per_second and the older
-# identity.max_events), so a rule for either name applies.
 
 package tidegate
 

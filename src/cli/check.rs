@@ -115,7 +115,7 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     let mut err = report.err;
     err.extend(warnings.iter().map(|text| format!("warning: {text}\n")));
     let devices = config.identity.devices_file.as_deref().and_then(|path| devices_file::load(path).ok());
-    let (devices, _) = devices.unwrap_or_default();
+    let devices = devices.unwrap_or_default();
     err.extend(subject_warnings::of(config, &devices).iter().map(|text| format!("warning: {text}\n")));
     if config.tls.certificate_file.is_some() {
         match server::check(&config.tls, &Clock::system()) {
@@ -146,13 +146,12 @@ pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
     let mut files = FileProblems { errors: Vec::new(), warnings: Vec::new() };
     match identity.devices_file.as_deref().map(devices_file::load) {
         Some(Err(e)) => files.errors.push(e.to_string()),
-        Some(Ok((devices, _))) if devices.is_empty() && identity.jwt_key_file.is_none() => {
+        Some(Ok(devices)) if devices.is_empty() && identity.jwt_key_file.is_none() => {
             files
                 .warnings
                 .push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
         }
-        Some(Ok((_, warnings))) => files.warnings.extend(warnings),
-        None => {}
+        Some(Ok(_)) | None => {}
     }
     if let Some(path) = &identity.jwt_key_file {
         files.errors.extend(Keys::load(path, identity).err().map(|e| e.to_string()));

@@ -11,7 +11,6 @@ mod check;
 mod cloud_client;
 mod command;
 mod config;
-mod deprecated;
 mod devices;
 mod doctor;
 mod effective_config;
@@ -42,7 +41,6 @@ mod tail;
 mod terminal;
 mod text;
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -242,12 +240,8 @@ impl CliError {
 pub fn main() -> ExitCode {
     // Use ring for all TLS. Installing it twice in one process, as tests do, is harmless.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    for warning in deprecated::rewrite(&mut arguments) {
-        eprintln!("tidegate: warning: {warning}");
-    }
     let parsed = without_empty_variables(help::command())
-        .try_get_matches_from(arguments)
+        .try_get_matches()
         .and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = match parsed {
         Ok(cli) => cli,

@@ -307,15 +307,7 @@ fn get(
         ["readings"] => shared.readings.handle(authorized.query),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
-        [name @ ("operator-log" | "orders")] => {
-            if *name == "orders" {
-                static LOGGED: std::sync::Once = std::sync::Once::new();
-                LOGGED.call_once(|| {
-                    tracing::warn!("a client requested the deprecated route /v1/orders; use /v1/operator-log")
-                });
-            }
-            Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?))
-        }
+        ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
         ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
         ["readyz"] => ready(shared, request),

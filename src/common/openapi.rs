@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 /// Shorthand definitions of the OpenAPI schemas, as (name, field list) pairs such as `("Point", "x, y: number")`.
 ///
 /// Fields of the same type share one colon. `*` marks an optional field, `?` a nullable type, `[T]` an array, `{T}` a
-/// map with values of type `T`, and `a|b` an enum. A leading `~` marks a deprecated field. `#Name` refers to a schema
+/// map with values of type `T`, and `a|b` an enum. `#Name` refers to a schema
 /// that the caller adds by hand.
 pub type Schemas = [(&'static str, &'static str)];
 
@@ -26,12 +26,9 @@ fn schema(all: &Schemas, fields: &str) -> Value {
         waiting.push(name);
         let Some(ty) = ty else { continue };
         for name in waiting.drain(..) {
-            let mut property = of_type(all, ty);
-            if name.starts_with('~') {
-                property["deprecated"] = true.into();
-            }
-            properties.insert(name.trim_matches(['~', '*']).to_owned(), property);
-            required.extend((!name.ends_with('*')).then(|| name.trim_start_matches('~')));
+            let property = of_type(all, ty);
+            properties.insert(name.trim_end_matches('*').to_owned(), property);
+            required.extend((!name.ends_with('*')).then_some(name));
         }
     }
     assert!(waiting.is_empty(), "the fields {waiting:?} have no type");

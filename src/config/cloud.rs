@@ -281,7 +281,7 @@ section! {
 
 /// Default name of the file sink.
 ///
-/// For backward compatibility, this sink's name is not appended to the Pulsar subscription name.
+/// This sink's name is not appended to the Pulsar subscription name.
 const FILES: &str = "files";
 
 section! {

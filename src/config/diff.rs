@@ -6,7 +6,6 @@ use serde_json::{Map, Value as Json};
 
 use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping};
 use super::overlay::{Header, OverlaidConfig};
-use super::renamed::RENAMED;
 use super::table::Section;
 
 /// Placeholder shown in a diff for a key that a pushed configuration does not set.
@@ -234,19 +233,13 @@ pub fn version(header: &Header) -> String {
 /// Converts a pushed configuration to the JSON input of a Rego policy.
 ///
 /// Only keys that the document sets are included. Each section becomes an object, and `[[lane]]` and other arrays of
-/// tables become arrays. A renamed key appears under both names, whichever the document uses, so that a rule for either
-/// name applies.
+/// tables become arrays.
 pub fn policy_input(document: &OverlaidConfig) -> Json {
     let OverlaidConfig { config, header, sets, .. } = document;
     let mut input = Map::new();
     let mut section = |name: &str, values: Vec<(&str, Json)>| {
         let mut values = object(values);
         values.retain(|key, _| name == Header::NAME || sets.contains(&format!("{name}.{key}")));
-        for (_, old, new) in RENAMED.into_iter().filter(|(of, ..)| *of == name) {
-            if let Some(value) = values.get(new).cloned() {
-                values.insert(old.to_owned(), value);
-            }
-        }
         if !values.is_empty() {
             input.insert(name.to_owned(), Json::Object(values));
         }

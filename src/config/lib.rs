@@ -29,7 +29,6 @@ pub mod overlay;
 mod presets;
 pub mod problem;
 mod reader;
-pub mod renamed;
 mod rules;
 pub mod secret;
 mod standby;

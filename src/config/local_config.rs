@@ -46,11 +46,6 @@ impl LocalConfig {
     pub fn with(&self, document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
         overlay::read(self.document.clone(), document, &self.env, FileChecks::Local)
     }
-
-    /// Like [`Self::with`], for a document that the gateway accepted before the upgrade. See [`FileChecks::Exempt`].
-    pub fn with_exempt(&self, document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
-        overlay::read(self.document.clone(), document, &self.env, FileChecks::Exempt)
-    }
 }
 
 /// Omits the file's text, which may contain a token.

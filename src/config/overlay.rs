@@ -18,7 +18,6 @@ use super::edge::EdgeConfig;
 use super::env::Env;
 use super::problem::{ConfigErrors, Problem, Warning};
 use super::reader::{ConfigReader, OtherMode, UNLESS_RESOLVED, bare};
-use super::renamed::{current_name, spellings};
 use super::table::{Section, key, section, variable};
 use super::value_types::{Count, Instant, Optional};
 use tidegate_common::event::time::Timestamp;
@@ -30,9 +29,6 @@ pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// Maximum version number of a pushed configuration: the largest integer that every JSON parser represents exactly (RFC
 /// 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
-
-const ONLY_EXEMPT: &str =
-    "stays in effect because an earlier version accepted it, but a new document would be rejected";
 
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
@@ -97,7 +93,7 @@ pub struct OverlaidConfig {
     /// The document's version and expiry time.
     pub header: Header,
     /// The keys that the pushed configuration overrides, as `section.key`. Arrays of tables such as `[[lane]]` are
-    /// listed by section only. Renamed keys have their current name.
+    /// listed by section only.
     pub sets: BTreeSet<String>,
     /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
@@ -132,9 +128,6 @@ impl Header {
 pub enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
     Local,
-    /// Like `Local`, for a document that this gateway accepted before Tidegate limited the files and servers of
-    /// documents. Exceeding those limits is only a warning, so that an upgrade does not stop delivery.
-    Exempt,
     /// The configuration is for another machine, so its file paths and local settings cannot be checked.
     Remote,
 }
@@ -180,7 +173,6 @@ pub(super) fn read(
     for (key, text) in violations {
         match file_checks {
             FileChecks::Local => reader.error(key, text),
-            FileChecks::Exempt => reader.warn(key, format!("{ONLY_EXEMPT}: {text}")),
             FileChecks::Remote => reader.warn(key, format!("{UNLESS_RESOLVED}: {text}")),
         }
     }
@@ -248,15 +240,8 @@ impl<'d> MergedTables<'d> {
             Some((span, DeValue::Table(local_table))) => (span, local_table),
             _ => (span, DeTable::new()),
         };
-        // A pushed key replaces the local one under either name. Remove these before inserting anything, so that a
-        // document with both names keeps both, which the reader then rejects.
-        for key in table.keys().filter(|key| rule.allows(current_name(section, key.get_ref()))) {
-            for spelling in spellings(section, key.get_ref()) {
-                local.1.remove(spelling);
-            }
-        }
         for (key, value) in table {
-            let key_name: &str = current_name(section, key.get_ref());
+            let key_name: &str = key.get_ref();
             if !rule.allows(key_name) {
                 self.reject_local_only(both, &key, format!("{section}.{}", bare(key_name)));
                 continue;
@@ -268,11 +253,8 @@ impl<'d> MergedTables<'d> {
                 self.problem(both, &value, "uplink.pulsar".to_owned(), text);
                 continue;
             }
-            let overriding = spellings(section, key_name)
-                .into_iter()
-                .map(|spelling| variable(section, spelling))
-                .find(|name| env.get(name).is_some());
-            if let Some(variable) = overriding {
+            let variable = variable(section, key_name);
+            if env.get(&variable).is_some() {
                 let text = format!("has no effect here: {variable} is set on this gateway and overrides it");
                 let location = both.location(value.span().start);
                 self.warnings.push(Warning(Problem { location, key: format!("{section}.{}", bare(key_name)), text }));
@@ -281,6 +263,7 @@ impl<'d> MergedTables<'d> {
                 local.1.remove(other);
             }
             self.sets.insert(format!("{section}.{key_name}"));
+            local.1.remove(key_name);
             local.1.insert(key, value);
         }
         self.root.insert(name, Spanned::new(local.0, DeValue::Table(local.1)));

@@ -11,7 +11,6 @@ use super::document::Document;
 use super::env::Env;
 use super::overlay::FileChecks;
 use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
-use super::renamed::{RENAMED, both_names_error, current_name, old_name, old_name_warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
 use super::value_types::{ValueError, ValueType, echo};
@@ -25,14 +24,6 @@ const UNKNOWN_MAX: usize = 1000;
 
 /// The start of a warning about a document that is checked without the gateway's local configuration.
 pub(super) const UNLESS_RESOLVED: &str = "unless the gateway's local configuration resolves it";
-
-/// Obsolete keys as (section, key, warning). They are accepted with a warning so that older files still load.
-const RETIRED: [(&str, &str, &str); 1] =
-    [("mqtt", "max_subscriptions", "has no effect any more: mqtt.max_state_bytes bounds all subscriptions; remove it")];
-
-fn retired(is_it: impl Fn(&str, &str) -> bool) -> Option<String> {
-    RETIRED.iter().find(|(section, key, _)| is_it(section, key)).map(|(.., text)| (*text).to_owned())
-}
 
 /// Identifies a configuration key. For an array of tables it includes the table's index, which is not displayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -286,16 +277,6 @@ impl<'d> ConfigReader<'d> {
         self.problems.push(Problem { location, key, text });
     }
 
-    /// Reports the use of a renamed key's old name. This is a warning, or an error if the new name is also set in the
-    /// same source.
-    fn report_old_name(&mut self, location: SourceLocation, key: String, new: &str, new_is_set: bool) {
-        if new_is_set {
-            self.problem_at(location, key, both_names_error(new));
-        } else {
-            self.warnings.push(Warning(Problem { location, key, text: old_name_warning(new) }));
-        }
-    }
-
     fn unknown_sections(&mut self, other: &OtherMode) {
         let unknown = self.root.iter().filter(|(key, _)| !self.sections.contains(&key.get_ref().as_ref()));
         for (key, value) in unknown.take(UNKNOWN_MAX) {
@@ -314,20 +295,18 @@ impl<'d> ConfigReader<'d> {
 
     fn unknown_variables(&mut self, other: &OtherMode) {
         for name in self.env.names() {
-            let is_old_name = RENAMED.iter().any(|(section, old, _)| variable(section, old) == name);
-            if is_old_name || self.variables.iter().chain(&other.variables).any(|known| known == name) {
+            if self.variables.iter().chain(&other.variables).any(|known| known == name) {
                 continue;
             }
             let arrays = ["LANE", "SINK", "CLUSTER"];
             let section = name.trim_start_matches(super::env::PREFIX).split('_').next().unwrap_or_default();
-            let unknown = || match closest(name, self.variables.iter().map(String::as_str)) {
+            let text = match closest(name, self.variables.iter().map(String::as_str)) {
                 _ if arrays.contains(&section) => {
                     format!("has no effect: [[{}]] can only be set in the file", section.to_lowercase())
                 }
                 Some(near) => format!("has no effect: there is no such key; did you mean {near}?"),
                 None => "has no effect: there is no such key; see config/*.toml for how variables are named".to_owned(),
             };
-            let text = retired(|section, key| variable(section, key) == name).unwrap_or_else(unknown);
             let location = SourceLocation::Variable(name.to_owned());
             self.warnings.push(Warning(Problem { location, key: String::new(), text }));
         }
@@ -388,16 +367,7 @@ impl<'d> TableReader<'_, 'd> {
     }
 
     fn in_table(&mut self, key: &'static str) -> Option<&'d Spanned<DeValue<'d>>> {
-        let table = self.table?;
-        let mut value = find(table, key);
-        if let Some(old) = old_name(self.section, key)
-            && let Some(old_value) = find(table, old)
-        {
-            let (location, new) = (self.reader.document.location(old_value.span().start), self.path(key).to_string());
-            self.reader.report_old_name(location, format!("{}.{old}", self.section), &new, value.is_some());
-            value = value.or(Some(old_value));
-        }
-        let value = value?;
+        let value = find(self.table?, key)?;
         let (path, location) = (self.path(key), self.reader.document.location(value.span().start));
         self.reader.locations.insert(path, location);
         Some(value)
@@ -424,7 +394,7 @@ impl<'d> TableReader<'_, 'd> {
         read.ok()
     }
 
-    /// Returns the name and value of the variable that sets `key`, under its current or its old name.
+    /// Returns the name and value of the variable that sets `key`.
     fn in_env(&mut self, key: &'static str) -> Option<(String, Result<&'d str, &'static str>)> {
         if self.index.is_some() {
             return None;
@@ -432,14 +402,7 @@ impl<'d> TableReader<'_, 'd> {
         let env = self.reader.env;
         let name = env.own_name(variable(self.section, key));
         self.reader.variables.push(name.clone());
-        let mut given = env.get(&name).map(|value| (name.clone(), value));
-        if let Some(old) = old_name(self.section, key).map(|old| variable(self.section, old))
-            && let Some(old_value) = env.get(&old)
-        {
-            self.reader.report_old_name(SourceLocation::Variable(old.clone()), String::new(), &name, given.is_some());
-            given = given.or(Some((old, old_value)));
-        }
-        given
+        env.get(&name).map(|value| (name.clone(), value))
     }
 
     fn record_env_result(&mut self, key: &'static str, name: String, problem: Option<&String>) {
@@ -450,18 +413,13 @@ impl<'d> TableReader<'_, 'd> {
         }
     }
 
-    /// Reports the keys of the table that were not read as unknown or obsolete.
+    /// Reports the keys of the table that were not read as unknown.
     fn finish(self) {
         let Some(table) = self.table else { return };
-        let unknown = table.keys().filter(|key| !self.known.contains(&current_name(self.section, key.get_ref())));
+        let unknown = table.keys().filter(|key| !self.known.contains(&key.get_ref().as_ref()));
         for key in unknown.take(UNKNOWN_MAX) {
             let name: &str = key.get_ref();
             let location = self.reader.document.location(key.span().start);
-            if let Some(text) = retired(|section, key| (section, key) == (self.section, name)) {
-                let key = format!("{}.{name}", self.section);
-                self.reader.warnings.push(Warning(Problem { location, key, text }));
-                continue;
-            }
             let text = match closest(name, self.known.iter().copied()) {
                 Some(near) => format!("there is no such key; did you mean {near:?}?"),
                 None => format!("there is no such key; [{}] has {}", self.section, self.known.join(", ")),

@@ -455,20 +455,6 @@ fn unknown_variables_are_warned_of_and_those_of_others_are_not() {
     );
 }
 
-/// An old configuration must still start after an upgrade, and so must a document pushed earlier.
-#[test]
-fn a_key_that_is_gone_is_accepted_with_a_warning() {
-    let words = "has no effect any more: mqtt.max_state_bytes bounds all subscriptions; remove it";
-    let text = "[mqtt]\nmax_subscriptions = 500\n";
-    let (config, warnings) = edge(text).unwrap();
-    assert_eq!(config.effective(), edge("").unwrap().0.effective());
-    assert_eq!(warnings, [format!("edge.toml:2:1: mqtt.max_subscriptions: {words}")]);
-    let env = Env::of([("TIDEGATE_MQTT_MAX_SUBSCRIPTIONS", "500")]).on_host("press-7");
-    assert_eq!(edge_in("", &env).unwrap().1, [format!("TIDEGATE_MQTT_MAX_SUBSCRIPTIONS: {words}")]);
-    let overlaid = super::overlay::check_alone(super::overlay::PushedDocument { name: "pushed.toml", text }).unwrap();
-    assert_eq!(overlaid.warnings.len(), 1, "{:?}", overlaid.warnings);
-}
-
 #[test]
 fn credentials_are_checked_as_far_as_an_installer_expects() {
     let dir = tempfile::tempdir().unwrap();

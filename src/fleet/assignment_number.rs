@@ -14,7 +14,7 @@ pub struct AssignmentNumber {
     /// The generation of the counter `n`. An operator increments it to restart the counter, for example after a signing
     /// key is stolen.
     ///
-    /// Changing the epoch requires the root key. Omitted when 0, so that the previous release can read the number.
+    /// Changing the epoch requires the root key. Omitted when 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// A counter that increases each time the cloud assigns the gateway a configuration or models. 0 means that nothing

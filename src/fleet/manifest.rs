@@ -69,8 +69,6 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
     /// Sample inputs and the outputs from training, used to verify an ONNX model when it is loaded.
-    ///
-    /// Releases up to 0.2 reject a manifest that has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_test: Option<SelfTest>,
 }

@@ -166,8 +166,6 @@ pub enum ReportBody {
         detail: String,
     },
     /// Reports what happened to a model version sent to the gateway, such as activation or rejection.
-    ///
-    /// The previous release ignores this kind of report.
     Model {
         /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
@@ -536,7 +534,7 @@ mod tests {
                 report
             );
         }
-        // An older cloud rejects a report of an unknown kind.
+        // The cloud rejects a report of an unknown kind.
         assert!(serde_json::from_str::<ReportBody>(r#"{"later":{"seq":1}}"#).is_err());
     }
 }

@@ -17,19 +17,8 @@ use tidegate_storage::journal::timeline::TimeSample;
 pub use decode::decode;
 pub use encode::encode;
 
-/// The newest record format version.
-///
-/// Version 2 added digests to intents and sessions, and the stored flag. Version 3 added the sent flag of outgoing
-/// messages, and shared subscriptions. Version 4 lets a session receive a message twice. Version 5 added a message's
-/// publisher.
+/// The record format version. Readers reject every other version.
 const VERSION: u8 = 5;
-
-/// The first format version in which a session can receive the same message twice.
-const VERSION_TWICE: u8 = 4;
-
-/// The version written for records that need nothing newer, so that an older release can read nearly all records after
-/// a downgrade.
-const VERSION_DEFAULT: u8 = 3;
 
 /// Format version of clock sample records, which have never changed.
 const CLOCK_VERSION: u8 = 1;
@@ -52,9 +41,7 @@ mod kind {
     pub const TIME: u8 = 14;
     /// A clock sample, written by the session store rather than by the broker.
     pub const CLOCK: u8 = 15;
-    /// Added in format version 2.
     pub const STORED: u8 = 16;
-    /// Added in format version 3.
     pub const OUTGOING_SENT: u8 = 17;
 }
 
@@ -70,9 +57,9 @@ pub fn decode_clock(bytes: &[u8]) -> Option<TimeSample> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The record was written by a newer release, or is not a Tidegate record.
+    /// The record was written by another release, or is not a Tidegate record.
     #[error(
-        "the MQTT session record has version {0}, but this Tidegate reads versions up to {VERSION}; run the release \
+        "the MQTT session record has version {0}, but this Tidegate reads only version {VERSION}; run the release \
          that wrote it"
     )]
     Version(u8),

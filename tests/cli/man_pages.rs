@@ -35,10 +35,3 @@ fn every_command_has_a_manual_page() {
     let (code, first, _) = run(Path::new(BINARY), &["man"]);
     assert_eq!((code, first), (0, std::fs::read_to_string(place.join("tidegate.1")).unwrap()));
 }
-
-#[test]
-fn an_old_spelling_works_and_warns_once() {
-    let (code, out, err) = run(Path::new(BINARY), &["outbox", "dead", "list", "--help"]);
-    assert!(code == 0 && out.contains("tidegate outbox dead-letters list"), "{out}{err}");
-    assert!(err.lines().count() == 1 && err.contains("use `tidegate outbox dead-letters`"), "{err}");
-}

@@ -273,7 +273,7 @@ fn only_an_export_with_the_answers_from_training_is_signed() {
     let (code, _, err) = sign("forest", &["--self-test", "tests/data/models/forest.json", "--format", "opaque"]);
     assert!(code == 64 && err.contains("only the format onnx"), "{err}");
 
-    // Without a self-test, the manifest has only the fields that 0.2 knows.
+    // Without a self-test, the manifest omits the field.
     let (code, out, err) = sign("gaps-dropped", &[]);
     assert!(code == 0 && err.contains("has no self-test") && err.contains("no rule for missing values"), "{err}");
     let envelope = tidegate_fleet::artifact::Envelope::decode(out.as_bytes()).unwrap();

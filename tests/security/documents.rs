@@ -15,7 +15,6 @@ use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 use crate::support::broker::Broker;
 use crate::support::central::{Central, Keys, versioned};
 use crate::support::eventually;
-use crate::support::process::run;
 use crate::support::tried::Node;
 use tidegate_downlink::trial::slots::Slots;
 use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
@@ -141,36 +140,23 @@ async fn a_pushed_bridge_sends_a_file_only_after_the_local_configuration_allows_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_document_from_before_the_upgrade_keeps_working_and_a_new_one_like_it_is_rejected() {
-    let (_broker, mut central, mut node) = site("exempt").await;
+async fn stored_document_that_names_a_forbidden_file_does_not_run() {
+    let (_broker, mut central, mut node) = site("stored").await;
     let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     let document = format!("[uplink]\ntoken_file = {file:?}\n{}", bridge(&other, &file));
-    // Store it as 0.2 did. It has the version that the next push gives it.
+    // Store it as committed, as if the local configuration had allowed the file then.
     node.process.kill9();
-    let (text, number) = (versioned(&document, 2), central.next("exempt").into());
+    let (text, number) = (versioned(&document, 2), central.next("stored").into());
     let (slots, digest) = (Slots::open(&node.pushed()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
     slots.write(Slot::A, number, digest, text.as_bytes()).unwrap();
     let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
     slots.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
 
     let line = format!("add allowed_files = [{file:?}] to [downlink]");
-    let (code, _, warnings) = run(Path::new(BINARY), &["check", node.process.config()]);
-    assert!(code == 0 && warnings.contains(&line), "{warnings}");
     node.restart();
-    eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
-    assert!(node.process.log().contains("allowed_files"), "{}", node.process.log());
-    let device = node.device();
-    eventually("an event", SOON, || device.accepted(), |accepted| *accepted > 0).await;
-    device.stop();
-    node.process.wait_drained(SOON);
-    let (outcome, detail) = push(&mut central, &mut node, &document).await;
-    assert_eq!(outcome, Outcome::Committed, "{detail}");
-    let (outcome, detail) = push(&mut central, &mut node, &document).await;
-    assert!(outcome == Outcome::Refused && detail.contains(&line), "{detail}");
-    other.heard.lock().unwrap().clear();
-    node.power_cut();
-    eventually("the password after a restart", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
+    eventually("the remedy in the log", SOON, || node.process.log(), |log| log.contains(&line)).await;
+    assert!(!other.heard().contains(SECRET));
 }
 
 #[test]

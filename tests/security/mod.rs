@@ -11,9 +11,6 @@ mod lockout;
 mod logs;
 mod pulsar_roles;
 mod root;
-#[path = "../boundaries/upgrade/mod.rs"]
-mod upgrade;
-
 use crate::support::ports::address_in_network;
 
 /// Returns the address at which a test plays another machine.

@@ -35,7 +35,7 @@ pub enum EditError {
 
 /// TOML comment that marks a device as removed in the devices file.
 ///
-/// Older Tidegate versions can still parse the entry. Only `tidegate devices` distinguishes it from a disabled device.
+/// Only `tidegate devices` distinguishes it from a disabled device.
 const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 
 /// The text of a devices file, together with the devices parsed from it.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::super::{CliError, print};
-use super::peek::DATA_ATTRIBUTE;
 use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
@@ -34,8 +33,7 @@ next start. Each line is one event in the format of POST /v1/events.
 
 An event is skipped if it is still on disk or among the last million imported events, so an interrupted import can be
 repeated. After a power cut or a kill, repeat it before starting the gateway: up to 1,000 events may be on disk without
-being recorded as imported, and would be imported again once delivered. Events imported by an earlier version are
-recognized only by subject, source and id, for at most a week and only until one import finishes without an error.
+being recorded as imported, and would be imported again once delivered.
 
 The gateway's user must own the new files, so run the command as that user: sudo -u tidegate tidegate outbox import …";
 
@@ -78,17 +76,9 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
         // Keep the events before an invalid line. The next run recognizes and skips them.
         let kept = importer.flush().await;
         let Importer { import, imported, duplicates, .. } = importer;
-        let done = done.and(kept).and_then(|()| import.complete().map_err(CliError::temporary));
-        let unsure = import.legacy_matches;
         import.close().await;
         print(&format!("{imported} events imported, {duplicates} skipped as duplicates\n"));
-        if unsure > 0 && done.is_ok() {
-            print(&format!(
-                "{unsure} of the skipped events match an earlier version's import by source and id only; if they are \
-                 different events, run this command again\n"
-            ));
-        }
-        done
+        done.and(kept)
     })
 }
 
@@ -140,10 +130,8 @@ impl Importer {
     }
 
     async fn import_line(&mut self, line: &Bytes, location: &str) -> Result<(), CliError> {
-        let read = |line: &Bytes| decode(Format::Lines, &self.context, line);
-        let read = read(line).or_else(|e| rename_data_attribute(line).and_then(|line| read(&line).ok()).ok_or(e));
-        let read =
-            read.map_err(|e| CliError::usage(format!("{location}: {}; the preceding lines were imported", e.detail)))?;
+        let read = decode(Format::Lines, &self.context, line)
+            .map_err(|e| CliError::usage(format!("{location}: {}; the preceding lines were imported", e.detail)))?;
         for mut event in read.events {
             let from = event.extensions.iter().position(|(name, _)| name == LANE_ATTRIBUTE);
             let from = from.map(|at| event.extensions.remove(at).1);
@@ -172,15 +160,6 @@ impl Importer {
         }
         Ok(())
     }
-}
-
-/// Repairs a line that version 0.2 exported for an event with an attribute named `data`.
-///
-/// That version wrote all attributes as strings before the event's data, so the first match is the attribute.
-fn rename_data_attribute(line: &[u8]) -> Option<Bytes> {
-    let line = std::str::from_utf8(line).ok().filter(|line| line.starts_with(r#"{"specversion":"1.0","id":"#))?;
-    let (before, after) = line.split_once(r#","data":""#)?;
-    Some(format!(r#"{before},"{DATA_ATTRIBUTE}":"{after}"#).into())
 }
 
 fn append_error(error: &AppendError) -> CliError {

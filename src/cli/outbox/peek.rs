@@ -20,8 +20,8 @@ const DATA_CHARS_MAX: usize = 60;
 /// Replacement name for a CloudEvents extension attribute called `data`, which would clash with the payload in JSON
 /// output.
 ///
-/// Version 0.2 accepted and stored such attributes.
-pub(super) const DATA_ATTRIBUTE: &str = "tgdata";
+/// Ingest rejects such an attribute, but an event that waits in an older outbox may have one.
+const DATA_ATTRIBUTE: &str = "tgdata";
 
 pub(super) const AFTER_PEEK: &str = "\
   tidegate outbox peek                 the 20 oldest undelivered events of each lane

@@ -48,7 +48,6 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     ("GET /v1/readings", "Lists the devices with their last values and the last hour, by name", "", "200 Readings"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
-    ("GET /v1/orders", "Deprecated alias of /v1/operator-log", "", "200 Orders"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 Orders"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
     ("POST /v1/log/raise", "Raises future assignment numbers above a given value", "Raise", "200 Raised"),
@@ -131,7 +130,7 @@ const SCHEMAS: &Schemas = &[
     ("Trouble", "text: string, since_ms: integer"),
     (
         "ControlStatus",
-        "has_controller_key, is_leader, ~sends, ~leads: boolean, leader, ~lead: string?, \
+        "has_controller_key, is_leader: boolean, leader: string?, \
          epoch, nodes, present, documents, keyring, log: integer, log_id: string?, \
          keyring_epoch: integer, ahead: [Ahead], to_send: integer, problems: [string], reading: boolean",
     ),
@@ -160,13 +159,13 @@ const SCHEMAS: &Schemas = &[
     ),
     ("FieldReadings", "name, text: string, number: number?, at_ms: integer, points*: [[number]]"),
     ("Operator", "name: string, role: viewer|operator|admin"),
-    ("Orders", "items: [OrderLine], truncated, ~cut: boolean"),
+    ("Orders", "items: [OrderLine], truncated: boolean"),
     ("OrderLine", "at: time, by, from, order: string, status: integer, what: string"),
-    ("History", "lines: [HistoryLine], truncated, ~cut: boolean, assignments: [Change]"),
+    ("History", "lines: [HistoryLine], truncated: boolean, assignments: [Change]"),
     (
         "HistoryLine",
         "number: integer, at: time, by, what: string, rollout: string?, document: Named?, wave: integer?, reason: string, \
-         nodes: integer, rejected, ~void: string?",
+         nodes: integer, rejected: string?",
     ),
     (
         "Change",
@@ -179,10 +178,10 @@ const SCHEMAS: &Schemas = &[
     ("NodeName", "node: string"),
     (
         "Node",
-        "node: string, present: boolean, last_seen_at, ~heard_at: time?, \
-         stopped, ~left, duplicate_identity, ~twin: boolean, groups: [string], software, incarnation: string?, \
+        "node: string, present: boolean, last_seen_at: time?, \
+         stopped, duplicate_identity: boolean, groups: [string], software, incarnation: string?, \
          uptime_s: integer?, lanes: [Backlog], committed, trial: Running?, assignment: Assignment?, rollout: string?, previous: Named?, \
-         decided: Decided?, refused: Refused?, key: string?, key_conflict, ~stranger: Stranger?, accepted: Number?, ahead: log|any-log|keyring?, \
+         decided: Decided?, refused: Refused?, key: string?, key_conflict: Stranger?, accepted: Number?, ahead: log|any-log|keyring?, \
          models*: NodeModels",
     ),
     ("Backlog", "name: string, events, bytes: integer"),
@@ -194,7 +193,7 @@ const SCHEMAS: &Schemas = &[
     ("Decided", "number: integer, outcome: committed|reverted|refused|superseded|fallback, reason: string, at: time"),
     ("Refused", "reason: string, at: time"),
     ("Stranger", "key: string, reports: integer, at: time"),
-    ("NodeModels", "assigned: [ModelAssigned], present: [ModelPresent], reported, ~told: [ModelTold]"),
+    ("NodeModels", "assigned: [ModelAssigned], present: [ModelPresent], reported: [ModelTold]"),
     ("ModelAssigned", "name: string, version: integer, digest: string, mode: active|shadow|off"),
     ("ModelPresent", "name: string, version*, previous*, shadow*: integer, fetching*: Fetching, scores*: Scores"),
     ("Fetching", "version, bytes, of_bytes: integer"),

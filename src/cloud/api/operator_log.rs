@@ -49,8 +49,6 @@ pub struct View {
     /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar
     /// topic.
     truncated: bool,
-    /// Deprecated name of `truncated`, until version 0.3.
-    cut: bool,
 }
 
 /// Writes the operator log and caches its newest entries. Cheap to clone.
@@ -149,6 +147,6 @@ impl OperatorLog {
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;
-        Ok(View { items, truncated, cut: truncated })
+        Ok(View { items, truncated })
     }
 }

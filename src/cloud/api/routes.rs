@@ -77,7 +77,6 @@ pub static ROUTES: &[Route] = &[
     view("/v1/readings", &["name", "offset", "points"]),
     open(OPERATOR),
     view("/v1/operator-log", &["limit"]),
-    view("/v1/orders", &["limit"]), // deprecated name of the route above, until version 0.3
     view("/v1/history", &["node", "limit"]),
     change(Admin, "POST", "/v1/log/raise", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/nodes", &["group", "name", "state", "after", "limit"]),

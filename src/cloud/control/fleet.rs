@@ -64,8 +64,8 @@ pub struct ReportedState {
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
-    /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` for
-    /// older gateway versions.
+    /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` if
+    /// no report has named one.
     pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the node shut down cleanly.
     pub stopped: bool,

@@ -50,7 +50,7 @@ impl ControlState {
     /// returns the kind of conflict and that number.
     pub fn number_conflict(&self, node: &NodeId, now_ms: u64) -> Option<(NumberConflict, AssignmentNumber)> {
         let seen = self.fleet.get(node)?;
-        // Older gateways report only what they run or decided on, which is a lower bound for what they accepted.
+        // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
         let (taken, since) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.last_seen_ms));
         let (epoch, index) = (self.documents.trust().epoch(), self.rollouts.index());
         if taken.epoch < epoch || now_ms.saturating_sub(since) < CONFLICT_GRACE_MS {

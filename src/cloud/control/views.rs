@@ -1,7 +1,6 @@
 //! Builds the API's JSON responses for nodes, documents, rollouts and history.
 
 use serde::Serialize;
-use serde_json::json;
 
 use super::Control;
 use super::documents::DocumentInfo;
@@ -86,9 +85,6 @@ pub struct NodeView {
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
-    /// Deprecated field names from version 0.1, kept for older clients until version 0.3.
-    #[serde(flatten)]
-    old_names: serde_json::Value,
 }
 
 #[derive(Debug, Serialize)]
@@ -96,8 +92,6 @@ struct ModelsView {
     assigned: Vec<ModelAssignment>,
     present: Vec<ModelStatus>,
     reported: Vec<ModelResultView>,
-    #[serde(flatten)]
-    old_names: serde_json::Value,
 }
 
 #[derive(Debug, Serialize)]
@@ -125,7 +119,6 @@ impl ModelsView {
         Self {
             assigned: assigned.map(|assigned| assigned.models.clone()).unwrap_or_default(),
             present: seen.map(|seen| seen.models.clone()).unwrap_or_default(),
-            old_names: json!({ "told": reported }),
             reported,
         }
     }
@@ -226,9 +219,6 @@ impl NodeView {
             refused: current_rejection(state, node)
                 .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
             key: state.keys.id_of(node).map(|id| id.to_string()),
-            old_names: json!({
-                "heard_at": last_seen_at, "left": stopped, "twin": duplicate_identity, "stranger": key_conflict,
-            }),
             last_seen_at,
             stopped,
             duplicate_identity,
@@ -336,8 +326,6 @@ pub struct HistoryEntryView {
     nodes: usize,
     /// The reason why the event had no effect, if it was rejected.
     rejected: Option<String>,
-    #[serde(flatten)]
-    old_names: serde_json::Value,
 }
 
 /// Response body of `/v1/history`.
@@ -346,8 +334,6 @@ pub struct HistoryView {
     lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
-    #[serde(flatten)]
-    old_names: serde_json::Value,
     /// The node's recent assignments, if the request has a `node` parameter.
     assignments: Vec<ChangeView>,
 }
@@ -385,8 +371,6 @@ pub struct StatusView {
     is_leader: bool,
     /// Name of the cloud process that most recently became the leader.
     leader: Option<String>,
-    #[serde(flatten)]
-    old_names: serde_json::Value,
     epoch: u64,
     nodes: usize,
     /// Number of nodes that are online.
@@ -531,12 +515,10 @@ impl Control {
                 reason: line.reason.clone(),
                 nodes: line.nodes,
                 rejected: line.rejection.clone(),
-                old_names: json!({ "void": line.rejection }),
             };
             HistoryView {
                 lines: state.history.lines(node.as_ref()).take(limit).map(line).collect(),
                 truncated: state.history.is_truncated(),
-                old_names: json!({ "cut": state.history.is_truncated() }),
                 assignments: node
                     .iter()
                     .flat_map(|node| state.history.changes(node))
@@ -557,7 +539,6 @@ impl Control {
         let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.is_leader);
         let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
-            old_names: json!({ "sends": has_controller_key, "leads": is_leader, "lead": leader }),
             has_controller_key,
             is_leader,
             leader,

@@ -30,7 +30,7 @@
 //!
 //! **A lost log.** A log that is lost, trimmed or recreated counts from 1 again, and nodes reject its assignments as
 //! outdated. Each log starts with [`EventKind::Begun`], which distinguishes a new log from a trimmed one. A log without
-//! that event (trimmed, or started by an older version) is used as it is, with a warning at startup. If nodes report
+//! that event (a trimmed one) is used as it is, with a warning at startup. If nodes report
 //! numbers above [`Rollouts::index`], an operator raises the numbers ([`EventKind::Raised`]), or a root key raises the
 //! keyring epoch, which takes precedence (see `AssignmentNumber`).
 //!

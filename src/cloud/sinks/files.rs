@@ -39,6 +39,11 @@ pub enum FilesError {
         "cannot load {}: {reason}; run the version that wrote it, or remove it to rebuild it from the files", path.display()
     )]
     State { path: PathBuf, reason: StateError },
+    #[error(
+        "{} has events in an unsupported format, with the field incarnation instead of run; move such files out of \
+         the sink's directory", path.display()
+    )]
+    Format { path: PathBuf },
     #[error("files in {} were restored, removed or damaged while in use; checking them again", dir.display())]
     Changed { dir: PathBuf },
 }

@@ -36,8 +36,9 @@ struct EventFile {
 #[derive(Deserialize)]
 struct Identity {
     node: Option<String>,
-    #[serde(alias = "incarnation")]
     run: Option<String>,
+    /// Marks a line of an unsupported format, whose event could not be recognized again.
+    incarnation: Option<serde::de::IgnoredAny>,
     lane: String,
     seq: Option<u64>,
     position: Option<String>,
@@ -158,6 +159,9 @@ impl Recovery {
             else {
                 break;
             };
+            if frame.iter().any(|event| event.incarnation.is_some()) {
+                return Err(FilesError::Format { path: file.path.clone() });
+            }
             events += frame.len();
             frame.into_iter().for_each(|event| self.observe(event, arrival, is_contiguous));
             intact = reader.stream_position().map_err(&unreadable)?;

@@ -40,7 +40,7 @@ impl Metrics {
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut out = String::new();
         encode(&mut out, &self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
-        Ok(super::renamed::with_old_metrics(&out))
+        Ok(out)
     }
 }
 

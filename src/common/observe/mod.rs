@@ -6,6 +6,5 @@ pub mod logs;
 pub mod metrics;
 pub mod process;
 pub mod refusals;
-mod renamed;
 pub mod spans;
 pub mod status;

@@ -68,8 +68,6 @@ pub struct DesiredVersion {
     pub number: AssignmentNumber,
     pub step: Step,
     /// Number of process restarts during the current deployment step, used to detect crash loops.
-    ///
-    /// Absent in records written by older releases.
     #[serde(default)]
     pub starts: u8,
 }

@@ -25,7 +25,7 @@ pub struct LastAccepted {
     /// The generation of the counter `number`. An operator increments it to restart the counter, for example after a
     /// signing key is stolen.
     ///
-    /// Missing in files written by the previous release.
+    /// Omitted when 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Sequence number of the last configuration accepted from the cloud, or 0 if there was none.

@@ -59,8 +59,6 @@ pub struct Assignment {
     /// The document to run, or `None` to run only the local configuration.
     pub document: Option<DocumentRef>,
     /// The model versions that the gateway should run. Models that are not listed stay unchanged.
-    ///
-    /// Omitted when empty, so that the previous release can read the assignment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelAssignment>,
     /// Human-readable reason for the change.

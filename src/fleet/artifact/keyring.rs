@@ -37,14 +37,13 @@ pub struct Keyring {
     /// A counter that an operator raises to invalidate all configuration assignments signed so far, for example after a
     /// key is stolen. It never decreases.
     ///
-    /// Omitted while it is 0, because gateways from before epochs were introduced reject the field.
+    /// Omitted while it is 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     pub issued_at: Timestamp,
     /// Public keys that may sign configuration documents and models, in addition to those in the gateway's local
     /// configuration.
     #[serde(default)]
-    #[serde(rename = "artefact_keys")] // the signed format keeps this spelling
     pub artifact_keys: Vec<PublicKey>,
     /// Public keys trusted to sign device commands and configuration assignments. They add to the keys in the gateway's
     /// local configuration.
@@ -74,7 +73,7 @@ impl Keyring {
             return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
         }
         for (what, found, max) in [
-            ("artefact_keys", self.artifact_keys.len(), KEYS_MAX),
+            ("artifact_keys", self.artifact_keys.len(), KEYS_MAX),
             ("controller_keys", self.controller_keys.len(), KEYS_MAX),
             ("revoked", self.revoked.len(), REVOKED_MAX),
         ] {

@@ -12,10 +12,10 @@ type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Decodes one record, which must span all of `bytes`. Payloads are copied.
 pub fn decode(bytes: &[u8]) -> Result<BrokerRecord> {
-    let mut r = RecordReader(bytes, 0);
-    r.1 = r.byte("version")?;
-    if !(1..=VERSION).contains(&r.1) {
-        return Err(DecodeError::Version(r.1));
+    let mut r = RecordReader(bytes);
+    let version = r.byte("version")?;
+    if version != VERSION {
+        return Err(DecodeError::Version(version));
     }
     let record = r.record()?;
     match r.0.len() {
@@ -24,8 +24,8 @@ pub fn decode(bytes: &[u8]) -> Result<BrokerRecord> {
     }
 }
 
-/// The unread bytes of a record, and its format version.
-struct RecordReader<'a>(&'a [u8], u8);
+/// The unread bytes of a record.
+struct RecordReader<'a>(&'a [u8]);
 
 impl RecordReader<'_> {
     fn record(&mut self) -> Result<BrokerRecord> {
@@ -46,7 +46,7 @@ impl RecordReader<'_> {
             kind::UNSUBSCRIBED => BrokerRecord::Unsubscribed { session: self.id()?, filter: self.text()?.to_owned() },
             kind::INTENT => {
                 let (session, packet_id) = (self.id()?, self.packet_id()?);
-                BrokerRecord::Intent { session, packet_id, event_number: self.number()?, digest: self.digest()? }
+                BrokerRecord::Intent { session, packet_id, event_number: self.number()?, digest: self.id()? }
             }
             kind::RECEIVED => BrokerRecord::Received { session: self.id()?, packet_id: self.packet_id()? },
             kind::STORED => BrokerRecord::Stored { session: self.id()?, packet_id: self.packet_id()? },
@@ -104,15 +104,11 @@ impl RecordReader<'_> {
         u32::try_from(self.number()?).map_err(|_| DecodeError::Value("number"))
     }
 
+    /// Reads a session ID or a digest.
     fn id(&mut self) -> Result<u64> {
         let (id, rest) = self.0.split_first_chunk().ok_or(DecodeError::Short("session id"))?;
         self.0 = rest;
         Ok(u64::from_le_bytes(*id))
-    }
-
-    /// Reads a message digest. Format version 1 has none, which yields 0 (unknown).
-    fn digest(&mut self) -> Result<u64> {
-        if self.1 == 1 { Ok(0) } else { self.id() }
     }
 
     fn packet_id(&mut self) -> Result<PacketId> {
@@ -201,8 +197,6 @@ impl RecordReader<'_> {
         let session = self.id()?;
         let qos = Self::qos(self.byte("QoS")?)?;
         let [retain, received, has_packet_id, sent, is_shared, has_id] = self.flags("flags of the delivery")?;
-        // Before version 3 the flag was not recorded, so assume that a QoS 2 message was sent.
-        let sent = sent || self.1 < 3 && qos == QoS::ExactlyOnce;
         let packet_id = self.optional(has_packet_id, Self::packet_id)?;
         let subscription_ids = self.list(Self::number32)?;
         let share = self.optional(is_shared, |r| Ok(r.text()?.into()))?;
@@ -211,8 +205,8 @@ impl RecordReader<'_> {
     }
 
     fn intent(&mut self) -> Result<Intent> {
-        let (packet_id, event_number, digest) = (self.packet_id()?, self.number()?, self.digest()?);
-        let [stored] = if self.1 == 1 { [false] } else { self.flags("flags of the intent")? };
+        let (packet_id, event_number, digest) = (self.packet_id()?, self.number()?, self.id()?);
+        let [stored] = self.flags("flags of the intent")?;
         Ok(Intent { packet_id, event_number, digest, stored })
     }
 
@@ -233,7 +227,7 @@ impl RecordReader<'_> {
             expiry_s: self.number32()?,
             subscriptions: self.list(Self::subscription)?,
             intents: self.list(Self::intent)?,
-            received: self.list(|r| Ok((r.packet_id()?, r.digest()?)))?,
+            received: self.list(|r| Ok((r.packet_id()?, r.id()?)))?,
             queue: self.list(|r| Ok((r.number()?, Arc::new(r.message()?), r.queued_delivery()?)))?,
             queue_continues,
             will: self.optional(has_will, |r| {

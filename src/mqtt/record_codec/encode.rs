@@ -1,12 +1,12 @@
 //! Encodes broker records for the journal. [pure]
 
-use super::{VERSION, VERSION_DEFAULT, VERSION_TWICE, kind};
+use super::{VERSION, kind};
 use crate::broker::record::{AppMessage, BrokerRecord, Intent, QueuedDelivery, SessionState};
 use crate::packet::{FilterOptions, PacketId, Properties};
 
-/// Serializes a journal record. Uses the oldest format version that can represent it, but at least version 3.
+/// Serializes a journal record.
 pub fn encode(record: &BrokerRecord) -> Vec<u8> {
-    let mut w = RecordWriter(vec![version_of(record), kind_of(record)]);
+    let mut w = RecordWriter(vec![VERSION, kind_of(record)]);
     match record {
         BrokerRecord::Session(state) => w.state(state),
         BrokerRecord::SessionEnded { session } => w.id(*session),
@@ -74,23 +74,6 @@ pub fn encode(record: &BrokerRecord) -> Vec<u8> {
         BrokerRecord::Time(now) => w.number(*now),
     }
     w.0
-}
-
-fn version_of(record: &BrokerRecord) -> u8 {
-    let has_publisher = |message: &AppMessage| message.publisher.is_some();
-    let has_ids = |to: &[QueuedDelivery]| to.iter().any(|waiting| waiting.id.is_some());
-    match record {
-        BrokerRecord::Queued { message, .. }
-        | BrokerRecord::Retained { message: Some(message), .. }
-        | BrokerRecord::Will { will: Some((message, _)), .. }
-            if has_publisher(message) =>
-        {
-            VERSION
-        }
-        BrokerRecord::Session(state) if state.queue.iter().any(|(_, message, _)| has_publisher(message)) => VERSION,
-        BrokerRecord::Queued { to, .. } if has_ids(to) => VERSION_TWICE,
-        _ => VERSION_DEFAULT,
-    }
 }
 
 fn kind_of(record: &BrokerRecord) -> u8 {

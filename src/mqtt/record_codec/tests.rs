@@ -166,12 +166,12 @@ proptest! {
 
 #[test]
 fn unknown_versions_and_kinds_are_said() {
-    for version in [0, VERSION + 1] {
+    for version in (0..VERSION).chain([VERSION + 1]) {
         assert_eq!(decode(&[version, kind::TIME, 0]), Err(DecodeError::Version(version)));
     }
-    assert_eq!(decode(&[1, 99]), Err(DecodeError::Kind(99)));
+    assert_eq!(decode(&[VERSION, 99]), Err(DecodeError::Kind(99)));
     assert_eq!(decode(&[]), Err(DecodeError::Short("version")));
-    let numbers_that_lie = [1, kind::QUEUED, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02];
+    let numbers_that_lie = [VERSION, kind::QUEUED, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02];
     assert_eq!(decode(&numbers_that_lie), Err(DecodeError::Value("number")));
 }
 
@@ -179,68 +179,17 @@ fn from_hex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect()
 }
 
-/// Records as version 1 wrote them. These bytes never change; a later version adds its own test and must still pass this one.
+/// These bytes never change. A later format adds its own test and must still pass this one.
 #[test]
-fn records_of_version_1_stay_readable() {
+fn golden_records_are_read_and_written() {
     for (record, hex) in golden() {
-        assert_eq!(decode(&from_hex(hex)), Ok(record), "{hex}");
+        assert_eq!(decode(&from_hex(hex)), Ok(record.clone()), "{hex}");
+        assert_eq!(encode(&record), from_hex(hex), "{record:?}");
     }
 }
 
-/// Version 2 records differ from version 1 only in the digests.
 #[test]
-fn records_of_version_2_stay_readable() {
-    for (record, hex) in golden_2() {
-        assert_eq!(decode(&from_hex(&hex)), Ok(record), "{hex}");
-    }
-}
-
-/// Version 3 records differ from version 2 only in the state of sent and shared messages.
-#[test]
-fn records_of_version_3_stay_readable() {
-    let session = 0x1122_3344_5566_7788;
-    let mut all = golden_2();
-    for (record, hex) in &mut all {
-        hex.replace_range(..2, "03");
-        match record {
-            BrokerRecord::Session(state) => {
-                state.queue[0].2.share = Some("$share/g/t".into());
-                *hex = hex.replacen("0207f40301070174", "021ff40301070a2473686172652f672f740174", 1);
-            }
-            BrokerRecord::Queued { to, moved, .. } if to.is_empty() => {
-                *moved = Some((session, 1));
-                *hex = hex.replacen("0001887766554433221108", "0003887766554433221108887766554433221101", 1);
-            }
-            BrokerRecord::Queued { .. } => *hex = hex.replacen("0207f403010700", "020ff403010700", 1),
-            _ => {}
-        }
-    }
-    all.push((BrokerRecord::OutgoingSent { session, through: 7 }, "0311887766554433221107".to_owned()));
-    for (record, hex) in all {
-        assert_eq!(decode(&from_hex(&hex)), Ok(record.clone()), "{hex}");
-        let written: String = encode(&record).iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(written, hex, "{record:?}");
-    }
-}
-
-/// Version 4 adds one record that version 3 cannot represent.
-#[test]
-fn records_of_version_4_stay_readable() {
-    let mut all = golden().into_iter().map(|(record, _)| record);
-    let mut record = all.find(|record| matches!(record, BrokerRecord::Queued { to, .. } if !to.is_empty())).unwrap();
-    if let BrokerRecord::Queued { to, .. } = &mut record {
-        to[0].id = Some(301);
-    }
-    let bytes = from_hex(
-        "0409ac0203612f620207026f6e7fac020301720109017401016b017602018001e807018877665544332211022ff4030107ad0200",
-    );
-    assert_eq!(decode(&bytes), Ok(record.clone()));
-    assert_eq!(encode(&record), bytes);
-}
-
-/// Version 5 records the publisher of a message.
-#[test]
-fn records_of_version_5_stay_readable() {
+fn golden_record_with_a_publisher_is_read_and_written() {
     let message = Arc::new(AppMessage {
         topic: "t".into(),
         qos: QoS::AtLeastOnce,
@@ -256,32 +205,9 @@ fn records_of_version_5_stay_readable() {
     assert_eq!(encode(&record), bytes);
 }
 
-fn golden_2() -> Vec<(BrokerRecord, String)> {
-    const DIGEST: u64 = 0x0102_0304_0506_0708;
-    let packet_id = PacketId::new(1).unwrap();
-    let stored = BrokerRecord::Stored { session: 0x1122_3344_5566_7788, packet_id };
-    let mut all = vec![(stored, "0210887766554433221101".to_owned())];
-    for (mut record, hex) in golden() {
-        let mut hex = hex.replacen("01", "02", 1);
-        match &mut record {
-            BrokerRecord::Intent { digest, .. } => {
-                *digest = DIGEST;
-                hex += "0807060504030201";
-            }
-            BrokerRecord::Session(state) => {
-                (state.intents[0].digest, state.received[0].1) = (DIGEST, DIGEST);
-                state.intents[0].stored = true;
-                hex = hex.replacen("0101020103", "01010208070605040302010101030807060504030201", 1);
-            }
-            _ => {}
-        }
-        all.push((record, hex));
-    }
-    all
-}
-
 #[allow(clippy::too_many_lines)] // a list
 fn golden() -> Vec<(BrokerRecord, &'static str)> {
+    const DIGEST: u64 = 0x0102_0304_0506_0708;
     let pid = |n| PacketId::new(n).unwrap();
     let session = 0x1122_3344_5566_7788;
     let message = Arc::new(AppMessage {
@@ -336,33 +262,40 @@ fn golden() -> Vec<(BrokerRecord, &'static str)> {
         expires_at: Some(5),
         expiry_s: u32::MAX,
         subscriptions: vec![(options.clone(), None)],
-        intents: vec![Intent { packet_id: pid(1), event_number: 2, digest: 0, stored: false }],
-        received: vec![(pid(3), 0)],
-        queue: vec![(4, plain.clone(), waiting.clone())],
+        intents: vec![Intent { packet_id: pid(1), event_number: 2, digest: DIGEST, stored: true }],
+        received: vec![(pid(3), DIGEST)],
+        queue: vec![(4, plain.clone(), QueuedDelivery { share: Some("$share/g/t".into()), ..waiting.clone() })],
         queue_continues: true,
         will: Some((plain.clone(), 60, Some(6))),
     };
     vec![
         (
             BrokerRecord::Session(Box::new(state)),
-            "010188776655443322110163016f0f05ffffffff0f0103612f2309030101020103010401740100017888776655443322110207f40301070174010001783c06",
+            "050188776655443322110163016f0f05ffffffff0f0103612f23090301010208070605040302010101030807060504030201\
+             01040174010001788877665544332211021ff40301070a2473686172652f672f740174010001783c06",
         ),
-        (BrokerRecord::SessionEnded { session }, "01028877665544332211"),
-        (BrokerRecord::SessionExpiry { session, expires_at: Some(300), expiry_s: 30 }, "0103887766554433221101ac021e"),
+        (BrokerRecord::SessionEnded { session }, "05028877665544332211"),
+        (BrokerRecord::SessionExpiry { session, expires_at: Some(300), expiry_s: 30 }, "0503887766554433221101ac021e"),
         (
             BrokerRecord::Subscribed { session, options, subscription_id: Some(268_435_455) },
-            "0104887766554433221103612f230907ffffff7f",
+            "0504887766554433221103612f230907ffffff7f",
         ),
-        (BrokerRecord::Unsubscribed { session, filter: "ä".into() }, "0105887766554433221102c3a4"),
+        (BrokerRecord::Unsubscribed { session, filter: "ä".into() }, "0505887766554433221102c3a4"),
         (
-            BrokerRecord::Intent { session, packet_id: pid(65_535), event_number: 1, digest: 0 },
-            "01068877665544332211ffff0301",
+            BrokerRecord::Intent { session, packet_id: pid(65_535), event_number: 1, digest: DIGEST },
+            "05068877665544332211ffff03010807060504030201",
         ),
-        (BrokerRecord::Received { session, packet_id: pid(1) }, "0107887766554433221101"),
-        (BrokerRecord::Released { session, packet_id: pid(2) }, "0108887766554433221102"),
+        (BrokerRecord::Received { session, packet_id: pid(1) }, "0507887766554433221101"),
+        (BrokerRecord::Released { session, packet_id: pid(2) }, "0508887766554433221102"),
         (
-            BrokerRecord::Queued { id: 300, message: message.clone(), to: vec![waiting], received: None, moved: None },
-            "0109ac0203612f620207026f6e7fac020301720109017401016b017602018001e8070188776655443322110207f403010700",
+            BrokerRecord::Queued {
+                id: 300,
+                message: message.clone(),
+                to: vec![waiting.clone()],
+                received: None,
+                moved: None,
+            },
+            "0509ac0203612f620207026f6e7fac020301720109017401016b017602018001e807018877665544332211020ff403010700",
         ),
         (
             BrokerRecord::Queued {
@@ -370,22 +303,34 @@ fn golden() -> Vec<(BrokerRecord, &'static str)> {
                 message: message.clone(),
                 to: Vec::new(),
                 received: Some((session, pid(8))),
+                moved: Some((session, 1)),
+            },
+            "0509ac0203612f620207026f6e7fac020301720109017401016b017602018001e8070003887766554433221108887766554433221101",
+        ),
+        (
+            BrokerRecord::Queued {
+                id: 300,
+                message: message.clone(),
+                to: vec![QueuedDelivery { id: Some(301), ..waiting }],
+                received: None,
                 moved: None,
             },
-            "0109ac0203612f620207026f6e7fac020301720109017401016b017602018001e8070001887766554433221108",
+            "0509ac0203612f620207026f6e7fac020301720109017401016b017602018001e807018877665544332211022ff4030107ad0200",
         ),
-        (BrokerRecord::OutgoingReceived { session, id: 1 }, "010a887766554433221101"),
-        (BrokerRecord::OutgoingDone { session, id: 2 }, "010b887766554433221102"),
+        (BrokerRecord::Stored { session, packet_id: pid(1) }, "0510887766554433221101"),
+        (BrokerRecord::OutgoingSent { session, through: 7 }, "0511887766554433221107"),
+        (BrokerRecord::OutgoingReceived { session, id: 1 }, "050a887766554433221101"),
+        (BrokerRecord::OutgoingDone { session, id: 2 }, "050b887766554433221102"),
         (
             BrokerRecord::Retained { topic: "a/b".into(), message: Some(message) },
-            "010c03612f620103612f620207026f6e7fac020301720109017401016b017602018001e807",
+            "050c03612f620103612f620207026f6e7fac020301720109017401016b017602018001e807",
         ),
-        (BrokerRecord::Retained { topic: "a/b".into(), message: None }, "010c03612f6200"),
+        (BrokerRecord::Retained { topic: "a/b".into(), message: None }, "050c03612f6200"),
         (
             BrokerRecord::Will { session, will: Some((plain, 10)), due_at: Some(11) },
-            "010d8877665544332211030174010001780a0b",
+            "050d8877665544332211030174010001780a0b",
         ),
-        (BrokerRecord::Will { session, will: None, due_at: None }, "010d887766554433221100"),
-        (BrokerRecord::Time(u64::MAX), "010effffffffffffffffff01"),
+        (BrokerRecord::Will { session, will: None, due_at: None }, "050d887766554433221100"),
+        (BrokerRecord::Time(u64::MAX), "050effffffffffffffffff01"),
     ]
 }

@@ -129,8 +129,8 @@ pub enum OpenError {
     #[error("{dir} is in use by another process; stop that process first")]
     InUse { dir: PathBuf },
     #[error(
-        "{path} has format version {version}, which this Tidegate does not support; run a newer Tidegate, or move \
-         the directory away to start with an empty journal"
+        "{path} has format version {version}, which this Tidegate does not support; run the Tidegate that wrote it, \
+         or move the directory away to start with an empty journal"
     )]
     Version { path: PathBuf, version: u32 },
     #[error(

@@ -10,7 +10,7 @@
 //! outbox/<lane>/runs, routes          the latest runs; where the uplink delivers the lane
 //! outbox/dead_letters/                events that Pulsar rejects permanently
 //! outbox/wear                         bytes written to disk by the last run
-//! outbox/imported_events              hashes of imported events (earlier releases: imported_names, imported)
+//! outbox/imported_events              hashes of imported events
 //! ```
 //! An event is written through `OutboxWriter` → [`commit_queue`] → [`commit`] (one thread per lane, one flush per
 //! group) → [`segment_writer`] → [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads

@@ -417,7 +417,7 @@ fn doors() -> Vec<Entry> {
         document(
             "sessions-of-one",
             |_| {
-                "[mqtt]\nmax_sessions = 1\nmax_subscriptions = 1\nmax_queued = 1\nmax_queued_bytes = \"1KiB\"\nmax_retained = 0\nkeep_alive_max = \"1s\"\n".into()
+                "[mqtt]\nmax_sessions = 1\nmax_queued = 1\nmax_queued_bytes = \"1KiB\"\nmax_retained = 0\nkeep_alive_max = \"1s\"\n".into()
             },
             COMMITTED,
         ),

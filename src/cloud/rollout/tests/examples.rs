@@ -456,7 +456,7 @@ fn numbers_go_on_above_what_nodes_remember_of_a_log_that_was_lost() {
     assert!(too_far.to_string().contains("keyring with a higher epoch"), "{too_far}");
 }
 
-/// A log written by an earlier release has no start marker and is read as before.
+/// A trimmed log has no start marker.
 #[test]
 fn a_log_that_does_not_begin_with_its_beginning_is_taken_and_says_so() {
     let mut state = Rollouts::default();

@@ -104,6 +104,17 @@ fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
 }
 
 #[test]
+fn file_of_an_unsupported_format_stops_the_sink() {
+    let mut lane = LaneFixture::new();
+    lane.complete(1);
+    let (name, line) = (lane.names().remove(0), br#"{"node":"a","incarnation":"b","lane":"lane","seq":1}"#);
+    lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
+    fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
+    let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
+    assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+}
+
+#[test]
 fn committed_events_are_read_back_with_their_checkpoint() {
     let lane = LaneFixture::new();
     assert_eq!(lane.open().1, Checkpoint::default());

@@ -165,10 +165,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
         // between.
         self.assign_models(number, assignment.models).await?;
-        self.write_to_store("the assignment", move |store| {
-            store.save_exempt().and_then(|()| store.save_accepted(&accepted))
-        })
-        .await?;
+        self.write_to_store("the assignment", move |store| store.save_accepted(&accepted)).await?;
         self.inbox.set_accepted(accepted);
         let digest = document.as_ref().map(|document| document.sha256.bytes());
         tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
@@ -176,8 +173,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.remember_version(digest, Some(document.version));
             let text = Bytes::from(document.text);
             let (local, checked, now) = (self.local.clone(), text.clone(), self.edge.desired_config().uplink.clone());
-            let store = self.store.clone().ok_or(NOT_OPEN)?;
-            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &store, &checked, &now));
+            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &checked, &now));
             let checked = check.await.unwrap_or_else(|e| Err(format!("cannot validate the document: {e}")));
             if let Err(detail) = checked {
                 self.handle(Input::Rejected { number, detail }).await;
@@ -207,13 +203,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
 /// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
 /// refer only to files that exist and that the local configuration allows.
-fn validate_document<G: Reconfigurable>(
-    local: &LocalConfig,
-    store: &ConfigStore,
-    text: &[u8],
-    now: &Uplink,
-) -> Result<(), String> {
-    let overlaid = store::overlay(local, store.slots(), text)?;
+fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
+    let overlaid = store::overlay(local, text)?;
     let changes = Changes::between(local.config(), &overlaid.config);
     if !changes.needs_restart.is_empty() {
         let keys = changes.needs_restart.join("; ");

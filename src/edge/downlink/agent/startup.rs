@@ -146,7 +146,11 @@ pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: Assignmen
     let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
     let (inbox, refused) = Inbox::new(&local.node.id, &local.downlink, keyring, accepted)?;
     if let Some(refusal) = refused {
-        tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid and is ignored");
+        tracing::warn!(
+            %refusal,
+            "the stored keyring (the list of trusted signing keys) is no longer valid and is ignored; push a new one \
+             with `tidegate config keyring`"
+        );
     }
     Ok(inbox)
 }

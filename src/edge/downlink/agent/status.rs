@@ -166,8 +166,8 @@ pub fn of(
     });
     let keys = inbox.keys().into_iter().map(|(role, ids)| {
         let name = match role {
-            Role::Root => "roots",
-            Role::Artifact => "artefact_keys",
+            Role::Root => "root_keys",
+            Role::Artifact => "artifact_keys",
             Role::Controller => "controller_keys",
         };
         (name, ids.iter().map(ToString::to_string).collect())

@@ -5,7 +5,6 @@
 //! downlink/accepted                 epoch, number and digest of the last accepted assignment (JSON)
 //! downlink/models                   assigned models that the model store could not record yet (JSON)
 //! downlink/proven                   addresses at which each document's assignment was found (JSON)
-//! downlink/exempt                   digests of the documents that versions up to 0.2 accepted (JSON)
 //! downlink/reserve                  space reserved for the files above, for when the disk is full
 //! downlink/keyring                  the newest keyring, as received (a DSSE envelope)
 //! downlink/lock                     held by the process that uses this directory
@@ -34,11 +33,6 @@ use tidegate_pulsar::wire::Address;
 pub const DIR: &str = "downlink";
 
 const RESERVE: &str = "reserve";
-
-const EXEMPT: &str = "exempt";
-
-/// Size limit for the list of exempt documents, which has at most three digests.
-const EXEMPT_BYTES_MAX: u64 = 4096;
 
 /// Name shown in place of a file name in errors about a configuration pushed from the cloud.
 pub const DOCUMENT: &str = "document";
@@ -178,15 +172,6 @@ impl ConfigStore {
         self.replace("accepted", &serde_json::to_vec(accepted)?)
     }
 
-    /// Records, once, which documents an earlier version accepted. Call it before storing a new document, which would
-    /// otherwise be recorded too.
-    pub fn save_exempt(&self) -> io::Result<()> {
-        if saved_exempt(&self.slots).is_some() {
-            return Ok(());
-        }
-        self.replace(EXEMPT, &serde_json::to_vec(&stored_documents(&self.slots)?)?)
-    }
-
     /// Returns the models that the cloud has assigned but that could not be queued for installation yet.
     pub fn pending_models(&self) -> Option<PendingModels> {
         self.read_json("models", MODELS_BYTES_MAX)
@@ -282,35 +267,14 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
 pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };
     let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;
-    let overlaid = overlay(local, slots, &bytes)?;
+    let overlaid = overlay(local, &bytes)?;
     Ok((overlaid.config, overlaid.warnings))
 }
 
 /// Overlays `document` on the local configuration. Errors are single-line messages.
-///
-/// Versions up to 0.2 let a document name any file and server. The documents that were on disk at the upgrade keep that
-/// right, also when the cloud assigns them again for a rollback or with a new model.
-pub fn overlay(local: &LocalConfig, slots: &Slots, document: &[u8]) -> Result<OverlaidConfig, String> {
+pub fn overlay(local: &LocalConfig, document: &[u8]) -> Result<OverlaidConfig, String> {
     let text = std::str::from_utf8(document).map_err(|_| "the document is not valid UTF-8".to_owned())?;
-    let exempt = saved_exempt(slots).or_else(|| stored_documents(slots).ok()).unwrap_or_default();
-    let pushed = PushedDocument { name: DOCUMENT, text };
-    let overlaid = match exempt.contains(&Sha256Digest::of(document)) {
-        true => local.with_exempt(pushed),
-        false => local.with(pushed),
-    };
-    overlaid.map_err(|errors| one_line(&errors.to_string()))
-}
-
-/// Reads the list of exempt documents. Returns `None` before the first assignment after an upgrade, or if it is damaged.
-fn saved_exempt(slots: &Slots) -> Option<Vec<Sha256Digest>> {
-    serde_json::from_slice(&files::read_prefix(&slots.dir().join(EXEMPT), EXEMPT_BYTES_MAX).ok()?).ok()
-}
-
-/// Returns the digests of the documents in the slots, and of the committed one, whose slot may be damaged.
-fn stored_documents(slots: &Slots) -> io::Result<Vec<Sha256Digest>> {
-    let SlotContents { record, slots } = slots.scan()?;
-    let committed = record.ok().flatten().and_then(|record| record.committed.source.digest());
-    Ok(slots.iter().flatten().map(|stored| stored.digest).chain(committed).map(Sha256Digest::from_bytes).collect())
+    local.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| one_line(&errors.to_string()))
 }
 
 /// Joins multi-line errors into one line, as required for the detail of a report.
@@ -353,7 +317,7 @@ mod tests {
         assert_eq!(peek(dir.path()).unwrap().unwrap().1.record, Ok(None));
         let mode = fs::metadata(store.dir()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, DIR_MODE, "a document may hold a token");
-        // The file format of the previous release.
+        // The epoch is omitted while it is 0.
         let before = format!(r#"{{"number":7,"assignment":"{}"}}"#, Sha256Digest::of(b"x"));
         fs::write(store.dir().join("accepted"), before).unwrap();
         assert_eq!(store.accepted().map(|accepted| accepted.assignment_number()), Some(7.into()));

@@ -56,8 +56,7 @@ pub enum CommandRecord {
         device: Arc<str>,
         version: u64,
     },
-    /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud or from
-    /// older Tidegate versions.
+    /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud.
     Sender {
         device: Arc<str>,
         id: Arc<str>,

@@ -1,17 +1,16 @@
 //! The durable state of the trial and its binary format. [pure]
 //!
 //! ```text
-//! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · [offline] · crc32 u32 (all before)
-//! number     n u64; from version 2 on epoch u64 before it
+//! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · offline · crc32 u32 (all before)
+//! number     epoch u64 · n u64
 //! config     number · source u8 (0 local, 1 slot A, 2 slot B) · digest [32] when in a slot
 //! candidate  config · stage u8 · starts u8 · attempts u8 · offline_attempts u8 · grounded u8 · used_ms u64 · failure u8 [failure]
 //! failure    reason u8 · detail (length u16 · UTF-8)
 //! reports    next seq u64 · dropped u64 · count u8 · { report } · last u8 [report]
 //! report     seq u64 · number · outcome u8 · failure u8 [failure]
-//! offline    from version 3 on: previous u8 [config] · offline_ms u64 · fallback_attempts u8
+//! offline    previous u8 [config] · offline_ms u64 · fallback_attempts u8
 //! ```
-//! All integers are little-endian. A record has at most [`RECORD_BYTES_MAX`] bytes. It is written in the oldest version
-//! that can represent it, so that an older Tidegate can still read it after a downgrade.
+//! All integers are little-endian. A record has at most [`RECORD_BYTES_MAX`] bytes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -25,16 +24,8 @@ pub use tidegate_fleet::report::Outcome;
 /// SHA-256 hash of a configuration document from the cloud.
 pub type DocumentDigest = [u8; 32];
 
-/// The newest format version. Readers reject later versions.
+/// The format version. Readers reject every other version.
 pub const VERSION: u8 = 3;
-
-/// Version 2 of the state file format, which lacks the fields for outage recovery.
-const VERSION_2: u8 = 2;
-
-/// Version 1 of the state file format, still written when none of the newer fields is in use.
-///
-/// It lacks the `epoch` field of [`AssignmentNumber`] and the fields for falling back after a long outage.
-const VERSION_1: u8 = 1;
 
 /// Maximum size of the state file in bytes. It is enough for [`REPORTS_MAX`] reports with error messages, plus all
 /// other fields.
@@ -216,7 +207,7 @@ impl Default for TrialRecord {
 pub enum RecordError {
     #[error(
         "the saved trial state of the pushed configuration has format version {0}, but this Tidegate reads only \
-         versions 1 to {VERSION}"
+         version {VERSION}, so push the document again"
     )]
     Version(u8),
     #[error("the saved trial state of the pushed configuration is damaged")]
@@ -238,13 +229,8 @@ impl TrialRecord {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let version = match (self.has_link_loss(), self.has_epochs()) {
-            (true, _) => VERSION,
-            (false, true) => VERSION_2,
-            (false, false) => VERSION_1,
-        };
-        let mut out = RecordWriter { fields: FieldWriter(MAGIC.to_vec()), version };
-        out.fields.u8(version);
+        let mut out = RecordWriter { fields: FieldWriter(MAGIC.to_vec()) };
+        out.fields.u8(VERSION);
         out.config(&self.committed);
         out.number(self.settled);
         out.fields.u8(u8::from(self.candidate.is_some()));
@@ -261,26 +247,14 @@ impl TrialRecord {
         self.reports.iter().for_each(|r| out.report(r));
         out.fields.u8(u8::from(self.last.is_some()));
         self.last.iter().for_each(|r| out.report(r));
-        if version > VERSION_2 {
-            out.fields.u8(u8::from(self.previous.is_some()));
-            self.previous.iter().for_each(|config| out.config(config));
-            out.fields.u64(self.offline_ms);
-            out.fields.u8(self.fallback_attempts);
-        }
+        out.fields.u8(u8::from(self.previous.is_some()));
+        self.previous.iter().for_each(|config| out.config(config));
+        out.fields.u64(self.offline_ms);
+        out.fields.u8(self.fallback_attempts);
         let mut bytes = out.fields.0;
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
-    }
-
-    fn has_epochs(&self) -> bool {
-        let candidate = self.candidate.iter().map(|c| c.config.number);
-        let reports = self.reports.iter().chain(&self.last).map(|r| r.number);
-        [self.committed.number, self.settled].into_iter().chain(candidate).chain(reports).any(|n| n.epoch != 0)
-    }
-
-    fn has_link_loss(&self) -> bool {
-        self.previous.is_some() || self.offline_ms > 0 || self.fallback_attempts > 0
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
@@ -289,11 +263,11 @@ impl TrialRecord {
         if bytes.len() > RECORD_BYTES_MAX || crc32fast::hash(body) != u32::from_le_bytes(*crc) {
             return Err(RecordError::Damaged);
         }
-        if !(VERSION_1..=VERSION).contains(version) {
+        if *version != VERSION {
             return Err(RecordError::Version(*version));
         }
         let fields = FieldReader(body.get(MAGIC.len() + 1..).unwrap_or_default());
-        let mut from = RecordReader { fields, version: *version };
+        let mut from = RecordReader { fields };
         from.record().filter(|_| from.fields.0.is_empty()).ok_or(RecordError::Damaged)
     }
 }
@@ -304,14 +278,11 @@ fn index<T: PartialEq>(all: &[T], one: &T) -> u8 {
 
 struct RecordWriter {
     fields: FieldWriter,
-    version: u8,
 }
 
 impl RecordWriter {
     fn number(&mut self, number: AssignmentNumber) {
-        if self.version > VERSION_1 {
-            self.fields.u64(number.epoch);
-        }
+        self.fields.u64(number.epoch);
         self.fields.u64(number.n);
     }
 
@@ -345,12 +316,11 @@ impl RecordWriter {
 
 struct RecordReader<'a> {
     fields: FieldReader<'a>,
-    version: u8,
 }
 
 impl RecordReader<'_> {
     fn number(&mut self) -> Option<AssignmentNumber> {
-        let epoch = if self.version > VERSION_1 { self.fields.u64()? } else { 0 };
+        let epoch = self.fields.u64()?;
         Some(AssignmentNumber::new(epoch, self.fields.u64()?))
     }
 
@@ -400,8 +370,8 @@ impl RecordReader<'_> {
         let count = self.fields.u8()?;
         let reports: VecDeque<Report> = (0..count).map(|_| self.report()).collect::<Option<_>>()?;
         let last = if self.fields.bool()? { Some(self.report()?) } else { None };
-        let (previous, offline_ms, fallback_attempts) =
-            if self.version > VERSION_2 { self.link_loss()? } else { (None, 0, 0) };
+        let previous = if self.fields.bool()? { Some(self.config()?) } else { None };
+        let (offline_ms, fallback_attempts) = (self.fields.u64()?, self.fields.u8()?);
         (reports.len() <= REPORTS_MAX).then_some(TrialRecord {
             previous,
             offline_ms,
@@ -414,11 +384,6 @@ impl RecordReader<'_> {
             reports,
             last,
         })
-    }
-
-    fn link_loss(&mut self) -> Option<(Option<Config>, u64, u8)> {
-        let previous = if self.fields.bool()? { Some(self.config()?) } else { None };
-        Some((previous, self.fields.u64()?, self.fields.u8()?))
     }
 
     fn report(&mut self) -> Option<Report> {

@@ -50,10 +50,6 @@ impl Slots {
         Ok(Self { dir: dir.to_owned() })
     }
 
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
     /// Reads the state file and both stored configurations. Damaged files are reported in the result, so an error means
     /// that the disk is unreadable.
     ///

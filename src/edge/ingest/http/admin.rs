@@ -255,19 +255,7 @@ struct LaneView {
     refusing: Option<String>,
     /// Events that were accepted and will never be delivered, by reason.
     lost: BTreeMap<&'static str, u64>,
-    link: LinkView,
-}
-
-#[derive(Serialize)]
-struct LinkView {
-    #[serde(flatten)]
-    status: LinkStatus,
-    /// Deprecated name of `paused_by`, until version 0.3.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    held: Option<String>,
-    /// Deprecated name of `duplicate_identity`, until version 0.3.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    twin: Option<String>,
+    link: LinkStatus,
 }
 
 #[derive(Serialize)]
@@ -363,7 +351,7 @@ fn lane_view(lane: LaneStatus, link: LinkStatus, rates: Option<[f64; 2]>, now_ms
         dead_letters: lane.dead_letters,
         refusing: lane.refusing,
         lost: lane.lost.into_iter().map(|(reason, events)| (reason.code(), events)).collect(),
-        link: LinkView { held: link.paused_by.clone(), twin: link.duplicate_identity.clone(), status: link },
+        link,
     }
 }
 

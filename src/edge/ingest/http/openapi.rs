@@ -254,7 +254,7 @@ const SCHEMAS: &Schemas = &[
     (
         "Link",
         "state: off|connecting|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
-         paused_by*, ~held*, duplicate_identity*, ~twin*, \
+         paused_by*, duplicate_identity*, \
          cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, warning: string?",
     ),
     (

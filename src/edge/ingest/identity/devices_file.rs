@@ -2,7 +2,7 @@
 //!
 //! Parsing is strict: a single error rejects the whole file, and the message names the line.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -11,7 +11,6 @@ use toml::Spanned;
 use super::quota::Rates;
 use super::secrets;
 use tidegate_common::sys::files;
-use tidegate_config::renamed::{both_names_error, old_name_warning};
 use tidegate_config::units::{format_size, parse_size};
 use tidegate_mqtt::permissions::{Patterns, is_valid_name};
 
@@ -120,10 +119,6 @@ struct Entry {
     role: Role,
     max_events_per_second: Option<u64>,
     max_bytes_per_second: Option<Size>,
-    /// Old name of `max_events_per_second`, accepted with a warning.
-    max_events: Option<u64>,
-    /// Old name of `max_bytes_per_second`, accepted with a warning.
-    max_bytes: Option<Size>,
     #[serde(default)]
     disabled: bool,
 }
@@ -136,9 +131,9 @@ enum Size {
     Text(String),
 }
 
-/// Reads and validates the devices file at `path`, with blocking I/O. Returns the devices and any warnings.
-pub fn load(path: &Path) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
-    parse_with_warnings(&path.display().to_string(), &read_text(path)?)
+/// Reads and validates the devices file at `path`, with blocking I/O.
+pub fn load(path: &Path) -> Result<Vec<Device>, DevicesError> {
+    parse(&path.display().to_string(), &read_text(path)?)
 }
 
 /// Reads the devices file at `path` as text, with blocking I/O.
@@ -157,11 +152,6 @@ pub(super) fn read_text(path: &Path) -> Result<String, DevicesError> {
 
 /// Parses and validates the `text` of a devices file. `file` is the name used in error messages.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Device>, DevicesError> {
-    parse_with_warnings(file, text).map(|(devices, _)| devices)
-}
-
-/// Like [`parse`], but also returns one warning for each old key name that the file uses.
-pub(super) fn parse_with_warnings(file: &str, text: &str) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
     let lines = SourceText { file, text };
     let read: File = toml::from_str(text).map_err(|e| {
         let at = e.span().map_or(0, |span| span.start);
@@ -177,7 +167,7 @@ pub(super) fn parse_with_warnings(file: &str, text: &str) -> Result<(Vec<Device>
     if !check.problems.is_empty() {
         return Err(DevicesError::Invalid { problems: check.problems });
     }
-    Ok((devices, check.warnings.into_values().collect()))
+    Ok(devices)
 }
 
 /// Shortens a TOML parser message to one line, and adds a hint for an unknown top-level key.
@@ -217,8 +207,6 @@ enum Key {
 struct Check<'a> {
     lines: SourceText<'a>,
     problems: Vec<String>,
-    /// One deprecation warning for each old key name that the file uses.
-    warnings: BTreeMap<&'static str, String>,
     /// Byte offset of the device entry that uses each name, token or certificate name, for reporting duplicates.
     seen: HashMap<Key, usize>,
     /// Byte offset in the file of the device entry that is being validated.
@@ -235,24 +223,6 @@ impl Check<'_> {
             PROBLEMS_MAX => self.problems.push("… and more".to_owned()),
             _ => {}
         }
-    }
-
-    /// Returns the value of a setting that has both a deprecated and a current key name. Warns about the deprecated
-    /// one, and reports an error if both are set.
-    fn renamed<T>(
-        &mut self,
-        (old, old_value): (&'static str, Option<T>),
-        (new, new_value): (&str, Option<T>),
-    ) -> Option<T> {
-        if old_value.is_some() && new_value.is_some() {
-            self.add_problem(format!("{old}: {}", both_names_error(new)));
-        } else if old_value.is_some() {
-            let (lines, at) = (&self.lines, self.at);
-            self.warnings
-                .entry(old)
-                .or_insert_with(|| format!("{}: {old}: {}", lines.location(at), old_name_warning(new)));
-        }
-        new_value.or(old_value)
     }
 
     fn unique(&mut self, key: Key, what: &str) {
@@ -285,11 +255,7 @@ impl Check<'_> {
             self.filters(key, patterns.as_deref().unwrap_or_default());
         }
         self.subjects(&entry.speaks_for);
-        let max_events_per_second =
-            self.renamed(("max_events", entry.max_events), ("max_events_per_second", entry.max_events_per_second));
-        let max_bytes =
-            self.renamed(("max_bytes", entry.max_bytes), ("max_bytes_per_second", entry.max_bytes_per_second));
-        let max_bytes_per_second = max_bytes.and_then(|size| match size {
+        let max_bytes_per_second = entry.max_bytes_per_second.and_then(|size| match size {
             Size::Bytes(bytes) => Some(bytes),
             Size::Text(text) => {
                 parse_size(&text).map_err(|e| self.add_problem(format!("max_bytes_per_second: {e}"))).ok()
@@ -304,7 +270,7 @@ impl Check<'_> {
             subscribe: entry.subscribe.map(Into::into),
             speaks_for: entry.speaks_for,
             role: entry.role,
-            max_events_per_second,
+            max_events_per_second: entry.max_events_per_second,
             max_bytes_per_second,
             disabled: entry.disabled,
         };
@@ -451,28 +417,6 @@ mod tests {
         assert!(
             two("name = \"a\"", "name = \"b\"\ncertificate = \"a\"").contains("certificate's name is already used")
         );
-    }
-
-    #[test]
-    fn old_rate_keys_are_accepted_with_one_warning_each() {
-        let file = |suffix: &str| {
-            let rates = format!("max_events{suffix} = 3\nmax_bytes{suffix} = 9\n");
-            format!("[[device]]\nname = \"a\"\n{rates}[[device]]\nname = \"b\"\n{rates}")
-        };
-        let (expected, warnings) = parse_with_warnings("f", &file("_per_second")).unwrap();
-        assert!(warnings.is_empty(), "{warnings:?}");
-        assert_eq!((expected[1].max_events_per_second, expected[1].max_bytes_per_second), (Some(3), Some(9)));
-        let (devices, warnings) = parse_with_warnings("f", &file("")).unwrap();
-        assert_eq!(devices, expected);
-        assert_eq!(
-            warnings,
-            [
-                "f:1: max_bytes: was renamed to max_bytes_per_second; use the new name",
-                "f:1: max_events: was renamed to max_events_per_second; use the new name",
-            ]
-        );
-        let both = wrong(&(file("") + "max_events_per_second = 4\n"));
-        assert!(both.contains("max_events: is the old name of max_events_per_second"), "{both}");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tidegate_mqtt::permissions::is_valid_name;
 
 /// Name of the file in `node.data_dir` that remembers which devices have been listed, so that removals can be detected.
 ///
-/// It holds the devices file's path, then one name per line. Earlier versions wrote only the path.
+/// It holds the devices file's path, then one name per line.
 const NAME: &str = "devices-file";
 
 /// Maximum number of device and certificate names remembered for detecting removed devices.
@@ -66,10 +66,7 @@ impl DevicesFileGuard {
                  \"# nobody\" if it should be empty";
             return Err(DevicesError::Text { path: path.to_owned(), reason: reason.to_owned() });
         }
-        let (devices, warnings) = devices_file::parse_with_warnings(&path.display().to_string(), &text)?;
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
+        let devices = devices_file::parse(&path.display().to_string(), &text)?;
         let names: HashSet<&str> = devices.iter().flat_map(names_of).collect();
         let has_new_names = record.add(&names);
         if has_new_names || !devices.is_empty() && !is_known {

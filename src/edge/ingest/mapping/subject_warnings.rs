@@ -1,6 +1,6 @@
 //! Finds devices that may publish on the topics of other devices, but may not speak for them. [pure]
 //!
-//! Their events get a different subject than in versions up to 0.2.0, so `tidegate check` names them.
+//! Their events get the sender's name in front of the subject, so `tidegate check` names them.
 
 use crate::ingest::identity::devices_file::{Device, Role};
 use tidegate_config::EdgeConfig;
@@ -44,7 +44,7 @@ fn warning(list: &str, topic: &str) -> String {
     )
 }
 
-/// Returns the topic filters whose `{device}` level becomes a verified subject. Presets have always been verified.
+/// Returns the topic filters whose `{device}` level becomes a verified subject. Presets are left out.
 fn device_topics(config: &EdgeConfig) -> Vec<&str> {
     let is_judged = |m: &&Mapping| {
         m.upstream && m.verify_subject && m.preset.is_none() && m.subject.as_deref().is_none_or(|s| s == "{device}")

@@ -28,7 +28,7 @@ pub struct SessionStore {
 impl SessionStore {
     /// Opens or creates the journal in `dir`, with blocking I/O, and passes each record to `restore` in order.
     ///
-    /// Records that cannot be decoded are logged and skipped.
+    /// Fails if a record has another format version. Other records that cannot be decoded are logged and skipped.
     pub fn open(
         dir: &Path,
         settings: Settings,
@@ -37,6 +37,7 @@ impl SessionStore {
         mut restore: impl FnMut(BrokerRecord),
     ) -> Result<Self, OpenError> {
         let mut state = TimelineState::default();
+        let mut other_version = None;
         let journal = Journal::open(dir, settings, metrics, |bytes| {
             if let Some(reading) = record_codec::decode_clock(bytes) {
                 state.add_sample(reading);
@@ -49,12 +50,16 @@ impl SessionStore {
                     }
                     restore(record);
                 }
+                Err(record_codec::DecodeError::Version(version)) => other_version = Some(version),
                 Err(reason) => {
                     let dir = dir.display().to_string();
                     tracing::error!(dir, %reason, "cannot decode a record in the MQTT session journal; skipping it");
                 }
             }
         })?;
+        if let Some(version) = other_version {
+            return Err(OpenError::Version { path: dir.to_owned(), version: version.into() });
+        }
         Ok(Self { journal, timeline: RunningTimeline::resume(&state, clock) })
     }
 
@@ -146,6 +151,19 @@ mod tests {
         let (shelf, records) = open(dir.path(), &clock);
         assert_eq!(records, [record]);
         assert!((1_800_000_000_000..1_800_000_060_000).contains(&shelf.now()), "{}", shelf.now());
+    }
+
+    #[tokio::test]
+    async fn record_of_another_format_version_prevents_the_start() {
+        let (dir, clock) = (tempfile::tempdir().unwrap(), Clock::system());
+        let (store, _) = open(dir.path(), &clock);
+        let mut record = record_codec::encode(&BrokerRecord::SessionEnded { session: 7 });
+        record[0] = 3;
+        store.journal().append(&[record]).unwrap();
+        store.journal().close().await;
+        let metrics = JournalMetricsFamily::new(&Metrics::default()).of("mqtt");
+        let error = SessionStore::open(dir.path(), Settings::default(), metrics, &clock, drop).unwrap_err().to_string();
+        assert!(error.contains("format version 3") && error.contains("move the directory away"), "{error}");
     }
 
     #[tokio::test]

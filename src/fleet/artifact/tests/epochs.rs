@@ -133,7 +133,6 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
     assert!(lower.to_string().contains("would lower the epoch from 1 to 0"), "{lower}");
 }
 
-/// Data signed and written by the previous release has no epoch.
 #[test]
 fn without_an_epoch_it_is_the_first_and_the_first_is_written_without() {
     let accepted: LastAccepted = serde_json::from_str(r#"{"number":7,"assignment":null}"#).unwrap();

@@ -22,7 +22,7 @@ fn an_assignment_without_models_has_the_bytes_that_it_had_before_there_were_any(
         payload,
         r#"{"node":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","document":null,"reason":"a test","by":"anna"}"#
     );
-    // An assignment signed by an earlier release keeps its meaning.
+    // An assignment without the field assigns no models.
     let read: Assignment = serde_json::from_str(&payload).unwrap();
     assert!(read.models.is_empty());
 }

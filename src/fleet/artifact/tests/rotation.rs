@@ -164,11 +164,18 @@ fn a_keyring_counts_before_the_assignment_that_it_came_with() {
 }
 
 #[test]
+fn keyring_with_an_unknown_field_is_rejected() {
+    let payload = serde_json::to_string(&keyring(1)).unwrap().replace("artifact_keys", "other_keys");
+    let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));
+    assert!(trust().with_keyring(envelope).unwrap_err().to_string().contains("other_keys"));
+}
+
+#[test]
 fn a_keyring_has_bounds() {
     let refused =
         |ring: Keyring| trust().with_keyring(ring.to_envelope().signed_by(&key(ROOT))).unwrap_err().to_string();
     let many = Keyring { artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };
-    assert!(refused(many).contains("artefact_keys list has 65 entries, the limit is 64"));
+    assert!(refused(many).contains("artifact_keys list has 65 entries, the limit is 64"));
     assert!(refused(keyring(0)).contains("version is 0"));
     let own = Keyring { revoked: vec![key(ROOT).public().id()], ..keyring(1) };
     assert!(refused(own).contains("revokes the key that signed it"));

@@ -69,23 +69,24 @@ proptest! {
     fn noise_never_panics(noise in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(TrialRecord::decode(&noise).is_err());
         // Garbage with a valid checksum, as a buggy program might write.
-        for version in [VERSION_1, VERSION_2, VERSION] {
-            let mut bytes = [&MAGIC[..], &[version], &noise].concat();
-            let crc = crc32fast::hash(&bytes);
-            bytes.extend_from_slice(&crc.to_le_bytes());
-            let _ = TrialRecord::decode(&bytes);
-        }
+        let mut bytes = [&MAGIC[..], &[VERSION], &noise].concat();
+        let crc = crc32fast::hash(&bytes);
+        bytes.extend_from_slice(&crc.to_le_bytes());
+        let _ = TrialRecord::decode(&bytes);
     }
 }
 
 #[test]
 fn a_newer_version_is_named() {
-    let mut bytes = TrialRecord::default().encode();
-    bytes.truncate(bytes.len() - 4);
-    bytes[MAGIC.len()] = VERSION + 1;
-    let crc = crc32fast::hash(&bytes);
-    bytes.extend_from_slice(&crc.to_le_bytes());
-    assert_eq!(TrialRecord::decode(&bytes), Err(RecordError::Version(VERSION + 1)));
+    for version in [1, 2, VERSION + 1] {
+        let mut bytes = TrialRecord::default().encode();
+        bytes.truncate(bytes.len() - 4);
+        bytes[MAGIC.len()] = version;
+        let crc = crc32fast::hash(&bytes);
+        bytes.extend_from_slice(&crc.to_le_bytes());
+        assert_eq!(TrialRecord::decode(&bytes), Err(RecordError::Version(version)));
+        assert!(RecordError::Version(version).to_string().ends_with("push the document again"));
+    }
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn a_detail_is_cut_between_characters() {
     assert_eq!(failure.detail, "€".repeat(85));
 }
 
-/// Every later version must read this version 1 record, and write the same bytes while there is no epoch.
+/// Every later release must read this record.
 #[test]
 fn the_golden_record_is_read() {
     let mut record = TrialRecord {
@@ -124,10 +125,12 @@ fn the_golden_record_is_read() {
         ..TrialRecord::default()
     };
     record.report(8.into(), Outcome::Refused, Some(Failure::new(ConfigFailureReason::Invalid, "line 3")));
+    let epoch = "0000000000000000";
     let golden = format!(
-        "54475452 01 0700000000000000 02 {} 0900000000000000 01 0900000000000000 01 {} 01 01 02 03 01 084c010000000000 \
-         01 00 0300 646e73 0200000000000000 0000000000000000 01 0100000000000000 0800000000000000 02 01 07 0600 \
-         6c696e652033 01 0100000000000000 0800000000000000 02 01 07 0600 6c696e652033",
+        "54475452 03 {epoch} 0700000000000000 02 {} {epoch} 0900000000000000 01 {epoch} 0900000000000000 01 {} \
+         01 01 02 03 01 084c010000000000 01 00 0300 646e73 0200000000000000 0000000000000000 \
+         01 0100000000000000 {epoch} 0800000000000000 02 01 07 0600 6c696e652033 \
+         01 0100000000000000 {epoch} 0800000000000000 02 01 07 0600 6c696e652033 00 0000000000000000 00",
         "ab".repeat(32),
         "cd".repeat(32)
     );

@@ -103,10 +103,11 @@ async fn handshake(
         Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
     };
     let version = connect.version;
-    let (identity, guard, client) = match authenticate(&shared, &pending, &mut connect, peer).await {
+    let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer).await {
         Ok(known) => known,
         Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
     };
+    let client = connect.client_id.clone();
     let sends_reason_strings = connect.request_problem_information;
     let (requested_keep_alive_s, packet_max) = (connect.keep_alive_s, connect.maximum_packet_size.unwrap_or(u32::MAX));
     if let Some(why) = check_journal(&shared, &connect, identity.name()).await {
@@ -292,13 +293,13 @@ async fn first_packet(
     }
 }
 
-/// Authenticates the client and masks a credential in its client ID. Also returns the client ID for logs and events.
+/// Authenticates the client and masks a credential in its client ID.
 async fn authenticate(
     shared: &MqttServerState,
     pending: &PendingConnection,
     connect: &mut Connect,
     peer: SocketAddr,
-) -> Result<(Identity, ConnectionGuard, String), (ReasonCode, String)> {
+) -> Result<(Identity, ConnectionGuard), (ReasonCode, String)> {
     let denied = |denied: Denied| (reason_of(&denied), denied.to_string());
     let presented = PresentedCredentials {
         peer: peer.ip(),
@@ -314,15 +315,12 @@ async fn authenticate(
         log_cross_site(peer.ip(), error);
     }
     let identity = identity.map_err(denied)?;
-    let masked = shared.authenticator.mask_client_id(&connect.client_id, identity.name(), &presented);
-    let client = masked.unwrap_or_else(|| connect.client_id.clone());
-    // A session that version 0.2 stored keeps its client ID, or its queued messages would be lost.
-    if client != connect.client_id && !shared.broker.has_persistent_session(&connect.client_id, identity.name()) {
-        connect.client_id.clone_from(&client);
+    if let Some(masked) = shared.authenticator.mask_client_id(&connect.client_id, identity.name(), &presented) {
+        connect.client_id = masked;
     }
     let is_takeover = shared.broker.takes_over(&connect.client_id, identity.name());
     let guard = shared.authenticator.open_connection(&identity, is_takeover).map_err(denied)?;
-    Ok((identity, guard, client))
+    Ok((identity, guard))
 }
 
 /// Waits until the journal can store a new persistent session. Returns an error message if the session cannot be
