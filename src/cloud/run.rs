@@ -2,29 +2,58 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::StartError;
-use super::lane_monitor::{LaneMonitor, LaneStatus};
+use tokio_util::sync::CancellationToken;
+
+use crate::api;
+use crate::fleet::models::Models;
+use crate::fleet::{self, Control};
+use crate::history::Readings;
+use crate::replay::Replays;
+use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
+use crate::store::metrics::{CloudMetrics, StoringCollector};
+use crate::store::observer::Observers;
+use crate::store::partition_consumer::{self, Purpose};
+use crate::store::sinks::LaneLock;
+use crate::store::sinks::bucket::Uploader;
+use crate::store::{lane, standby};
+use crate::stream::LiveStream;
+use crate::topics::TopicError;
 use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::refusals;
 use tidegate_common::observe::spans::{self, Collector};
+use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::machine;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::{files, machine};
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Trace;
+use tidegate_config::cloud::{self, Sink, Trace};
+use tidegate_pulsar::names;
 
 /// Time limit at shutdown for committing and acknowledging the events in memory.
 const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
 
 /// Time limit at shutdown for exporting the remaining spans.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("cannot use directory {} for the sink's output files: {source}", dir.display())]
+    Directory { dir: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Control(#[from] fleet::SetupError),
+    #[error("invalid pulsar.service: {0}")]
+    Service(#[from] TopicError),
+    #[error(transparent)]
+    Tls(#[from] ServerTlsError),
+}
 
 impl From<StartError> for AppError {
     fn from(e: StartError) -> Self {
@@ -53,7 +82,7 @@ impl RunningCloud {
         let (http, clock) = (listener.local_addr(), Clock::system());
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
-        let monitors = super::start(&tasks, config, listener, clock, &metrics)?;
+        let monitors = start(&tasks, config, listener, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
         Ok(Self { http, tasks, spans, monitors })
@@ -71,6 +100,87 @@ impl RunningCloud {
         self.spans.stop(STOP_SPANS_MAX).await;
         in_time
     }
+}
+
+/// Starts consuming and storing events, and serves the API on `listener` until `tasks` stops.
+///
+/// Shutdown loses nothing: consumers stop, lane writers commit, the commits are acknowledged, and then the connections
+/// close.
+pub fn start(
+    tasks: &Tasks,
+    config: &CloudConfig,
+    listener: BoundListener,
+    clock: Clock,
+    metrics: &Metrics,
+) -> Result<Arc<[LaneMonitor]>, StartError> {
+    config.sinks.iter().try_for_each(create_sink_directory)?;
+    let new_monitor = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
+    let of_sink = |sink| config.lanes.iter().map(move |lane| new_monitor(sink, lane));
+    let monitors: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
+    let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
+    let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
+    let replays = Replays::new(tasks, config, &clock)?;
+    let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
+    let has_certificate = config.tls.certificate_file.is_some();
+    let tls = has_certificate.then(|| ServerTls::load(&config.tls, &clock)).transpose()?;
+    tls.as_ref().map_or(Ok(()), |tls| tls.watch(tasks, metrics))?;
+    metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
+    let (cloud_metrics, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
+    tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
+    let readings = Readings::new(clock.clone());
+    let observers = Observers::new([Box::new(live.clone()), Box::new(readings.clone())]);
+    let mut free = monitors.iter().cloned();
+    for (at, sink) in config.sinks.iter().enumerate() {
+        // Only the first sink feeds the live stream and the history, so that they get each event once.
+        let observers = if at == 0 { observers.clone() } else { Observers::default() };
+        let mut uploads = Vec::new();
+        for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
+            let claim = LaneLock::default();
+            uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), claim.clone()));
+            let consume = partition_consumer::LaneContext {
+                pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
+                purpose: Purpose::store(),
+                has_separate_dirs: matches!(sink, Sink::Files(files) if files.separate_dirs),
+                topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
+                monitor,
+                metrics: cloud_metrics.of((&*lane.name, sink.name())),
+                stopping: tasks.stopping().clone(),
+                writer_failed: CancellationToken::new(),
+            };
+            if at == 0 {
+                tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
+            }
+            let (sink, clock, observers) = (sink.clone(), clock.clone(), observers.clone());
+            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, claim, clock, observers }));
+        }
+        if let Sink::Files(config) = sink {
+            let uploads = Uploader { config: config.clone(), lanes: uploads };
+            tasks.spawn_contained("completed files", uploads.run(tasks.stopping().clone()));
+        }
+    }
+    api::serve(
+        listener,
+        api::ApiContext {
+            monitors: monitors.clone(),
+            live,
+            readings,
+            metrics: metrics.clone(),
+            tasks: tasks.clone(),
+            control,
+            models,
+            replays,
+            bodies: Default::default(),
+            access: api::AccessControl::new(config),
+            tls,
+            operator_log,
+        },
+    );
+    Ok(monitors)
+}
+
+fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
+    let Sink::Files(sink) = sink else { return Ok(()) };
+    files::create_dir_durable(&sink.dir).map_err(|source| StartError::Directory { dir: sink.dir.clone(), source })
 }
 
 /// Returns the settings for exporting traces. The process is identified by host and API `port`, like a Prometheus

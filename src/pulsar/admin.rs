@@ -1,6 +1,6 @@
 //! A blocking client for the admin REST API of one Pulsar cluster.
 //!
-//! Provisioning and the command line use it. On the event path, only `cloud::gap_reader` does, for information that the
+//! Provisioning and the command line use it. On the event path, only the cloud's `gap_reader` does, for what the
 //! binary protocol does not provide.
 
 use std::path::Path;

@@ -44,7 +44,7 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> RunningCloud {
     change(&mut config);
     let listener = cloud::api::bind(&config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
-    cloud::start(&tasks, &config, listener, Clock::system(), &Metrics::default()).unwrap();
+    cloud::run::start(&tasks, &config, listener, Clock::system(), &Metrics::default()).unwrap();
     RunningCloud { tasks, address, config, _dir: dir }
 }
 
@@ -408,7 +408,7 @@ async fn a_second_process_waits_for_the_directory_and_takes_over() {
     let first = running();
     let listener = cloud::api::bind(&first.config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
-    cloud::start(&tasks, &first.config, listener, Clock::system(), &Metrics::default()).unwrap();
+    cloud::run::start(&tasks, &first.config, listener, Clock::system(), &Metrics::default()).unwrap();
     let standby = |address| {
         let status: Value = serde_json::from_str(&ask(address, "GET", "/v1/status").2).unwrap();
         status["lanes"][0]["standby"].as_bool().unwrap()

@@ -290,7 +290,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use tidegate_cloud::rollout::{
+    use tidegate_cloud::fleet::rollout::{
         Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, Rollouts, Verdict,
     };
 

@@ -13,7 +13,7 @@ use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
 use super::{Target, certificates, clock, gateway, limits};
 use crate::{embedded, local_process};
-use tidegate_cloud::sinks::{clickhouse, postgres};
+use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{PostgresSink, Sink};

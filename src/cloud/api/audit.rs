@@ -12,7 +12,7 @@ use warp::reply::Response;
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, lane_exists};
 use crate::audit::{AuditAction, OTHERS, RunSummary, Summary, node_of};
-use crate::lane_monitor::{LaneMonitor, NodePattern};
+use crate::store::lane_monitor::{LaneMonitor, NodePattern};
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.

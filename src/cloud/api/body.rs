@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::{Stream, StreamExt as _};
+use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::http::{HeaderMap, StatusCode, header};
 
@@ -131,6 +132,11 @@ fn media_type(headers: &HeaderMap) -> &str {
 fn too_large(bytes_max: usize) -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds the limit of {bytes_max} bytes"))
         .for_limit(Limit::ApiRequestSize)
+}
+
+/// Parses a JSON request body, or fails with 400.
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+    tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request body: {e}")))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use warp::reply::Response;
 
 use super::Request;
 use super::response::{Problem, RequestSummary};
-use crate::control::wire::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
+use crate::topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;

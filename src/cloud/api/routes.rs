@@ -6,7 +6,7 @@ use warp::http::{Method, StatusCode};
 
 use super::operators::Role::{self, Admin, Guest, Operator, Viewer};
 use super::response::{PATHS, Problem};
-use crate::control::operator_requests::ACTIONS;
+use crate::fleet::operator_requests::ACTIONS;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 
 /// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.

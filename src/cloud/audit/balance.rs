@@ -4,9 +4,9 @@
 //! So an event counts as lost only if it was reported *and* did not arrive.
 
 use super::RANGES_MAX;
+use super::losses;
 use super::run::RunAudit;
 use super::stream::StreamAudit;
-use crate::losses;
 
 /// Counts of acknowledged events by their fate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

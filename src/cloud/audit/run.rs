@@ -1,8 +1,8 @@
 //! Tracks the sequence numbers of one run of a gateway. [pure]
 
+use super::intervals::{Intervals, Outcome};
+use super::losses::Loss;
 use super::{EventArrival, Verdict};
-use crate::intervals::{Intervals, Outcome};
-use crate::losses::Loss;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunAudit {

@@ -3,10 +3,10 @@
 use prost::encoding::encode_varint;
 
 use super::balance::Balance;
+use super::intervals::Intervals;
+use super::losses::{self, Loss};
 use super::run::{Acceptance, RunAudit};
 use super::stream::{DiskState, RUNS_MAX, StreamAudit};
-use crate::intervals::Intervals;
-use crate::losses::{self, Loss};
 use tidegate_common::sys::fields::FieldReader;
 
 pub fn write(stream: &StreamAudit, out: &mut Vec<u8>) {

@@ -4,9 +4,9 @@
 //! still grow on another machine.
 
 use super::balance::{self, Balance};
+use super::losses::{self, Loss};
 use super::run::{Acceptance, RunAudit};
 use super::{AuditAction, RUNS_LISTED_MAX, RunSummary, Summary};
-use crate::losses::{self, Loss};
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::names::RunStart;
 

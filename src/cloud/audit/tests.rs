@@ -118,7 +118,7 @@ fn a_redelivery_is_removed_but_is_no_duplicate() {
 #[test]
 fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
     let mut audit = LaneAudit::default();
-    for gap in 0..crate::intervals::INTERVALS_MAX as u64 + 2 {
+    for gap in 0..super::intervals::INTERVALS_MAX as u64 + 2 {
         audit.observe("a.1.x", 2 * gap + 1, arrival(0));
     }
     let delivered = |audit: &LaneAudit| audit.summaries().next().unwrap().1.delivered;

@@ -7,7 +7,7 @@ use tidegate_pulsar::wire::Payload;
 
 use super::MigrateError;
 use super::rules::{ProducerNames, Subscription};
-use crate::control::wire::{Cluster, Consumer, EntryId, MirrorWriter, Start, TopicError, TopicRange, failover};
+use crate::topics::{Cluster, Consumer, EntryId, MirrorWriter, Start, TopicError, TopicRange, failover};
 
 /// The progress of one topic, counted in Pulsar entries. An entry is a message or a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use pulsar::message::proto::MessageMetadata;
 
-use crate::control::documents::EntryId;
+use crate::topics::EntryId;
 use tidegate_pulsar::names::Stream;
 
 /// Producer name of all copies that do not keep their own.

@@ -7,7 +7,6 @@
 //! broker load: the number of running replays is limited, and so is the rate within a replay's range. Replays are not
 //! persisted. After a restart, request the replay again from its last reported position.
 
-pub mod http;
 mod request;
 mod run;
 mod target;
@@ -20,10 +19,11 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::request::{ReplayPlan, Target};
+use self::request::ReplayPlan;
+pub use self::request::{ReplayRequest, Target};
 use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
-use super::control::wire::{Cluster, EntryId, TopicError};
+use crate::topics::{Cluster, EntryId, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -31,7 +31,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
 /// Maximum number of concurrent replays, including paused ones. Bounds the load on the broker.
-const RUNNING_MAX: usize = 4;
+pub const RUNNING_MAX: usize = 4;
 
 /// Maximum number of replays in the list, including finished ones.
 const LISTED_MAX: usize = 100;
@@ -54,8 +54,8 @@ struct Inner {
 
 /// State of one replay, shared between its task and the API.
 pub struct ReplayJob {
-    id: String,
-    plan: ReplayPlan,
+    pub id: String,
+    pub plan: ReplayPlan,
     by: String,
     started_ms: i64,
     stop: CancellationToken,
@@ -104,6 +104,14 @@ pub struct ReplayView {
 }
 
 impl ReplayJob {
+    pub fn set_paused(&self, is_paused: bool) {
+        self.paused.send_replace(is_paused);
+    }
+
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+
     fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress());
     }
@@ -121,11 +129,11 @@ impl ReplayJob {
         let _ = self.paused.subscribe().wait_for(|is_paused| !is_paused).await;
     }
 
-    fn is_finished(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.progress().ended.is_some()
     }
 
-    fn view(&self) -> ReplayView {
+    pub fn view(&self) -> ReplayView {
         let progress = self.progress().clone();
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
         let now = if self.is_paused() { "paused" } else { "running" };
@@ -164,12 +172,18 @@ impl Replays {
         })))
     }
 
-    fn jobs(&self) -> MutexGuard<'_, VecDeque<Arc<ReplayJob>>> {
+    pub fn jobs(&self) -> MutexGuard<'_, VecDeque<Arc<ReplayJob>>> {
         self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Validates `request` against the tenant and the lanes of this process.
+    pub fn plan(&self, request: &ReplayRequest) -> Result<ReplayPlan, String> {
+        let lanes: Vec<&str> = self.0.lanes.iter().map(String::as_str).collect();
+        request.plan(&self.0.tenant, &lanes)
+    }
+
     /// Starts a replay, or returns `None` if [`RUNNING_MAX`] replays are already running.
-    fn start(&self, plan: ReplayPlan, by: &str) -> Option<(Arc<ReplayJob>, Option<Download>)> {
+    pub fn start(&self, plan: ReplayPlan, by: &str) -> Option<(Arc<ReplayJob>, Option<Download>)> {
         let mut jobs = self.jobs();
         if jobs.iter().filter(|job| !job.is_finished()).count() >= RUNNING_MAX {
             return None;
@@ -208,12 +222,12 @@ impl Replays {
         Some((job, download))
     }
 
-    fn find(&self, id: &str) -> Option<Arc<ReplayJob>> {
+    pub fn find(&self, id: &str) -> Option<Arc<ReplayJob>> {
         self.jobs().iter().find(|job| job.id == id).cloned()
     }
 
     /// Returns all listed replays, newest first.
-    fn list(&self) -> Vec<ReplayView> {
+    pub fn list(&self) -> Vec<ReplayView> {
         self.jobs().iter().rev().map(|job| job.view()).collect()
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use crate::control::wire::EntryId;
 use crate::stream::Filter;
+use crate::topics::EntryId;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names;
 

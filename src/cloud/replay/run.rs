@@ -13,11 +13,10 @@ use tokio::time::Instant;
 use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
-use crate::chunked::ChunkJoiner;
-use crate::control::wire::{Cluster, EntryId, TopicError, TopicRange};
-use crate::ndjson::{self, Attributes};
+use crate::store::ndjson::{self, Attributes};
 use crate::stream::FilterInput;
-use crate::unpack;
+use crate::topics::chunked::ChunkJoiner;
+use crate::topics::{Cluster, EntryId, TopicError, TopicRange, unpack};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_pulsar::names;
 

@@ -10,7 +10,7 @@ use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
 use super::run::ReplayError;
-use crate::control::wire::{Cluster, PipelinedWriter, TopicError};
+use crate::topics::{Cluster, PipelinedWriter, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::{murmur, names};
 

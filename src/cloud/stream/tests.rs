@@ -3,6 +3,7 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::feed::LINE_BYTES_MAX;
 use super::*;
 
 fn event(node: &str, n: usize) -> LiveEvent {

@@ -13,7 +13,7 @@ use crate::support::eventually;
 use crate::support::gateway::Gateway;
 use crate::support::process;
 use crate::support::provision::config_for;
-use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, PipelinedWriter};
+use tidegate_cloud::topics::{Cluster, OutgoingMessage, PipelinedWriter};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 

@@ -1,6 +1,6 @@
 //! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `nodes`.
 
-use tidegate_cloud::control::wire::{Cluster, TopicEvent, tail};
+use tidegate_cloud::topics::{Cluster, TopicEvent, tail};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, TrustStore};
 use tidegate_pulsar::names;

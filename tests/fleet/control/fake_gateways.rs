@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
+use tidegate_cloud::topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, Writer};
+use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Outcome, ReportBody};

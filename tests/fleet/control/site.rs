@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tidegate_cloud::control::wire::Cluster;
+use tidegate_cloud::topics::Cluster;
 use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest, TrustStore};
 

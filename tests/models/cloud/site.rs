@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tidegate_cloud::control::wire::{Cluster, Entry, read_all};
+use tidegate_cloud::topics::{Cluster, Entry, read_all};
 use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::{SecretKey, TrustStore};
 use tidegate_fleet::hash::Hash;

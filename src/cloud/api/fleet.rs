@@ -1,0 +1,174 @@
+//! Serves the API routes for gateways and their configuration.
+//!
+//! The response to a change reports its result in the rollout log. 202 means stored but not yet read back, 409 a
+//! conflict with the current state, and 422 an invalid request. Changes are idempotent and safe to retry.
+
+use serde_json::json;
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, Query, json, json_with_summary, typed};
+use super::{AuthorizedRequest, no_handler};
+use crate::fleet::commands::CommandRequest;
+use crate::fleet::node_filter::{NodeFilter, NodeStateFilter};
+use crate::fleet::operator_requests::{RenumberRequest, RequestError, RolloutActionRequest, RolloutRequest};
+use crate::fleet::state::is_node;
+use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
+use tidegate_fleet::artifact::Sha256Digest;
+
+pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    match request.method {
+        "GET" => get(control, request).await,
+        _ => handle_change(control, request, body).await,
+    }
+}
+
+async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
+    let query = request.query;
+    match request.path {
+        ["nodes"] => {
+            require_loaded(control, REPORTS)?;
+            Ok(json(StatusCode::OK, &control.nodes(&node_filter(query)?, query.get("after"), query.limit()?)))
+        }
+        ["nodes", node] => {
+            require_loaded(control, REPORTS)?;
+            let view = control
+                .node(node)
+                .ok_or_else(|| Problem::not_found(format!("the gateway {node:?} has never reported")))?;
+            Ok(json(StatusCode::OK, &view))
+        }
+        ["documents"] => {
+            require_loaded(control, DOCUMENTS)?;
+            let after = query.get("after").map(sha256).transpose()?;
+            Ok(json(StatusCode::OK, &control.documents(after, query.limit()?)))
+        }
+        ["documents", digest] => {
+            let envelope = control.document(sha256(digest)?).await?;
+            Ok(typed(StatusCode::OK, "application/json", envelope))
+        }
+        ["rollouts"] => {
+            require_loaded(control, LOG)?;
+            Ok(json(StatusCode::OK, &json!({ "items": control.rollouts() })))
+        }
+        ["rollouts", id] => {
+            require_loaded(control, LOG)?;
+            let view = control
+                .rollout(id, usize::MAX)
+                .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
+            Ok(json(StatusCode::OK, &view))
+        }
+        ["history"] => {
+            require_loaded(control, LOG)?;
+            Ok(json(StatusCode::OK, &control.history(query.get("node"), query.limit()?)))
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let (by, status) = (request.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
+    match (request.method, request.path) {
+        ("POST", ["documents"]) => {
+            let stored = control.upload(body, by).await?;
+            let about = format!("document version {}, {}", stored.version, stored.sha256);
+            let answer = json!({
+                "sha256": stored.sha256,
+                "version": stored.version,
+                "warnings": stored.warnings,
+            });
+            Ok(json_with_summary(status(!stored.already_stored), &answer, about))
+        }
+        ("POST", ["keyrings"]) => {
+            let ring = control.upload_keyring(body, by).await?;
+            let answer = json!({ "version": ring.version, "warnings": ring.warnings });
+            Ok(json_with_summary(status(!ring.already_stored), &answer, format!("keyring version {}", ring.version)))
+        }
+        ("POST", ["rollouts"]) => {
+            let order: RolloutRequest = parse_json(body)?;
+            let (is_new, warnings) = Box::pin(control.create(&order, by)).await?;
+            let answer = json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
+            Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", order.id)))
+        }
+        ("POST", ["rollouts", id, action]) => {
+            let act: RolloutActionRequest =
+                if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
+            control.act(id, action, &act, by).await?;
+            Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": control.rollout(id, usize::MAX) }), act.reason))
+        }
+        ("POST", ["log", "raise"]) => {
+            let raise: RenumberRequest = if body.is_empty() { RenumberRequest::default() } else { parse_json(body)? };
+            let index = control.raise(raise.to, by).await?;
+            Ok(json_with_summary(
+                StatusCode::OK,
+                &json!({ "log": index }),
+                format!("assignment numbers continue above {index}"),
+            ))
+        }
+        ("POST", ["nodes", node, "devices", device, "commands"]) => {
+            let order: CommandRequest = parse_json(body)?;
+            let about = format!("command {}", order.name);
+            let (id, expires) = Box::pin(control.command((node, device), order, by)).await?;
+            let answer = json!({ "id": id, "expires": expires.to_string() });
+            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
+        }
+        ("DELETE", ["nodes", node]) => {
+            control.remove_node(valid_node_name(node)?, by).await?;
+            Ok(json(StatusCode::OK, &json!({ "node": node })))
+        }
+        ("DELETE", ["nodes", node, "key"]) => {
+            control.release(valid_node_name(node)?, by, false).await?;
+            Ok(json(StatusCode::OK, &json!({ "node": node })))
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+/// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
+fn require_loaded(control: &Control, topic: usize) -> Result<(), Problem> {
+    match control.topic_state(topic) {
+        TopicState::Read => Ok(()),
+        TopicState::Reading => {
+            let text = "this process has just started and is still reading its control topics; try again in a moment";
+            Err(Problem::unavailable(text))
+        }
+        TopicState::Problem(why) => Err(Problem::unavailable(why)),
+    }
+}
+
+/// Returns `node`, or fails with 404 if it is not a valid gateway name.
+fn valid_node_name(node: &str) -> Result<&str, Problem> {
+    let none = || Problem::not_found(format!("there is no gateway named {node:?}"));
+    Some(node).filter(|node| is_node(node)).ok_or_else(none)
+}
+
+fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
+    let parameter = |name| query.get(name).map(str::to_owned);
+    let which = |text: &str| {
+        NodeStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
+            let all = NodeStateFilter::ALL.map(|(name, _)| name).join(", ");
+            Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
+        })
+    };
+    let state = query.get("state").map(which).transpose()?;
+    Ok(NodeFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
+}
+
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        let status = match &error {
+            RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+            RequestError::Conflict(_) => StatusCode::CONFLICT,
+            RequestError::OverLimit(limit, text) => return Self::new(StatusCode::CONFLICT, text).for_limit(*limit),
+            RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Pending(_) => StatusCode::ACCEPTED,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
+    let wrong = || Problem::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
+    Sha256Digest::parse(text).ok_or_else(wrong)
+}

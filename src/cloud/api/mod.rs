@@ -1,0 +1,390 @@
+//! Serves the cloud's HTTP API for operators.
+//!
+//! ```text
+//! request ─► console? ─► routes ─► access_control ─► body ─┬─► audit, stream, history; here: status, …
+//!                                                          ├─► fleet: gateways and configuration
+//!         response ◄─ operator_log (changes only) ◄────────┼─► models
+//!                                                          └─► replays
+//! ```
+//! The `openapi` module generates `openapi.json`, which describes every route.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Buf;
+use futures_util::Stream;
+use hyper::server::conn::http1;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use prometheus_client::metrics::counter::Counter;
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use warp::Filter as _;
+use warp::http::{HeaderMap, Method, StatusCode, header};
+
+pub(super) use self::access_control::AccessControl;
+use self::body::{Body, BodyBudget};
+pub(super) use self::operator_log::OperatorLog;
+use self::response::{Problem, Query, json, typed};
+use self::routes::{BodyKind, Route};
+use self::stream::{ConnectionSlot, run_until_shutdown};
+use crate::audit::AuditAction;
+use crate::fleet::Control;
+use crate::fleet::models::Models;
+use crate::fleet::views::StatusView;
+use crate::history::Readings;
+use crate::replay::Replays;
+use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
+use crate::stream::LiveStream;
+use tidegate_common::console::Page;
+use tidegate_common::listen::{BindError, BoundListener};
+use tidegate_common::observe::limit::Limit;
+use tidegate_common::observe::metrics::{self, Metrics};
+use tidegate_common::observe::refusals::{self, RefusalSummary};
+use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
+use tidegate_common::security::server::ServerTls;
+use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::cloud::Http;
+
+mod access_control;
+mod audit;
+mod body;
+mod fleet;
+mod history;
+mod models;
+#[cfg(test)]
+mod openapi;
+mod operator_log;
+mod operators;
+mod replays;
+mod response;
+mod routes;
+mod stream;
+
+/// Maximum number of open API connections. Further ones wait in the kernel's accept queue. Only operators and
+/// dashboards connect, not devices, and live stream subscribers have a separate limit.
+const CONNECTIONS_MAX: usize = 512;
+
+/// Time limit for receiving the headers of a request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+const OPENAPI: &str = include_str!("openapi.json");
+
+/// Time that responses in progress get to finish at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(super) struct ApiContext {
+    pub monitors: Arc<[LaneMonitor]>,
+    pub live: LiveStream,
+    pub readings: Readings,
+    pub metrics: Metrics,
+    /// Task group for connections and for requests that change state.
+    pub tasks: Tasks,
+    pub control: Control,
+    pub models: Models,
+    pub replays: Replays,
+    pub bodies: BodyBudget,
+    pub access: AccessControl,
+    pub tls: Option<ServerTls>,
+    pub operator_log: OperatorLog,
+}
+
+/// Binds the API's address early, so that a port in use is reported before any slow startup work.
+pub fn bind(config: &Http) -> Result<BoundListener, BindError> {
+    BoundListener::bind("HTTP", "http.listen", config.listen)
+}
+
+/// Serves requests on `listener` until the task group stops.
+pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
+    let group = shared.tasks.clone();
+    group.clone().spawn("cloud api", async move {
+        let stopping = group.stopping().clone();
+        let accepted = |stream, peer: SocketAddr, permit| {
+            let connected = handle_connection(stream, peer.ip(), permit, shared.clone(), group.clone());
+            group.spawn_contained("cloud connection", connected);
+        };
+        listener
+            .accept(
+                ConnectionLimit::new(CONNECTIONS_MAX),
+                Limit::ApiConnections,
+                &stopping,
+                &Counter::default(),
+                accepted,
+            )
+            .await
+    });
+}
+
+async fn handle_connection(
+    stream: TcpStream,
+    from: IpAddr,
+    permit: ConnectionPermit,
+    shared: ApiContext,
+    group: Tasks,
+) {
+    let slot = ConnectionSlot::new(permit);
+    match shared.tls.clone() {
+        None => serve_connection(stream, Peer { from, certificate: None }, shared, slot.clone()).await,
+        Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
+            Ok((stream, certificate)) => {
+                let certificate = certificate.map(|leaf| sha256(&leaf));
+                // Boxed because the TLS future is larger, and plain connections should not pay for that.
+                Box::pin(serve_connection(stream, Peer { from, certificate }, shared, slot.clone())).await;
+            }
+            Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+        },
+    }
+    slot.hand_over(&group).await;
+}
+
+#[derive(Clone, Copy)]
+struct Peer {
+    from: IpAddr,
+    /// SHA-256 of the client certificate, which the TLS handshake has verified.
+    certificate: Option<[u8; 32]>,
+}
+
+/// Serves one connection until it closes or is handed over to the live stream.
+async fn serve_connection<S>(stream: S, peer: Peer, shared: ApiContext, slot: ConnectionSlot)
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let stopping = shared.tasks.stopping().clone();
+    let mut server = http1::Builder::new();
+    // The timer starts as soon as a request may arrive, so it also closes idle connections.
+    server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    let service = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
+    let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = stopping.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
+                Ok(ended) => ended,
+                Err(_) => return,
+            }
+        }
+    };
+    if let Err(error) = ended {
+        if error.is_parse_too_large() {
+            refusals::report(Limit::HttpHead, peer.from.to_canonical());
+        }
+        tracing::debug!(%error, "connection ended");
+    }
+}
+
+/// Builds a single catch-all route, because warp would answer its own rejections in plain text.
+fn routes(
+    shared: ApiContext,
+    peer: Peer,
+    slot: ConnectionSlot,
+) -> impl warp::Filter<Extract = (warp::reply::Response,), Error = Infallible> + Clone {
+    let query = warp::query::raw().or(warp::any().map(String::new)).unify();
+    let head = warp::method().and(warp::path::full()).and(query).and(warp::header::headers_cloned());
+    let upgrade = warp::ext::optional::<OnUpgrade>();
+    let answered = head.and(upgrade).and(warp::body::stream()).then(
+        move |method: Method, path: warp::path::FullPath, query: String, headers: HeaderMap, upgrade, body| {
+            let (shared, held) = (shared.clone(), slot.clone());
+            async move {
+                let request = Request { method, path, query, headers, peer, upgrade, slot: held };
+                let answer = respond(shared, request, body).await;
+                answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response)
+            }
+        },
+    );
+    // These filters never reject a request, but their types allow it.
+    let refuse = |_| async { Ok(Problem::bad_request("the request cannot be read").response()) };
+    answered.recover(refuse).unify()
+}
+
+struct Request {
+    method: Method,
+    path: warp::path::FullPath,
+    query: String,
+    headers: HeaderMap,
+    peer: Peer,
+    upgrade: Option<OnUpgrade>,
+    slot: ConnectionSlot,
+}
+
+/// A request that has passed routing and access control.
+struct AuthorizedRequest<'r> {
+    /// The HTTP method, with HEAD mapped to GET.
+    method: &'static str,
+    /// Path segments without the version prefix.
+    path: &'r [&'r str],
+    query: &'r Query,
+    /// Name of the operator. Never empty for a request that changes state.
+    by: &'r str,
+}
+
+async fn respond<B: Buf + Send + 'static>(
+    shared: ApiContext,
+    request: Request,
+    body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
+) -> Result<warp::reply::Response, Problem> {
+    let path = request.path.as_str();
+    if let (&(Method::GET | Method::HEAD), Some(file)) =
+        (&request.method, Page::Cloud.respond(path, request.headers.get(header::IF_NONE_MATCH)))
+    {
+        return Ok(file.map(Into::into));
+    }
+    let (route, path) = routes::find(&request.method, path)?;
+    let by = shared.access.authorize(route, &request)?;
+    let query = Query::parse(&request.query)?;
+    query.reject_unknown(route.query)?;
+    let tasks = shared.tasks.clone();
+    // Boxed because some handlers' futures are too large for a thread's stack, and stream subscribers do not need that
+    // memory.
+    let answered = Box::pin(async move {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        let authorized = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
+        let answer = dispatch(&shared, &request, route, &authorized, body).await;
+        if route.method != "GET" {
+            shared.operator_log.write(&request, &by, &answer).await;
+        }
+        answer
+    });
+    if route.method == "GET" {
+        return answered.await;
+    }
+    // Run changes in a separate task. hyper drops the response future when the client disconnects, and a change must
+    // not stop halfway.
+    let (sender, receiver) = oneshot::channel();
+    let order = async move {
+        // The client may have disconnected.
+        let _ = sender.send(answered.await);
+    };
+    tasks.spawn_contained("order", run_until_shutdown(tasks.stopping().clone(), order));
+    receiver.await.unwrap_or_else(|_| {
+        let text = "the process stopped or failed before the result of the request was known; check the current state \
+             before you retry";
+        Err(Problem::unavailable(text))
+    })
+}
+
+async fn dispatch<B: Buf>(
+    shared: &ApiContext,
+    request: &Request,
+    route: &Route,
+    authorized: &AuthorizedRequest<'_>,
+    body: impl Stream<Item = Result<B, warp::Error>>,
+) -> Result<warp::reply::Response, Problem> {
+    let body = match route.body {
+        BodyKind::Nothing => Body::default(),
+        BodyKind::Json(bytes_max) => {
+            body::expect_json(&request.headers, bytes_max)?;
+            shared.bodies.read(body, bytes_max).await?
+        }
+        BodyKind::Model => {
+            body::expect_model(&request.headers)?;
+            return Box::pin(models::accept_upload(&shared.models, authorized, body)).await;
+        }
+    };
+    match authorized.path {
+        ["models", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
+        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
+        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
+        ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
+        ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+            Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
+        }
+        _ => get(shared, request, authorized),
+    }
+}
+
+fn get(
+    shared: &ApiContext,
+    request: &Request,
+    authorized: &AuthorizedRequest<'_>,
+) -> Result<warp::reply::Response, Problem> {
+    match authorized.path {
+        ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
+        ["stream"] => stream::subscribe(shared, request, authorized),
+        ["readings"] => history::handle(&shared.readings, authorized.query),
+        ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
+        ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
+        ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
+        // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
+        ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
+        ["readyz"] => ready(shared, request),
+        ["metrics"] => metrics_text(shared),
+        ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
+        _ => Err(no_handler(authorized)),
+    }
+}
+
+/// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
+/// route exists.
+fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
+    Problem::not_found(format!("no handler for {} {}", request.method, request.path.join("/")))
+}
+
+/// Response body of `/v1/status`.
+#[derive(Serialize)]
+struct Status {
+    ready: bool,
+    version: &'static str,
+    listeners: usize,
+    lanes: Vec<LaneStatus>,
+    control: StatusView,
+    refused: Vec<RefusalSummary>,
+}
+
+impl Status {
+    fn of(shared: &ApiContext) -> Self {
+        let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
+        let ready = lanes.iter().all(|lane| lane.ready);
+        Self {
+            ready,
+            version: env!("CARGO_PKG_VERSION"),
+            listeners: shared.live.listeners(),
+            lanes,
+            control: shared.control.status(),
+            refused: refusals::summaries(),
+        }
+    }
+}
+
+/// Handles `/readyz`. The reasons name addresses and paths, so only a client that may read `/v1/status` gets them.
+fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response, Problem> {
+    let status = Status::of(shared);
+    if status.ready {
+        return Ok(json(StatusCode::OK, &serde_json::json!({"status": "ready"})));
+    }
+    if !shared.access.may_view(request) {
+        return Err(Problem::unavailable("not every lane is being stored; send a viewer's token to see the reason"));
+    }
+    let reasons = status.lanes.iter().filter(|lane| !lane.ready).map(|lane| {
+        let problems: Vec<_> = lane.problems.iter().map(|(part, p)| format!("{part}: {}", p.text)).collect();
+        let reason = if problems.is_empty() { "connecting".to_owned() } else { problems.join("; ") };
+        format!("lane {} in sink {}: {reason}", lane.lane, lane.sink)
+    });
+    Err(Problem::unavailable(reasons.collect::<Vec<_>>().join(" | ")))
+}
+
+fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
+    let text = shared.metrics.text();
+    let text = text.map_err(|_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written"))?;
+    Ok(typed(StatusCode::OK, metrics::CONTENT_TYPE, text))
+}
+
+fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), Problem> {
+    let known = |name: &str| shared.monitors.iter().any(|board| &**board.lane() == name);
+    match lane {
+        Some(name) if !known(name) => {
+            let mut lanes: Vec<_> = shared.monitors.iter().map(|board| board.lane().to_string()).collect();
+            lanes.sort();
+            lanes.dedup();
+            Err(Problem::not_found(format!("unknown lane {name:?}; the lanes are {}", lanes.join(", "))))
+        }
+        _ => Ok(()),
+    }
+}

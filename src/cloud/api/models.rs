@@ -1,0 +1,104 @@
+//! Serves the API routes for models.
+//!
+//! An upload succeeds once gateways can fetch the version. 202 means stored but not yet read back, and 409 a conflict
+//! with a published version. 413 and 422 are permanent failures. After 503, uploading again resumes the publication.
+//! Once created, a model rollout is managed under `/v1/rollouts`.
+
+use bytes::Buf;
+use futures_util::Stream;
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, json, json_with_summary};
+use super::{AuthorizedRequest, no_handler};
+use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
+use crate::fleet::models::{CatalogRejection, Models, PublishError, UploadError};
+use tidegate_common::observe::limit::Limit;
+use tidegate_fleet::manifest::ModelName;
+
+/// Maximum number of gateway names listed in the API response after a model is assigned to gateways.
+const NODES_SHOWN: usize = 100;
+
+pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    models.require_read().map_err(|e| problem(&e))?;
+    match (request.method, request.path) {
+        ("GET", ["models"]) => {
+            Ok(json(StatusCode::OK, &models.list(request.query.get("after"), request.query.limit()?)))
+        }
+        ("GET", ["models", name]) => {
+            let view = ModelName::parse(name).and_then(|name| models.details(&name));
+            Ok(json(StatusCode::OK, &view.ok_or_else(|| Problem::not_found(format!("there is no model {name:?}")))?))
+        }
+        ("POST", ["models", name, "assign"]) => assign(models, name, &parse_json(body)?, request.by).await,
+        ("POST", ["models", name, "rollouts"]) => roll_out(models, name, parse_json(body)?, request.by).await,
+        _ => Err(no_handler(request)),
+    }
+}
+
+async fn assign(models: &Models, name: &str, order: &AssignRequest, by: &str) -> Result<Response, Problem> {
+    let model = models.resolve_version(name, order.version, order.mode)?;
+    let (version, mode) = (model.version, model.mode.text());
+    let given = models.control().assign_model(model, order, by).await?;
+    let nodes: Vec<&str> = given.nodes.iter().take(NODES_SHOWN).map(|node| node.as_str()).collect();
+    let answer = serde_json::json!({
+        "name": name,
+        "version": version,
+        "mode": mode,
+        "nodes": given.nodes.len(),
+        "named": nodes,
+        "warnings": given.warnings,
+    });
+    Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {mode}")))
+}
+
+async fn roll_out(models: &Models, name: &str, order: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
+    let model = models.resolve_version(name, order.version, order.mode)?;
+    let (version, mode, control) = (model.version, model.mode.text(), models.control());
+    let order = order.into_request(model);
+    let (is_new, warnings) = control.create(&order, by).await?;
+    let answer = serde_json::json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
+    let about = format!("rollout {}: version {version}, {mode}", order.id);
+    Ok(json_with_summary(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &answer, about))
+}
+
+/// Receives an uploaded model version and publishes it.
+pub async fn accept_upload<B: Buf>(
+    models: &Models,
+    request: &AuthorizedRequest<'_>,
+    body: impl Stream<Item = Result<B, warp::Error>>,
+) -> Result<Response, Problem> {
+    let (["models", name, "versions"], by) = (request.path, request.by) else { return Err(no_handler(request)) };
+    let full = |max| {
+        let text =
+            format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
+        Problem::unavailable(text).for_limit(Limit::ModelUploads)
+    };
+    let _permit = models.upload_permit().map_err(full)?;
+    let stored = models.publish_upload(name, by, body).await.map_err(|error| match error {
+        UploadError::Publish(e) => problem(&e),
+        UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()).for_limit(Limit::ApiBodyTime),
+        _ => Problem::bad_request(error.to_string()),
+    })?;
+    let status = if stored.already_published { StatusCode::OK } else { StatusCode::CREATED };
+    let about = format!("version {}", stored.version.manifest.version);
+    Ok(json_with_summary(status, &models.publish_response(&stored), about))
+}
+
+fn problem(error: &PublishError) -> Problem {
+    let status = match error {
+        PublishError::Rejected(CatalogRejection::NotHigher { .. })
+        | PublishError::SignedBefore { .. }
+        | PublishError::CannotResume { .. } => StatusCode::CONFLICT,
+        PublishError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+        PublishError::NotReadBack => StatusCode::ACCEPTED,
+        _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::UNPROCESSABLE_ENTITY,
+    };
+    let problem = Problem::new(status, format!("{}: {error}", error.code()));
+    match error {
+        PublishError::TooLarge { .. } => problem.for_limit(Limit::ModelSize),
+        PublishError::Rejected(CatalogRejection::TooMany) => problem.for_limit(Limit::Models),
+        _ => problem,
+    }
+}

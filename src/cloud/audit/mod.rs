@@ -1,0 +1,347 @@
+//! Tracks, per stream, which sequence numbers arrived, were duplicated, are missing or came out of order. The result
+//! also drives deduplication. [pure]
+//!
+//! A stream is one lane of one gateway, and consists of runs. The invariant is: acknowledged = delivered + lost +
+//! waiting + accepted + missing. One audit covers all partitions of a lane, because a cloned gateway or a failover can
+//! send the same event to a second partition.
+
+mod balance;
+mod dedup_cache;
+mod intervals;
+mod losses;
+mod run;
+mod snapshot;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+
+use self::dedup_cache::DedupCache;
+use self::stream::StreamAudit;
+use tidegate_common::sys::fields::FieldReader;
+use tidegate_fleet::report::LaneProgress;
+use tidegate_pulsar::names::RunStart;
+
+/// Maximum number of open streams per lane, which bounds memory if a producer invents names.
+///
+/// Further streams are counted under [`OTHERS`], and only [`DedupCache`] detects their duplicates.
+pub const STREAMS_MAX: usize = 100_000;
+
+/// Name under which the audit counts the events of all streams that it has no capacity for.
+pub const OTHERS: &str = "(others)";
+
+/// Maximum number of runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get one.
+const RUNS_MAX: usize = 1 << 20;
+
+/// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
+///
+/// A producer can leave a gap after every event, and 100,000 such events take only a few kilobytes on the wire.
+const INTERVALS_MAX: usize = 2 << 20;
+
+/// Maximum number of sequence number ranges tracked per run when memory is short. It applies once the lane has
+/// [`INTERVALS_MAX`] ranges in total. A run typically needs one.
+const INTERVALS_FAIR: usize = 16;
+
+/// Maximum length of the property `tg_stream` (`node.run.lane`), in bytes. A valid name has at most 162 characters.
+pub const STREAM_BYTES_MAX: usize = 256;
+
+const SNAPSHOT_VERSION: u8 = 3;
+
+/// Deduplication result for one event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The event arrived for the first time and must be stored.
+    New,
+    /// The event is already stored.
+    Duplicate,
+    /// The event could not be checked for duplicates because the audit reached a size limit. It is stored anyway.
+    Unchecked,
+}
+
+/// Where and when an event arrived in Pulsar.
+#[derive(Clone, Copy, Debug)]
+pub struct EventArrival {
+    pub partition: u32,
+    /// Time at which the broker accepted the event, in Unix milliseconds.
+    pub at_ms: i64,
+    /// Whether the broker is redelivering a message that was not acknowledged in time. A redelivery is not counted as a
+    /// duplicate.
+    pub is_redelivery: bool,
+}
+
+/// An operator's decision about a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuditAction {
+    /// Stops expecting the events that are missing now, and resets the count of unchecked ones.
+    Accept,
+    /// Accepts also the events that wait on the gateway, and removes the stream from the audit.
+    Close,
+}
+
+/// Counts of the events of one stream by their fate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// Lowest sequence number received, ignoring old ranges and runs that were discarded to save memory.
+    pub first: u64,
+    /// Highest sequence number received.
+    pub last: u64,
+    /// Number of distinct events received.
+    pub delivered: u64,
+    /// Number of events that the gateway is known to have accepted.
+    pub acknowledged: u64,
+    /// Number of events that did not arrive and that the gateway reported as lost.
+    pub lost: u64,
+    /// Lost events, broken down by the reason that the gateway reported.
+    pub lost_reasons: Vec<(Box<str>, u64)>,
+    /// Number of events that did not arrive, and that the gateway's latest report shows unconfirmed on its disk.
+    pub waiting: u64,
+    /// Number of events that did not arrive and that an operator no longer expects.
+    pub accepted: u64,
+    /// Number of events that did not arrive and that nothing explains.
+    pub missing: u64,
+    /// Up to [`RUNS_LISTED_MAX`] runs that have missing events, or else an unknown end, by their first number.
+    pub runs: Vec<RunSummary>,
+    /// Number of runs that may have had more events than are known. The gateway's current run is always one.
+    pub unknown_ends: usize,
+    pub closed: bool,
+    /// Number of messages in the topic that duplicated an earlier one.
+    pub duplicates_removed: u64,
+    /// Number of new events that arrived after a higher sequence number of the same run and partition.
+    pub order_violations: u64,
+    /// Number of events that were not checked, because the audit reached a size limit.
+    pub unchecked: u64,
+    /// Time at which the broker accepted the stream's first event, in Unix milliseconds.
+    pub first_ms: i64,
+    pub last_ms: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RunSummary {
+    pub run: Box<str>,
+    pub first: u64,
+    /// Highest sequence number that the run is known to have assigned.
+    pub last: u64,
+    /// Whether the gateway stopped cleanly after `last`. A crash looks like a copy of a running gateway.
+    pub end_known: bool,
+    pub missing: u64,
+    /// The first [`RANGES_MAX`] inclusive ranges of sequence numbers that hold missing events.
+    pub missing_ranges: Vec<(u64, u64)>,
+}
+
+/// Maximum numbers of gaps and of runs that are listed. This is enough to act on, and keeps a response with thousands
+/// of streams small.
+pub const RANGES_MAX: usize = 16;
+pub const RUNS_LISTED_MAX: usize = 16;
+
+/// Delivery audit of all streams of one lane.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LaneAudit {
+    /// The index of each stream, by its name `node.lane`.
+    names: HashMap<Box<str>, usize>,
+    streams: Vec<StreamAudit>,
+    /// Numbers of open streams, of runs and of ranges, which are checked against their limits.
+    open: usize,
+    runs: usize,
+    intervals: usize,
+    /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
+    changed: Vec<usize>,
+    /// Detects duplicates in event streams that exceed the audit's size limits. Kept only in memory.
+    dedup_cache: DedupCache,
+    /// Buffer for the name of a stream.
+    name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the saved state of the delivery audit is corrupt, or its version is not {SNAPSHOT_VERSION}")]
+pub struct SnapshotError;
+
+impl LaneAudit {
+    /// Records the arrival of the event `seq` of `run`, which is `node.run.lane`, and returns whether it is new.
+    pub fn observe(&mut self, run: &str, seq: u64, arrival: EventArrival) -> Verdict {
+        let located = self.locate(run);
+        let known = located.and_then(|(index, id)| Some((index, self.streams[index].position(id)?)));
+        let found = known.or_else(|| {
+            let (index, id) = located?;
+            self.update(index, |stream, may_add| stream.run(id, may_add).map(drop))?;
+            Some((index, self.streams[index].position(id)?))
+        });
+        let Some((index, at)) = found else {
+            if run.len() <= STREAM_BYTES_MAX && self.dedup_cache.observe(run, seq) {
+                return Verdict::Duplicate;
+            }
+            let index = located.map_or_else(|| self.others(), |(index, _)| index);
+            self.mark_changed(index).unchecked += u64::from(!arrival.is_redelivery);
+            self.reopen(index);
+            return Verdict::Unchecked;
+        };
+        self.mark_changed(index);
+        let stream = &mut self.streams[index];
+        let seen_before = stream.runs[at].seen.interval_count();
+        let (verdict, is_overtaken) = stream.runs[at].observe(seq, arrival);
+        let seen = &mut stream.runs[at].seen;
+        if self.intervals >= INTERVALS_MAX && seen.interval_count() > seen_before {
+            seen.shrink_to(INTERVALS_FAIR);
+        }
+        self.intervals = self.intervals + seen.interval_count() - seen_before;
+        if verdict == Verdict::Duplicate {
+            stream.duplicates += u64::from(!arrival.is_redelivery);
+            return verdict;
+        }
+        stream.unchecked += u64::from(verdict == Verdict::Unchecked);
+        stream.violations += u64::from(is_overtaken);
+        stream.first_ms = if stream.first_ms == 0 { arrival.at_ms } else { stream.first_ms.min(arrival.at_ms) };
+        stream.last_ms = stream.last_ms.max(arrival.at_ms);
+        self.reopen(index);
+        verdict
+    }
+
+    /// Records where `run`, which is `node.run.lane`, starts.
+    pub fn start(&mut self, run: &str, start: RunStart<'_>) {
+        if let Some((index, id)) = self.locate(run) {
+            self.update(index, |stream, may_add| stream.start(id, start, may_add));
+        }
+    }
+
+    /// Records the progress that the gateway `node` has reported. Returns `true` if that changes the audit.
+    pub fn report(&mut self, node: &str, progress: &LaneProgress) -> bool {
+        let index = match progress.runs.last() {
+            None => self.names.get(&*format!("{node}.{}", progress.lane)).copied(),
+            Some(newest) => self.index(node, &progress.lane).or_else(|| {
+                let (others, events) = (self.others(), newest.last - newest.first + 1);
+                let unchecked = &mut self.mark_changed(others).unchecked;
+                *unchecked = events.max(*unchecked);
+                self.reopen(others);
+                None
+            }),
+        };
+        let Some(index) = index else { return !progress.runs.is_empty() };
+        self.update(index, |stream, may_add| {
+            let before = stream.summary();
+            stream.report(progress, may_add);
+            before != stream.summary()
+        })
+    }
+
+    /// Applies an operator's action to the open streams whose gateway `selects` returns `true` for. Returns the number
+    /// of streams, and of the events that are no longer expected or unchecked.
+    pub fn apply(&mut self, action: AuditAction, selects: impl Fn(&str) -> bool) -> (u64, u64) {
+        let (mut streams, mut events) = (0, 0_u64);
+        for index in 0..self.streams.len() {
+            if !self.streams[index].closed && selects(node_of(&self.streams[index].name)) {
+                (streams, events) = (streams + 1, events.saturating_add(self.update(index, |s, _| s.apply(action))));
+            }
+        }
+        (streams, events)
+    }
+
+    /// Returns the index of the stream and the run's ID for `node.run.lane`, adding the stream if the limits allow it.
+    fn locate<'r>(&mut self, run: &'r str) -> Option<(usize, &'r str)> {
+        let (node, rest) = run.split_once('.').filter(|_| run.len() <= STREAM_BYTES_MAX)?;
+        let (id, lane) = rest.split_once('.')?;
+        Some((self.index(node, lane)?, id))
+    }
+
+    fn index(&mut self, node: &str, lane: &str) -> Option<usize> {
+        self.name.clear();
+        self.name.extend([node, ".", lane]);
+        let known = self.names.get(&*self.name).copied();
+        let index = known.or_else(|| (self.open < STREAMS_MAX).then(|| self.add((*self.name).into())));
+        self.name.clear();
+        index
+    }
+
+    fn others(&mut self) -> usize {
+        self.names.get(OTHERS).copied().unwrap_or_else(|| self.add(OTHERS.into()))
+    }
+
+    fn add(&mut self, name: Box<str>) -> usize {
+        self.insert(StreamAudit { name, ..StreamAudit::default() });
+        self.streams.len() - 1
+    }
+
+    fn insert(&mut self, stream: StreamAudit) -> bool {
+        let (runs, intervals) = stream.size();
+        (self.runs, self.intervals) = (self.runs + runs, self.intervals + intervals);
+        self.open += usize::from(!stream.closed);
+        let is_new = self.names.insert(stream.name.clone(), self.streams.len()).is_none();
+        self.streams.push(stream);
+        is_new
+    }
+
+    fn reopen(&mut self, index: usize) {
+        self.open += usize::from(std::mem::take(&mut self.streams[index].closed));
+    }
+
+    /// Changes a stream and keeps the totals. `change` is told whether the lane has capacity for more of its runs.
+    fn update<T>(&mut self, index: usize, change: impl FnOnce(&mut StreamAudit, bool) -> T) -> T {
+        self.mark_changed(index);
+        let stream = &mut self.streams[index];
+        let (before, was_closed) = (stream.size(), stream.closed);
+        let result = change(stream, self.runs < RUNS_MAX || before.0 == 0);
+        let after = stream.size();
+        (self.runs, self.intervals) = (self.runs + after.0 - before.0, self.intervals + after.1 - before.1);
+        self.open = self.open + usize::from(was_closed) - usize::from(stream.closed);
+        result
+    }
+
+    fn mark_changed(&mut self, index: usize) -> &mut StreamAudit {
+        let entry = &mut self.streams[index];
+        if !entry.changed {
+            entry.changed = true;
+            self.changed.push(index);
+        }
+        entry
+    }
+
+    /// Returns the name and summary of every stream that changed since the last call.
+    pub fn take_changed(&mut self) -> impl Iterator<Item = (&str, Summary)> {
+        let changed = std::mem::take(&mut self.changed);
+        for &index in &changed {
+            self.streams[index].changed = false;
+        }
+        changed.into_iter().map(|index| (&*self.streams[index].name, self.streams[index].summary()))
+    }
+
+    /// Returns the name, summary and serialized state of each changed stream. Unlike [`LaneAudit::take_changed`], does
+    /// not clear the list of changes.
+    pub fn changed(&self) -> impl Iterator<Item = (&str, Summary, Vec<u8>)> {
+        self.changed.iter().map(|&index| {
+            let (stream, mut part) = (&self.streams[index], Vec::new());
+            snapshot::write(stream, &mut part);
+            (&*stream.name, stream.summary(), part)
+        })
+    }
+
+    /// Builds an audit snapshot from the separately serialized states of its event streams, and appends it to `out`.
+    pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
+        snapshot::write_numbers([SNAPSHOT_VERSION.into(), parts.len() as u64], out);
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+    }
+
+    pub fn summaries(&self) -> impl Iterator<Item = (&str, Summary)> {
+        self.streams.iter().map(|s| (&*s.name, s.summary()))
+    }
+
+    /// Appends a snapshot of all streams to `out`.
+    pub fn snapshot(&self, out: &mut Vec<u8>) {
+        snapshot::write_numbers([SNAPSHOT_VERSION.into(), self.streams.len() as u64], out);
+        self.streams.iter().for_each(|stream| snapshot::write(stream, out));
+    }
+
+    /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.
+    pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        let (mut fields, mut audit) = (FieldReader(bytes), Self::default());
+        let [version, streams] = snapshot::read_numbers(&mut fields).ok_or(SnapshotError)?;
+        let is_valid = version == u64::from(SNAPSHOT_VERSION)
+            && (0..streams).all(|_| snapshot::read(&mut fields).is_some_and(|stream| audit.insert(stream)));
+        if is_valid && fields.0.is_empty() { Ok(audit) } else { Err(SnapshotError) }
+    }
+}
+
+/// Returns the gateway's name from the name of a stream.
+pub fn node_of(stream: &str) -> &str {
+    stream.split_once('.').map_or(stream, |(node, _)| node)
+}

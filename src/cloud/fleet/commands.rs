@@ -1,0 +1,115 @@
+//! Signs device commands and publishes them to the gateway's command topic. The cloud keeps no state about a command:
+//! the device's result arrives as a `tidegate.command.result` event.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::operator_requests::RequestError;
+use super::state::is_node;
+use super::{COMMAND_LOCKS, Control};
+use crate::topics::OutgoingMessage;
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_common::sys::random;
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::{Command, PayloadKind, TrustStore};
+use tidegate_pulsar::names;
+
+/// Default lifetime of a command, the same as on a gateway.
+const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
+
+const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommandRequest {
+    pub name: String,
+    /// Idempotency key, unique per device. Defaults to a random UUID.
+    #[serde(default)]
+    id: Option<String>,
+    /// Time from now until the command expires, as a duration string.
+    #[serde(default)]
+    expires_in: Option<String>,
+    /// The command's parameters as JSON.
+    #[serde(default)]
+    data: Option<Box<RawValue>>,
+    /// The command's parameters as Base64-encoded bytes.
+    #[serde(default)]
+    data_base64: Option<String>,
+    /// Media type of the parameters.
+    #[serde(default)]
+    datacontenttype: Option<String>,
+}
+
+impl Control {
+    /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
+    pub async fn command(
+        &self,
+        (node, device): (&str, &str),
+        request: CommandRequest,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
+        let refused = |text: String| Err(RequestError::Invalid(text));
+        let Some(key) = &self.0.key else {
+            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
+                 process that has the key";
+            return Err(RequestError::Unavailable(text.to_owned()));
+        };
+        if !is_node(node) {
+            return refused(format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _"));
+        }
+        let expires_in = match request.expires_in.as_deref().map(parse_duration) {
+            None => EXPIRES_IN,
+            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
+            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
+            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
+        };
+        let (payload, content_type) = match (request.data, request.data_base64) {
+            (Some(_), Some(_)) => {
+                return refused("the command has both data and data_base64; send only one of them".to_owned());
+            }
+            (Some(json), None) => (
+                json.get().as_bytes().to_vec(),
+                request.datacontenttype.or_else(|| Some("application/json".to_owned())),
+            ),
+            (None, Some(text)) => match STANDARD.decode(text) {
+                Ok(bytes) => (bytes, request.datacontenttype),
+                Err(_) => return refused("data_base64 is not valid Base64".to_owned()),
+            },
+            (None, None) => (Vec::new(), None),
+        };
+        let issued_ms = self.0.clock.unix_ms();
+        let wait_ms = signed_millis(expires_in);
+        let command = Command {
+            node: node.to_owned(),
+            device: device.to_owned(),
+            id: request.id.unwrap_or_else(random::uuid_v7),
+            name: request.name,
+            content_type,
+            payload,
+            issued_at: Timestamp::from_unix_ms(issued_ms),
+            expires_at: Timestamp::from_unix_ms(issued_ms.saturating_add(wait_ms)),
+            by: by.to_owned(),
+        };
+        let envelope = command.to_envelope().signed_by(key);
+        // Validate the command as a gateway that trusts this key would.
+        let verified = TrustStore::of_controller(key.public()).verify(envelope.clone(), PayloadKind::Command);
+        if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
+            return refused(refusal.to_string());
+        }
+        let message =
+            OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
+        let topic = names::commands_topic(&self.0.tenant, node);
+        let turn = node.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
+        let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
+        match self.0.inboxes.send(&topic, &message, || true).await {
+            Ok(()) => Ok((command.id, command.expires_at)),
+            Err(why) => Err(RequestError::Unavailable(why.to_string())),
+        }
+    }
+}

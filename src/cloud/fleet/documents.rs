@@ -1,0 +1,304 @@
+//! Indexes the signed documents and the newest keyring from the documents topic. [pure]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use crate::topics::EntryId;
+use tidegate_common::event::Timestamp;
+use tidegate_config::overlay::{Header, PushedDocument, check_alone};
+use tidegate_fleet::artifact::{Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
+
+/// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
+pub const CACHED_MAX: usize = 100;
+
+/// Maximum total size of the signed configuration documents cached in memory, in bytes. The newest is always cached,
+/// whatever its size.
+pub const CACHED_BYTES_MAX: usize = 64 << 20;
+
+/// Maximum number of configuration documents in the index (about 300 bytes each), enough for one change per hour for a
+/// year. Beyond it, the oldest unused documents are dropped.
+pub const KNOWN_MAX: usize = 10_000;
+
+/// Metadata of a stored configuration document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DocumentInfo {
+    /// SHA-256 of the document's text.
+    pub sha256: Sha256Digest,
+    /// The version from the `[document]` section.
+    pub version: u64,
+    /// Time after which gateways reject the document.
+    pub expires: Option<Timestamp>,
+    /// Size of the text, in bytes.
+    pub bytes: usize,
+    /// The key whose signature was verified when the document was read.
+    pub signer: KeyId,
+    /// IDs of all keys that the document claims to be signed with. Only the signature of `signer` has been verified.
+    pub keys: Vec<KeyId>,
+    /// Name of the operator who uploaded the document.
+    pub by: String,
+    /// Upload time, in Unix milliseconds.
+    pub at_ms: u64,
+    /// The configuration keys that the document sets.
+    pub sets: Vec<String>,
+    pub position: EntryId,
+}
+
+/// Where the full content of a signed configuration document can be found: in memory or in Pulsar.
+#[derive(Clone, Debug)]
+pub enum EnvelopeLocation {
+    Cached(Arc<Envelope>),
+    /// The document is not cached and must be read from this position in the Pulsar topic.
+    InTopic(EntryId),
+}
+
+/// Index of the signed configuration documents and trusted keys published to a Pulsar topic. Every process that has
+/// read to the same position has the same state.
+#[derive(Default)]
+pub struct Documents {
+    trust: TrustStore,
+    keyring: Option<Envelope>,
+    known: BTreeMap<Sha256Digest, DocumentInfo>,
+    order: VecDeque<Sha256Digest>,
+    cached: VecDeque<(Sha256Digest, Arc<Envelope>)>,
+    cached_bytes: usize,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum DocumentUpdate {
+    Document(Sha256Digest),
+    /// A known document was stored again. Its new signatures replace the old ones.
+    NewSignatures(Sha256Digest),
+    /// The list of trusted signing keys (the keyring) was updated to this version.
+    Keyring(u64),
+}
+
+#[derive(Clone, Debug)]
+pub struct UploadInfo {
+    pub position: EntryId,
+    /// Name of the operator who uploaded the message.
+    pub by: String,
+    /// Upload time, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+impl Documents {
+    /// Creates an empty index that accepts documents and keyrings signed by the keys in `trust`.
+    pub fn new(trust: TrustStore) -> Self {
+        Self { trust, ..Self::default() }
+    }
+
+    /// Verifies a signed configuration document or keyring and adds it to the index. Uses the same verification rules
+    /// as a gateway.
+    pub fn apply(&mut self, bytes: &[u8], origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
+        let envelope = Envelope::decode(bytes)
+            .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;
+        if envelope.kind() == Some(PayloadKind::Keyring) {
+            self.trust = self.trust.with_keyring(envelope.clone())?;
+            self.keyring = Some(envelope);
+            return Ok(DocumentUpdate::Keyring(self.trust.keyring_version()));
+        }
+        let verified = self.trust.verify(envelope.clone(), PayloadKind::Config)?;
+        let unreadable = |why: String| Rejection::Document { why };
+        let text = std::str::from_utf8(verified.payload())
+            .map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
+        let Header { version, expires } = Header::of("document", text).map_err(|e| unreadable(e.to_string()))?;
+        let version = version.ok_or_else(|| unreadable("[document] version is missing".to_owned()))?;
+        let sha256 = Sha256Digest::of(verified.payload());
+        // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
+        // themselves.
+        let sets = check_alone(PushedDocument { name: "document", text }).map(|read| read.sets.into_iter().collect());
+        let UploadInfo { position, by, at_ms } = origin;
+        let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
+        let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
+        let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
+        let known = DocumentInfo { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, position };
+        let before = self.known.insert(sha256, known);
+        self.cache(sha256, envelope);
+        if before.is_some() {
+            return Ok(DocumentUpdate::NewSignatures(sha256));
+        }
+        self.order.push_back(sha256);
+        Ok(DocumentUpdate::Document(sha256))
+    }
+
+    /// Returns whether the index holds more than [`KNOWN_MAX`] documents.
+    pub fn is_over_limit(&self) -> bool {
+        self.order.len() > KNOWN_MAX
+    }
+
+    /// Drops the oldest unused documents, down to 90% of the limit so that this runs rarely.
+    pub fn forget_oldest(&mut self, is_in_use: impl Fn(Sha256Digest) -> bool) {
+        let mut surplus = self.order.len().saturating_sub(KNOWN_MAX - KNOWN_MAX / 10);
+        let known = &mut self.known;
+        self.order.retain(|sha256| {
+            let goes = surplus > 0 && !is_in_use(*sha256);
+            if goes {
+                surplus -= 1;
+                known.remove(sha256);
+            }
+            !goes
+        });
+    }
+
+    /// Adds a signed document to the in-memory cache, evicting the oldest ones to stay within the size limits.
+    pub fn cache(&mut self, sha256: Sha256Digest, envelope: Envelope) {
+        let size = |envelope: &Envelope| envelope.unverified_payload().len();
+        if let Some(i) = self.cached.iter().position(|(held, _)| *held == sha256)
+            && let Some((_, before)) = self.cached.remove(i)
+        {
+            self.cached_bytes -= size(&before);
+        }
+        self.cached_bytes += size(&envelope);
+        self.cached.push_back((sha256, Arc::new(envelope)));
+        while self.cached.len() > CACHED_MAX || (self.cached_bytes > CACHED_BYTES_MAX && self.cached.len() > 1) {
+            let Some((_, oldest)) = self.cached.pop_front() else { break };
+            self.cached_bytes -= size(&oldest);
+        }
+    }
+
+    pub fn find(&self, sha256: Sha256Digest) -> Option<EnvelopeLocation> {
+        if let Some((_, envelope)) = self.cached.iter().find(|(held, _)| *held == sha256) {
+            return Some(EnvelopeLocation::Cached(envelope.clone()));
+        }
+        self.known.get(&sha256).map(|known| EnvelopeLocation::InTopic(known.position))
+    }
+
+    pub fn get(&self, sha256: Sha256Digest) -> Option<&DocumentInfo> {
+        self.known.get(&sha256)
+    }
+
+    pub fn newest_first(&self) -> impl Iterator<Item = &DocumentInfo> {
+        self.order.iter().rev().filter_map(|sha256| self.known.get(sha256))
+    }
+
+    /// Returns the highest document version, or 0 if there are no documents.
+    pub fn version_max(&self) -> u64 {
+        self.known.values().map(|known| known.version).max().unwrap_or(0)
+    }
+
+    /// Returns the trusted keys, with the newest keyring applied.
+    pub fn trust(&self) -> &TrustStore {
+        &self.trust
+    }
+
+    pub fn keyring(&self) -> Option<&Envelope> {
+        self.keyring.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_config::edge::Downlink;
+    use tidegate_fleet::artifact::{Keyring, SecretKey};
+
+    fn key(n: u8) -> SecretKey {
+        SecretKey::from_seed(&[n; 32]).unwrap()
+    }
+
+    fn trusting(artifact: u8, root: u8) -> Documents {
+        let downlink = Downlink {
+            artifact_keys: vec![key(artifact).public().to_string()],
+            root_keys: vec![key(root).public().to_string()],
+            ..Downlink::default()
+        };
+        Documents::new(TrustStore::new(&downlink).unwrap())
+    }
+
+    fn signed(text: &str, by: u8) -> String {
+        Envelope::new(PayloadKind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
+    }
+
+    fn at(entry: u64) -> UploadInfo {
+        UploadInfo { position: EntryId { ledger: 1, entry }, by: "anna".into(), at_ms: entry }
+    }
+
+    #[test]
+    fn what_a_trusted_key_has_signed_is_known_and_nothing_else() {
+        let mut documents = trusting(1, 9);
+        let text = "[log]\nlevel = \"warn\"\n[document]\nversion = 3\n";
+        let sha256 = Sha256Digest::of(text.as_bytes());
+        assert_eq!(documents.apply(signed(text, 1).as_bytes(), at(0)), Ok(DocumentUpdate::Document(sha256)));
+        let known = documents.get(sha256).unwrap();
+        assert_eq!(
+            (known.version, known.signer, known.sets.as_slice()),
+            (3, key(1).public().id(), &["log.level".to_owned()][..])
+        );
+        assert!(matches!(documents.find(sha256), Some(EnvelopeLocation::Cached(_))));
+        let foreign = documents.apply(signed("[document]\nversion = 4\n", 2).as_bytes(), at(1));
+        assert!(matches!(foreign, Err(Rejection::UnknownKey { .. })), "{foreign:?}");
+        assert!(matches!(documents.apply(signed("[log]\n", 1).as_bytes(), at(2)), Err(Rejection::Document { .. })));
+        assert!(documents.apply(b"{}", at(3)).is_err());
+        assert_eq!((documents.newest_first().count(), documents.version_max()), (1, 3));
+    }
+
+    #[test]
+    fn a_keyring_adds_keys_and_takes_them_away() {
+        let mut documents = trusting(1, 9);
+        let ring = |version, artifact: Vec<u8>, revoked: Vec<u8>| Keyring {
+            version,
+            epoch: 0,
+            issued_at: Timestamp::from_unix_ms(0),
+            artifact_keys: artifact.into_iter().map(|n| key(n).public().clone()).collect(),
+            controller_keys: Vec::new(),
+            revoked: revoked.into_iter().map(|n| key(n).public().id()).collect(),
+        };
+        let text = "[document]\nversion = 1\n";
+        let envelope = ring(2, vec![2], vec![1]).to_envelope().signed_by(&key(9)).encode();
+        assert_eq!(documents.apply(envelope.as_bytes(), at(0)), Ok(DocumentUpdate::Keyring(2)));
+        assert!(matches!(documents.apply(signed(text, 1).as_bytes(), at(1)), Err(Rejection::RevokedKey { .. })));
+        assert!(documents.apply(signed(text, 2).as_bytes(), at(2)).is_ok());
+        let older = ring(1, vec![], vec![]).to_envelope().signed_by(&key(9)).encode();
+        assert!(matches!(documents.apply(older.as_bytes(), at(3)), Err(Rejection::KeyringOlder { .. })));
+        assert!(documents.keyring().is_some());
+    }
+
+    #[test]
+    fn memory_is_bounded_and_what_is_not_in_it_is_still_known() {
+        let mut documents = trusting(1, 9);
+        let text = |n: usize| format!("[document]\nversion = {n}\n");
+        for n in 1..=CACHED_MAX + 5 {
+            documents.apply(signed(&text(n), 1).as_bytes(), at(n as u64)).unwrap();
+        }
+        let oldest = Sha256Digest::of(text(1).as_bytes());
+        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::InTopic(EntryId { ledger: 1, entry: 1 }))));
+        assert_eq!(documents.cached.len(), CACHED_MAX);
+        let again = Envelope::decode(signed(&text(1), 1).as_bytes()).unwrap();
+        documents.cache(oldest, again);
+        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::Cached(_))));
+        assert_eq!(
+            documents.cached_bytes,
+            documents.cached.iter().map(|(_, e)| e.unverified_payload().len()).sum::<usize>()
+        );
+        assert!(documents.find(Sha256Digest::of(b"x")).is_none());
+    }
+
+    #[test]
+    fn what_is_in_use_is_not_forgotten() {
+        let mut documents = trusting(1, 2);
+        let known = |n: usize| DocumentInfo {
+            sha256: Sha256Digest::of(&n.to_le_bytes()),
+            version: n as u64,
+            expires: None,
+            bytes: 0,
+            signer: key(1).public().id(),
+            keys: Vec::new(),
+            by: String::new(),
+            at_ms: 0,
+            sets: Vec::new(),
+            position: EntryId { ledger: 1, entry: n as u64 },
+        };
+        for n in 0..=KNOWN_MAX {
+            documents.order.push_back(known(n).sha256);
+            documents.known.insert(known(n).sha256, known(n));
+        }
+        assert!(documents.is_over_limit());
+        let used = known(0).sha256;
+        documents.forget_oldest(|sha256| sha256 == used);
+        assert_eq!(documents.newest_first().count(), KNOWN_MAX - KNOWN_MAX / 10);
+        assert!(documents.get(used).is_some() && documents.get(known(1).sha256).is_none());
+        assert!(documents.get(known(KNOWN_MAX).sha256).is_some() && !documents.is_over_limit());
+        documents.forget_oldest(|_| true);
+        assert_eq!(documents.known.len(), documents.order.len());
+    }
+}

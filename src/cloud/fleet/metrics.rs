@@ -1,0 +1,123 @@
+//! Defines the Prometheus metrics of the control plane.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+
+use super::reports::ReportRejection;
+use super::state::ControlState;
+use tidegate_common::observe::metrics::family;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ReasonLabel {
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PresenceLabel {
+    state: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OutcomeLabel {
+    result: &'static str,
+}
+
+tidegate_common::metrics! {
+    /// Metrics of gateways, assignments and rollouts. Clones share their values.
+    pub struct ControlMetrics {
+        gateways: Family<PresenceLabel, Gauge> = "cloud_gateways", "Known gateways, by whether they are online (present) or offline (away)",
+            family(["present", "away"].map(|state| PresenceLabel { state }));
+        assignments: Family<OutcomeLabel, Counter> = "cloud_assignments",
+            "Attempts to write an assignment to an inbox, by result",
+            family(["sent", "failed"].map(|result| OutcomeLabel { result }));
+        pub waiting: Gauge = "cloud_inboxes_waiting", "Inboxes whose write failed and will be retried";
+        dropped: Family<ReasonLabel, Counter> = "cloud_reports_dropped", "Gateway reports that were rejected, by reason",
+            family(ReportRejection::CODES.map(|reason| ReasonLabel { reason }));
+        active: Gauge = "cloud_rollouts_active", "Rollouts that have not finished";
+        paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
+        aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
+            "Unix time at which the cloud last aborted a rollout because of failures, or 0 if it never did";
+        pub leader: Gauge = "cloud_leader", "1 while this process is the rollout leader";
+    }
+}
+
+impl ControlMetrics {
+    /// Sets the numbers of gateways that are online and offline.
+    pub fn gateways(&self, present: i64, away: i64) {
+        self.gateways.get_or_create(&PresenceLabel { state: "present" }).set(present);
+        self.gateways.get_or_create(&PresenceLabel { state: "away" }).set(away);
+    }
+
+    /// Counts one attempt, successful or not, to publish a gateway's desired configuration and models to its Pulsar
+    /// topic.
+    pub fn assigned(&self, is_sent: bool) {
+        self.assignments.get_or_create(&OutcomeLabel { result: if is_sent { "sent" } else { "failed" } }).inc();
+    }
+
+    pub fn rollouts(&self, state: &ControlState) {
+        let (mut active, mut paused) = (0, 0);
+        for progress in state.rollouts.ids().filter_map(|id| state.rollouts.progress(id)) {
+            active += i64::from(progress.stage.is_active());
+            paused += i64::from(progress.paused.is_some());
+        }
+        self.active.set(active);
+        self.paused.set(paused);
+        self.aborted_s.set(i64::try_from(state.aborted_ms / 1000).unwrap_or(i64::MAX));
+    }
+
+    /// Counts a rejected gateway report.
+    pub fn dropped(&self, reason: &'static str) {
+        self.dropped.get_or_create(&ReasonLabel { reason }).inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::rollout::{Audience, Author, Event, EventKind, NodeId, RolloutId, RolloutPlan};
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_fleet::artifact::TrustStore;
+
+    #[test]
+    fn a_roll_out_that_the_cloud_stops_shows_and_one_that_an_operator_gives_up_is_no_news() {
+        let metrics = Metrics::default();
+        let (meters, mut state) = (ControlMetrics::new(&metrics), ControlState::new(TrustStore::default()));
+        let lead = Author::Controller { epoch: 1, name: "cloud-a".into() };
+        let operator = Author::Operator { name: "ada".into() };
+        let mut log = |at_ms, by: &Author, what| {
+            let event = Event { at_ms, by: by.clone(), what };
+            state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+            meters.rollouts(&state);
+            let text = metrics.text().unwrap();
+            ["rollouts_paused", "rollout_aborted_timestamp_seconds"].map(|name| {
+                let value = text.lines().find_map(|line| line.strip_prefix(&format!("tidegate_cloud_{name} ")));
+                value.unwrap().to_owned()
+            })
+        };
+        let created = |rollout: &RolloutId| {
+            let (plan, audience, reason) = (RolloutPlan::default(), Audience::default(), String::new());
+            let rollout = rollout.clone();
+            EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false }
+        };
+        log(0, &lead, EventKind::Claimed);
+        for (number, by, shows) in [(1, &lead, ["0", "1"]), (2, &operator, ["0", "1"]), (3, &lead, ["0", "3"])] {
+            let (rollout, at_ms) = (RolloutId::from(format!("r{number}")), number * 1000);
+            log(at_ms, &operator, created(&rollout));
+            log(
+                at_ms,
+                &operator,
+                EventKind::Enrolled { rollout: rollout.clone(), nodes: vec![NodeId::from("press-7")] },
+            );
+            log(at_ms, &operator, EventKind::Started { rollout: rollout.clone() });
+            let paused = log(at_ms, by, EventKind::Paused { rollout: rollout.clone(), reason: String::new() });
+            assert_eq!(paused[0], "1");
+            assert_eq!(log(at_ms, by, EventKind::Aborted { rollout, reason: String::new() }), shows);
+        }
+        let draft = RolloutId::from("forgotten");
+        log(4000, &operator, created(&draft));
+        let aborted = log(90_000_000, &lead, EventKind::Aborted { rollout: draft, reason: String::new() });
+        assert_eq!(aborted, ["0", "3"], "no gateway had begun it");
+    }
+}

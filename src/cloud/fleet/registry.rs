@@ -1,0 +1,650 @@
+//! Tracks the state that each node last reported. [pure]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::processes::Processes;
+use super::reports::ReportRejection;
+use super::rollout::{self, NodeId, Verdict, VerdictModel};
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::text::truncate;
+use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::reason::ConfigFailureReason;
+use tidegate_fleet::report::{
+    GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+};
+
+/// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
+pub const NODES_MAX: usize = rollout::NODES_MAX;
+
+/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical nodes several
+/// times over.
+pub const BYTES_MAX: usize = 256 << 20;
+
+/// Time after which a gateway that has stopped reporting is removed from the fleet.
+///
+/// Gateways with an assigned configuration or model are kept. Pulsar retains reports for no longer than this.
+pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
+
+/// Time after which a gateway that has stopped reporting is removed when the gateway table is full.
+const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
+
+/// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
+const NAME_MAX: usize = 64;
+
+/// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
+const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
+
+/// Maximum number of lanes stored per node.
+const LANES_MAX: usize = 32;
+
+/// Maximum reporting interval that a gateway may announce, in seconds. It limits how long an offline gateway can appear
+/// online.
+pub const NEXT_S_MAX: u64 = 3600;
+
+/// Maximum number of groups stored per node. Matches the configuration's limit.
+const GROUPS_MAX: usize = 64;
+
+/// The state that a node last reported.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ReportedState {
+    /// Time of the latest report, in Unix milliseconds on this machine's clock.
+    pub last_seen_ms: u64,
+    /// Time of the first report since this record was created, in Unix milliseconds. Distinguishes a new gateway from a
+    /// removed one of the same name.
+    pub first_seen_ms: u64,
+    /// Random ID of the gateway's outbox, which changes when the outbox is recreated, for example on a new disk.
+    pub incarnation: String,
+    /// Tidegate version that the node runs.
+    pub software: String,
+    /// The node's `node.groups` setting.
+    pub groups: Vec<String>,
+    pub committed: RunningConfig,
+    /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
+    pub trial: Option<RunningConfig>,
+    /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` if
+    /// no report has named one.
+    pub accepted: Option<(AssignmentNumber, u64)>,
+    /// Whether the node shut down cleanly.
+    pub stopped: bool,
+    /// Time of the gateway's latest heartbeat, in Unix milliseconds on this machine's clock. Zero if there was none.
+    pub present_ms: u64,
+    /// Uptime of the gateway process at its latest heartbeat, in seconds.
+    pub uptime_s: u64,
+    /// Announced time until the next report, in seconds.
+    pub next_s: u64,
+    /// The processes that report under this node's name.
+    pub processes: Processes,
+    pub lanes: Vec<LaneBacklog>,
+    /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
+    /// while a new one is pending.
+    pub decided: Option<AssignmentResult>,
+    /// Serial number of the last configuration update that the gateway applied but later reported as missing from its
+    /// disk.
+    pub lost: Option<AssignmentNumber>,
+    /// Whether the gateway has lost the configuration state on its disk. Cleared once it runs a cloud-pushed
+    /// configuration again.
+    pub lost_record: bool,
+    /// The last control message from the cloud that the gateway rejected.
+    pub rejected: Option<RejectedMessage>,
+    /// Status of the gateway's models, as of its latest heartbeat.
+    pub models: Vec<ModelStatus>,
+    /// The latest outcome that the gateway reported for each model version assigned to it, at most [`MODELS_MAX`].
+    pub model_results: Vec<ReportedModel>,
+    counted_bytes: usize,
+}
+
+/// A gateway's report on whether it applied the configuration that the cloud assigned to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssignmentResult {
+    /// Signing epoch of the update. Operators increase the epoch to invalidate all earlier updates.
+    pub epoch: u64,
+    pub number: u64,
+    pub outcome: Outcome,
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+/// A gateway's report on whether it could deploy a model version that the cloud assigned to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReportedModel {
+    pub name: ModelName,
+    pub version: u64,
+    pub at: (AssignmentNumber, u64),
+    pub outcome: ModelOutcome,
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+/// A control message from the cloud that a gateway rejected, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RejectedMessage {
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogContext {
+    /// Serial number of the latest update that the cloud issued for the gateway, if any.
+    pub assigned: Option<u64>,
+    /// Number of rollout log events read so far. This is also the highest serial number that an update can have.
+    pub index: u64,
+}
+
+/// The last reported state of every known node.
+#[derive(Debug, Default)]
+pub struct Fleet {
+    nodes: BTreeMap<NodeId, ReportedState>,
+    /// Nodes that have reported since the last [`Fleet::take_fresh`].
+    fresh: BTreeSet<NodeId>,
+    /// Estimated memory use of all nodes, in bytes.
+    bytes: usize,
+    /// Time of the oldest report that was read, in Unix milliseconds.
+    since_ms: Option<u64>,
+}
+
+impl Fleet {
+    /// Updates a gateway's state from its report. Fails if the report refers to an update that this cloud has not
+    /// issued yet, or if the table of gateways is full.
+    pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
+        self.since_ms.get_or_insert(received_ms);
+        let node = NodeId::from(report.node.as_str());
+        if let ReportBody::Decided { number, .. } = report.what
+            && number > log.index
+        {
+            return Err(ReportRejection::Ahead { number, index: log.index });
+        }
+        // Anyone who can write reports can invent gateways. A node with an assignment is admitted even if the table is
+        // full, or its rollout would proceed without it. The log has at most `NODES_MAX` such nodes.
+        let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
+        if is_full && log.assigned.is_none() && !self.nodes.contains_key(&node) {
+            return Err(ReportRejection::Full);
+        }
+        let seen = self.nodes.entry(node.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
+        self.bytes = self.bytes.saturating_sub(seen.counted_bytes);
+        if seen.incarnation != sanitize_name(report.incarnation.clone()) {
+            // The outbox was replaced, so the results of the previous incarnation no longer apply.
+            (seen.decided, seen.lost, seen.rejected, seen.model_results) = (None, None, None, Vec::new());
+        }
+        // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
+        // node.
+        seen.last_seen_ms = received_ms;
+        (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
+        seen.groups = report.groups.into_iter().take(GROUPS_MAX).map(sanitize_name).collect();
+        (seen.committed, seen.trial) = (report.committed, report.trial);
+        seen.lost_record &= seen.committed.sha256.is_none();
+        let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
+        seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
+        seen.processes.record(&report.process, &report.what, received_ms);
+        seen.stopped = matches!(report.what, ReportBody::Leaving) && seen.processes.concurrent(received_ms) == 0;
+        match report.what {
+            ReportBody::Present { uptime_s, next_s, lanes, models } => {
+                seen.present_ms = received_ms;
+                seen.models = models.into_iter().take(MODELS_MAX).collect();
+                (seen.uptime_s, seen.next_s) = (uptime_s, next_s.min(NEXT_S_MAX));
+                let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
+                seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
+            }
+            ReportBody::Leaving | ReportBody::DuplicateIdentity => {}
+            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+                let at = (AssignmentNumber::new(epoch, number), seq);
+                let reason = format_reason(reason, detail);
+                seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
+            }
+            ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
+                // The first report from a new trial record. The node retries whatever its previous record had decided.
+                if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
+                    (seen.lost_record, seen.decided) = (true, None);
+                }
+                if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
+                    seen.lost = seen.lost.max(Some(AssignmentNumber::new(epoch, number)));
+                }
+                let result =
+                    AssignmentResult { epoch, number, outcome, reason: format_reason(reason, detail), received_ms };
+                // Repeated reports arrive in any order. For the same number, a failure wins.
+                let counts = |before: &AssignmentResult| {
+                    let (is, was) = (AssignmentNumber::new(epoch, number), before.at());
+                    before.number != number || was < is || (was == is && verdict(outcome) >= verdict(before.outcome))
+                };
+                // A result for another number must not replace the result that the rollout is waiting for.
+                if log.assigned == Some(number) && seen.decided.as_ref().is_none_or(counts) {
+                    seen.decided = Some(result);
+                }
+            }
+            ReportBody::Refused { reason, detail } => {
+                seen.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
+            }
+        }
+        seen.counted_bytes = seen.bytes();
+        if self.bytes + seen.counted_bytes > BYTES_MAX {
+            // Over the memory limit, keep only what rollouts need.
+            (seen.lanes, seen.models, seen.model_results, seen.counted_bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            seen.counted_bytes = seen.bytes();
+        }
+        self.bytes += seen.counted_bytes;
+        self.fresh.insert(node);
+        Ok(())
+    }
+
+    /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
+    /// configuration or model.
+    pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
+        let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
+        let patience_ms = millis(patience);
+        let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
+        let gone = self.nodes.iter().filter(|(node, seen)| is_silent(seen) && !is_assigned(node));
+        let gone: Vec<NodeId> = gone.map(|(node, _)| node.clone()).collect();
+        gone.iter().for_each(|node| self.forget(node));
+        gone
+    }
+
+    pub fn get(&self, node: &NodeId) -> Option<&ReportedState> {
+        self.nodes.get(node)
+    }
+
+    /// Returns the nodes in name order, starting after `after`.
+    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &ReportedState)> {
+        let from = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        self.nodes.range::<NodeId, _>((from, std::ops::Bound::Unbounded))
+    }
+
+    /// Returns the time of the oldest report that was read. Earlier reports are no longer retained.
+    pub fn since_ms(&self) -> Option<u64> {
+        self.since_ms
+    }
+
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Returns the nodes that have reported since the last call.
+    pub fn take_fresh(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.fresh)
+    }
+
+    /// Marks every node as having just reported, so that a new controller processes all of them.
+    pub fn mark_all_fresh(&mut self) {
+        self.fresh = self.nodes.keys().cloned().collect();
+    }
+
+    /// Removes a node that is permanently gone.
+    pub fn forget(&mut self, node: &NodeId) {
+        self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted_bytes));
+        self.fresh.remove(node);
+    }
+}
+
+impl ReportedState {
+    /// Returns whether several running machines use this node's name.
+    pub fn has_duplicate_identity(&self, now_ms: u64) -> bool {
+        self.processes.concurrent(now_ms) > 1
+    }
+
+    fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
+        Self { first_seen_ms, committed: report.committed, ..Self::default() }
+    }
+
+    /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.
+    ///
+    /// Outdated reports are ignored. For each model only the newest assignment counts, because it covers all versions.
+    /// For each version only the newest report counts.
+    fn record_model_result(&mut self, result: ReportedModel) {
+        let is_past = |before: &ReportedModel| before.name == result.name && before.at.0 > result.at.0;
+        if self.model_results.iter().any(is_past) {
+            return;
+        }
+        self.model_results.retain(|before| before.name != result.name || before.at.0 == result.at.0);
+        let is_same = |before: &&mut ReportedModel| before.name == result.name && before.version == result.version;
+        match self.model_results.iter_mut().find(is_same) {
+            Some(before) if before.at <= result.at => *before = result,
+            Some(_) => {}
+            None => {
+                if self.model_results.len() >= MODELS_MAX
+                    && let Some(oldest) =
+                        (0..self.model_results.len()).min_by_key(|n| self.model_results.get(*n).map(|told| told.at))
+                {
+                    self.model_results.remove(oldest);
+                }
+                self.model_results.push(result);
+            }
+        }
+    }
+
+    /// Estimates this record's memory use in bytes. The estimate is also an upper bound for its size in an API
+    /// response.
+    pub fn bytes(&self) -> usize {
+        /// Fixed overhead per node: the struct, its map entry and its JSON field names.
+        const RECORD: usize = 1024;
+        /// Overhead per list item: the string header and numeric fields.
+        const ITEM: usize = 64;
+        let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
+        let groups: usize = self.groups.iter().map(|group| group.len() + ITEM).sum();
+        // Includes the model's scores.
+        let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
+        let results: usize =
+            self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
+        let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
+            + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
+        RECORD + lanes + groups + models + results + reasons + self.incarnation.len() + self.software.len()
+    }
+
+    /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
+    /// interval.
+    pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
+        let patience = present_ms.max(self.next_s.saturating_mul(2_000));
+        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
+    }
+
+    /// Returns the success or failure of each configuration update that the gateway has reported on.
+    ///
+    /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
+    ///
+    /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
+    pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
+        let report =
+            |number, verdict, reason| rollout::NodeVerdict { node: node.clone(), number, model: None, verdict, reason };
+        let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
+        let decided = of_epoch.and_then(|decided| {
+            let verdict = verdict(decided.outcome)?;
+            let reason = if verdict == Verdict::Failure { decided.reason.clone() } else { String::new() };
+            Some(report(decided.number, verdict, reason))
+        });
+        let has_failed =
+            |number| matches!(of_epoch, Some(d) if d.number == number && verdict(d.outcome) == Some(Verdict::Failure));
+        let number = self.committed.number;
+        let runs = (number > 0 && self.committed.epoch == epoch && !has_failed(number))
+            .then(|| report(number, Verdict::Success, String::new()));
+        decided.into_iter().chain(runs)
+    }
+
+    /// Returns the success or failure of each model version deployed to the gateway.
+    ///
+    /// Updates that were signed under a different `epoch` are ignored.
+    pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
+        let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
+        of_epoch.filter_map(move |result| {
+            let (verdict, mode) = match result.outcome {
+                ModelOutcome::Fetched => return None,
+                ModelOutcome::Active => (Verdict::Success, Some(Mode::Active)),
+                ModelOutcome::Shadowing => (Verdict::Success, Some(Mode::Shadow)),
+                ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
+                ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
+            };
+            let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
+            let (number, reason) = (result.at.0.n, result.reason.clone());
+            Some(rollout::NodeVerdict { node: node.clone(), number, model, verdict, reason })
+        })
+    }
+
+    /// Returns whether the gateway and the cloud associate different configurations with update `number`.
+    ///
+    /// This happens if the cloud lost its rollout log and reuses numbers.
+    pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
+        [Some(self.committed), self.trial]
+            .into_iter()
+            .flatten()
+            .any(|has| has.assignment_number() == number && has.sha256 != target)
+    }
+
+    /// Returns whether the gateway lost its stored configuration and then failed to apply the latest one.
+    ///
+    /// Updates that were signed under a different `epoch` are ignored.
+    pub fn has_lost_everything(&self, epoch: u64) -> bool {
+        let has_failed = |decided: &AssignmentResult| {
+            decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
+        };
+        self.lost_record && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
+    }
+
+    /// Returns the serial number of the newest configuration update that the gateway is known to have received.
+    pub fn number(&self) -> AssignmentNumber {
+        let decided = self.decided.as_ref().map_or(AssignmentNumber::default(), AssignmentResult::at);
+        self.committed
+            .assignment_number()
+            .max(self.trial.map_or(AssignmentNumber::default(), |trial| trial.assignment_number()))
+            .max(decided)
+    }
+}
+
+impl AssignmentResult {
+    pub fn at(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
+    }
+}
+
+fn verdict(outcome: Outcome) -> Option<Verdict> {
+    match outcome {
+        Outcome::Committed => Some(Verdict::Success),
+        Outcome::Reverted | Outcome::Refused | Outcome::Fallback => Some(Verdict::Failure),
+        Outcome::Superseded => None,
+    }
+}
+
+fn format_reason(code: String, detail: String) -> String {
+    match (code.is_empty(), detail.is_empty()) {
+        (false, false) => sanitize(format!("{code}: {detail}")),
+        (true, _) => sanitize(detail),
+        (false, true) => sanitize(code),
+    }
+}
+
+/// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.
+pub fn sanitize(text: String) -> String {
+    sanitize_to(text, TEXT_MAX)
+}
+
+fn sanitize_name(text: String) -> String {
+    sanitize_to(text, NAME_MAX)
+}
+
+fn sanitize_to(mut text: String, bytes_max: usize) -> String {
+    text.truncate(truncate(&text, bytes_max).len());
+    if text.chars().any(char::is_control) {
+        // JSON would escape each control character as six bytes.
+        text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    }
+    // Free the capacity of the truncated part.
+    text.shrink_to_fit();
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(number: u64, what: ReportBody) -> GatewayReport {
+        GatewayReport {
+            node: "press-7".into(),
+            incarnation: "00ff".into(),
+            process: String::new(),
+            at_ms: None,
+            software: "0.1.0".into(),
+            groups: vec!["plant-7".into()],
+            committed: RunningConfig { epoch: 0, number, sha256: None },
+            trial: None,
+            accepted: None,
+            progress: Vec::new(),
+            what,
+        }
+    }
+
+    /// Returns a log state in which `number` is assigned (nothing if 0).
+    fn at(number: u64) -> LogContext {
+        LogContext { assigned: (number > 0).then_some(number), index: 10 }
+    }
+
+    fn decided(number: u64, outcome: Outcome) -> ReportBody {
+        ReportBody::Decided { seq: number, epoch: 0, number, outcome, reason: "code".into(), detail: "words".into() }
+    }
+
+    fn verdicts(fleet: &Fleet) -> Vec<(u64, Verdict, String)> {
+        let node = NodeId::from("press-7");
+        let seen = fleet.get(&node).unwrap();
+        seen.verdicts(&node, 0).map(|r| (r.number, r.verdict, r.reason)).collect()
+    }
+
+    #[test]
+    fn a_decision_counts_by_its_number_and_a_failure_outweighs() {
+        let mut fleet = Fleet::default();
+        assert_eq!(fleet.apply(report(4, decided(5, Outcome::Reverted)), 10, at(5)), Ok(()));
+        let failure = (5, Verdict::Failure, "code: words".into());
+        assert_eq!(verdicts(&fleet), [failure.clone(), (4, Verdict::Success, String::new())]);
+        // A repeated older report changes nothing, and neither does a success for the same number.
+        fleet.apply(report(4, decided(4, Outcome::Committed)), 11, at(5)).unwrap();
+        fleet.apply(report(5, decided(5, Outcome::Committed)), 12, at(5)).unwrap();
+        assert_eq!(verdicts(&fleet), [failure]);
+        fleet.apply(report(4, decided(6, Outcome::Superseded)), 13, at(6)).unwrap();
+        assert_eq!(verdicts(&fleet), [(4, Verdict::Success, String::new())]);
+        assert_eq!(fleet.get(&NodeId::from("press-7")).unwrap().number(), 6.into());
+        assert_eq!(fleet.take_fresh().len(), 1);
+        assert!(fleet.take_fresh().is_empty());
+    }
+
+    #[test]
+    fn no_number_hides_the_one_that_is_assigned() {
+        let mut fleet = Fleet::default();
+        let ahead = Err(ReportRejection::Ahead { number: u64::MAX, index: 10 });
+        assert_eq!(fleet.apply(report(0, decided(u64::MAX, Outcome::Superseded)), 1, at(5)), ahead);
+        fleet.apply(report(0, decided(10, Outcome::Superseded)), 1, at(5)).unwrap();
+        fleet.apply(report(0, decided(5, Outcome::Reverted)), 2, at(5)).unwrap();
+        fleet.apply(report(0, decided(9, Outcome::Committed)), 3, at(5)).unwrap();
+        assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
+        // After the disk is lost, the assignment is retried and its outcome is unknown.
+        let again = GatewayReport { incarnation: "0100".into(), ..report(0, ReportBody::Leaving) };
+        fleet.apply(again, 4, at(5)).unwrap();
+        assert_eq!(verdicts(&fleet), []);
+    }
+
+    #[test]
+    fn a_node_is_present_while_it_is_heard() {
+        let mut fleet = Fleet::default();
+        let node = NodeId::from("press-7");
+        fleet
+            .apply(
+                report(0, ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }),
+                1_000,
+                at(0),
+            )
+            .unwrap();
+        let seen = fleet.get(&node).unwrap();
+        assert!(seen.is_present(1_000 + 120_000, 30_000), "twice what it said");
+        assert!(!seen.is_present(1_000 + 120_001, 30_000));
+        assert!(seen.is_present(1_000 + 200_000, 200_000));
+        fleet.apply(report(0, ReportBody::Leaving), 2_000, at(0)).unwrap();
+        assert!(!fleet.get(&node).unwrap().is_present(2_000, 200_000));
+        fleet.forget(&node);
+        assert!(fleet.is_empty() && fleet.take_fresh().is_empty());
+    }
+
+    #[test]
+    fn memory_is_bounded_and_who_was_never_assigned_anything_is_forgotten() {
+        let mut fleet = Fleet::default();
+        let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
+        let ghost = |n: usize, lanes: usize| {
+            let what = ReportBody::Present {
+                uptime_s: 1,
+                next_s: u64::MAX,
+                lanes: (0..lanes).map(lane).collect(),
+                models: Vec::new(),
+            };
+            let groups = (0..200).map(|n| format!("{n}{}", "g".repeat(1_000))).collect();
+            GatewayReport { node: format!("ghost-{n}"), groups, ..report(0, what) }
+        };
+        fleet.apply(ghost(0, 100), 1_000, at(0)).unwrap();
+        let each = fleet.bytes;
+        assert!(each < 16 << 10, "{each}");
+        for n in 1..100 {
+            fleet.apply(ghost(n, 100), 1_000, at(0)).unwrap();
+            fleet.apply(ghost(n, 1), 1_000, at(0)).unwrap();
+        }
+        let sum = |fleet: &Fleet| fleet.nodes.values().map(ReportedState::bytes).sum::<usize>();
+        assert_eq!(fleet.bytes, sum(&fleet));
+        // At the memory limit, new gateways are rejected and known ones are stored without optional details.
+        fleet.bytes = BYTES_MAX;
+        assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(ReportRejection::Full));
+        fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
+        assert_eq!(fleet.nodes[&NodeId::from("ghost-1")].lanes.len(), 0);
+        assert!(fleet.bytes <= BYTES_MAX);
+        let hour = 1_000 + 3_600_000;
+        fleet.bytes = BYTES_MAX;
+        assert!(fleet.forget_silent(hour, |_| false).is_empty());
+        let gone = fleet.forget_silent(hour + 1, |node| node.as_str() == "ghost-7");
+        assert_eq!((gone.len(), fleet.len()), (99, 1));
+        fleet.bytes = sum(&fleet);
+        fleet.apply(ghost(1_000, 1), 1_000, at(0)).unwrap();
+        assert!(fleet.forget_silent(1_000 + 3 * 86_400_000, |_| false).is_empty(), "there is room");
+        assert_eq!(fleet.forget_silent(1_001 + 3 * 86_400_000, |_| false).len(), 2);
+        assert_eq!(fleet.bytes, 0);
+    }
+
+    /// After a restart, reports from unassigned gateways may arrive first.
+    #[test]
+    fn a_gateway_with_an_assignment_is_heard_however_many_others_there_are() {
+        let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
+        assert_eq!(fleet.apply(report(0, ReportBody::Leaving), 1, at(0)), Err(ReportRejection::Full));
+        assert_eq!(fleet.apply(report(0, decided(5, Outcome::Reverted)), 1, at(5)), Ok(()));
+        assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
+    }
+
+    fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBody {
+        let name = ModelName::parse("press").unwrap();
+        ReportBody::Model {
+            seq,
+            epoch: 0,
+            number,
+            name,
+            version,
+            outcome,
+            reason: String::new(),
+            detail: String::new(),
+        }
+    }
+
+    #[test]
+    fn what_became_of_each_version_of_the_newest_assignment_counts() {
+        let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
+        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
+        tell(model(1, 4, 1, ModelOutcome::Active));
+        // The decision on the document does not affect the verdicts on its models.
+        tell(decided(5, Outcome::Committed));
+        tell(model(3, 5, 2, ModelOutcome::Fetched));
+        tell(model(2, 5, 1, ModelOutcome::Active));
+        let said = |fleet: &Fleet| -> Vec<_> {
+            let all = fleet.get(&node).unwrap().model_verdicts(&node, 0);
+            all.map(|r| (r.number, r.model.as_ref().unwrap().version, r.model.unwrap().mode, r.verdict)).collect()
+        };
+        assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
+        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
+        tell(model(4, 5, 2, ModelOutcome::Shadowing));
+        // Duplicate and late reports.
+        tell(model(3, 5, 2, ModelOutcome::Fetched));
+        tell(model(1, 4, 1, ModelOutcome::Reverted));
+        let shadow = (5, 2, Some(Mode::Shadow), Verdict::Success);
+        assert_eq!(said(&fleet), [shadow, (5, 1, Some(Mode::Active), Verdict::Success)]);
+        fleet.apply(report(5, model(5, 5, 1, ModelOutcome::Reverted)), 1, at(5)).unwrap();
+        assert_eq!(said(&fleet), [shadow, (5, 1, None, Verdict::Failure)]);
+        assert_eq!(fleet.get(&node).unwrap().model_verdicts(&node, 1).count(), 0, "another epoch");
+    }
+
+    #[test]
+    fn what_others_say_is_cut() {
+        let mut fleet = Fleet::default();
+        let what = ReportBody::Refused { reason: "é".repeat(400), detail: String::new() };
+        fleet.apply(report(0, what), 1, at(0)).unwrap();
+        let refused = fleet.get(&NodeId::from("press-7")).unwrap().rejected.clone().unwrap();
+        assert_eq!(refused.reason.len(), TEXT_MAX);
+    }
+}

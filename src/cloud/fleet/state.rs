@@ -1,0 +1,327 @@
+//! Builds the control plane's state from the rollout log, the documents, the pinned keys and the gateway
+//! reports. [pure]
+
+use std::collections::BTreeSet;
+
+use serde::Deserialize;
+
+use super::documents::{DocumentUpdate, Documents, UploadInfo};
+use super::history::History;
+use super::keys::Keys;
+use super::registry::{Fleet, LogContext};
+use super::reports::ReportRejection;
+use super::rollout::{Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
+use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
+use tidegate_fleet::artifact::{Rejection, TrustStore};
+use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, UnverifiedReport};
+
+/// The control plane's state, as read from the control topics.
+#[derive(Default)]
+pub struct ControlState {
+    /// All rollouts and every node's assignment.
+    pub rollouts: Rollouts,
+    pub history: History,
+    pub documents: Documents,
+    pub fleet: Fleet,
+    pub keys: Keys,
+    /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
+    pub progress: Vec<(String, LaneProgress)>,
+    /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
+    pub to_send: BTreeSet<NodeId>,
+    /// When the leader last aborted a rollout, in Unix milliseconds, or 0 if never. Rollouts that reached no gateway
+    /// are ignored.
+    pub aborted_ms: UnixMs,
+    /// Log position of an event written by a newer Tidegate version, if any. This process cannot interpret such an
+    /// event, so it must not act as the leader.
+    pub unknown_event: Option<u64>,
+}
+
+pub struct ApplyResult {
+    /// Index of the event in the log.
+    pub index: u64,
+    /// `Err` with the reason if the event had no effect.
+    pub result: Result<(), EventRejection>,
+}
+
+impl ControlState {
+    /// Creates an empty state that accepts documents and keyrings signed by the keys in `trust`.
+    pub fn new(trust: TrustStore) -> Self {
+        Self { documents: Documents::new(trust), ..Self::default() }
+    }
+
+    /// Applies the next message of the rollout log. Unreadable messages are counted too, so that all processes agree on
+    /// event numbers.
+    pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
+        let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
+        let Some((_, Ok(event))) = read else {
+            if payload.is_some_and(is_from_newer_version) {
+                self.unknown_event = Some(self.rollouts.index() + 1);
+            }
+            return self.skip_unreadable();
+        };
+        let result = self.rollouts.apply(&event);
+        self.history.apply(&event, &result, &self.rollouts);
+        match (&event.by, &event.what, &result) {
+            (_, EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| self.fleet.forget(node)),
+            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
+                self.aborted_ms = event.at_ms;
+            }
+            _ => {}
+        }
+        let index = self.rollouts.index();
+        ApplyResult { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
+    }
+
+    /// Skips an unreadable message of the rollout log but still counts it, so that all processes agree on the event
+    /// indexes.
+    fn skip_unreadable(&mut self) -> ApplyResult {
+        let nothing = Event {
+            at_ms: 0,
+            by: Author::Operator { name: "unreadable".to_owned() },
+            what: EventKind::Raised { index: 0 },
+        };
+        let result = self.rollouts.apply(&nothing);
+        self.history.apply(&nothing, &result, &self.rollouts);
+        ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
+    }
+
+    /// Stores an uploaded configuration document or keyring, and queues the affected gateways for an update.
+    ///
+    /// A new keyring affects all managed gateways. New signatures on a document affect the gateways assigned to it,
+    /// which may have rejected the old signatures.
+    pub fn apply_document(&mut self, payload: Option<&[u8]>, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
+        let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
+        match stored {
+            DocumentUpdate::Keyring(_) => self.to_send.extend(self.rollouts.assigned().cloned()),
+            DocumentUpdate::NewSignatures(sha256) => {
+                let (rollouts, given) = (&self.rollouts, Some(target(sha256)));
+                let has = |node: &&NodeId| rollouts.assignment(node).is_some_and(|assigned| assigned.target == given);
+                self.to_send.extend(rollouts.assigned().filter(has).cloned());
+            }
+            DocumentUpdate::Document(_) => {}
+        }
+        Ok(stored)
+    }
+
+    /// Applies a change to the gateways' registered public keys. Discards any state that a gateway reported under a key
+    /// other than its registered one.
+    pub fn apply_key_event(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
+        let wrong = self.keys.apply(serde_json::from_slice(payload.unwrap_or_default())?);
+        wrong.iter().for_each(|node| self.fleet.forget(node));
+        Ok(())
+    }
+
+    /// Discards what a gateway reported before an operator reset its key or removed it.
+    pub fn apply_release_mark(&mut self, mark: &str) {
+        self.keys.apply_mark(mark).iter().for_each(|node| self.fleet.forget(node));
+    }
+
+    /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
+    ///
+    /// The rollout log and the keys topic must be read first, because the report is checked against them.
+    pub fn apply_report(
+        &mut self,
+        key: Option<&str>,
+        payload: Option<&[u8]>,
+        received_ms: u64,
+    ) -> Result<(), ReportRejection> {
+        let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
+        let claim = UnverifiedReport::parse(payload);
+        let report = claim.as_ref().map_or(payload, |claim| claim.report);
+        let mut report: GatewayReport =
+            tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
+        if !is_node(&report.node) || key.is_some_and(|key| key != report.node) {
+            return Err(ReportRejection::Unreadable);
+        }
+        let (claim, node) = (claim.ok_or(ReportRejection::Unsigned)?, NodeId::from(&*report.node));
+        // Skip the signature check if the key is wrong anyway.
+        if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
+            return Err(ReportRejection::Forged);
+        }
+        self.keys.check(&node, &claim.key, received_ms)?;
+        let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
+        let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
+        self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
+        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })
+    }
+
+    /// Returns the next rollout steps for the leader to record, such as starting a new wave.
+    ///
+    /// No wave ends until all gateway reports have been read (`reports_current`). Gateways may have reported failures
+    /// while there was no leader.
+    pub fn decide(&self, lead_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
+        let mut due = self.rollouts.decide(lead_ms);
+        due.retain(|what| reports_current || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
+        due
+    }
+
+    pub fn version_of(&self, target: Option<super::rollout::TargetDigest>) -> Option<u64> {
+        self.documents.get(artifact(target?)).map(|known| known.version)
+    }
+
+    /// Removes gateways that have no assigned configuration and have not reported for a long time. Returns how many
+    /// were removed.
+    pub fn forget_silent(&mut self, now_ms: u64) -> usize {
+        let rollouts = &self.rollouts;
+        let is_needed = |node: &NodeId| rollouts.assignment(node).is_some() || rollouts.rollout_of(node).is_some();
+        let gone = self.fleet.forget_silent(now_ms, is_needed);
+        gone.iter().for_each(|node| self.keys.forget(node));
+        gone.len()
+    }
+
+    /// Evicts the oldest unused configuration documents once the limit is exceeded. Call this only after reading the
+    /// rollout log, which shows which are in use.
+    pub fn trim_documents(&mut self) {
+        if self.documents.is_over_limit() {
+            let in_use = self.in_use();
+            self.documents.forget_oldest(|sha256| in_use.contains(&target(sha256)));
+        }
+    }
+
+    /// Returns the documents that are assigned to nodes, are rollback targets, or belong to a rollout.
+    pub fn in_use(&self) -> BTreeSet<super::rollout::TargetDigest> {
+        let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
+        self.node_documents().chain(rolled).collect()
+    }
+
+    /// Returns the documents that are assigned to nodes or are their rollback targets.
+    pub fn node_documents(&self) -> impl Iterator<Item = super::rollout::TargetDigest> {
+        let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node)?.target);
+        let before = self.rollouts.assigned().filter_map(move |node| self.history.previous(node).flatten());
+        assigned.chain(before)
+    }
+}
+
+/// Returns whether `name` is a valid gateway name, by the same rule as `node.id`.
+pub fn is_node(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    !name.is_empty() && name.len() <= NODE_BYTES_MAX && name.chars().all(plain)
+}
+
+pub fn artifact(digest: super::rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
+    tidegate_fleet::artifact::Sha256Digest::from_bytes(digest.0)
+}
+
+pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> super::rollout::TargetDigest {
+    super::rollout::TargetDigest(digest.bytes())
+}
+
+/// Returns whether a message that failed to parse looks like a rollout event from a newer Tidegate version.
+fn is_from_newer_version(bytes: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct EventShape {
+        #[allow(dead_code)] // only its presence is checked
+        at_ms: u64,
+        #[allow(dead_code)]
+        by: serde_json::Value,
+        #[allow(dead_code)]
+        what: serde_json::Value,
+    }
+    serde_json::from_slice::<EventShape>(bytes).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::keys::Event as Pins;
+    use super::*;
+    use crate::fleet::rollout::{Audience, NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
+
+    fn state() -> ControlState {
+        ControlState::new(TrustStore::default())
+    }
+
+    #[test]
+    fn what_is_no_event_has_its_place_and_an_event_of_a_later_version_blinds() {
+        let mut state = state();
+        for (i, garbage) in [None, Some(&b"x"[..]), Some(b"{}")].into_iter().enumerate() {
+            let applied = state.apply_event(garbage);
+            assert_eq!((applied.index, applied.result), (i as u64 + 1, Ok(())));
+        }
+        assert_eq!(state.unknown_event, None);
+        let event = r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"a"}},"what":"claimed"}"#;
+        assert_eq!(state.apply_event(Some(event.as_bytes())).index, 4);
+        assert_eq!(state.rollouts.leader(), (1, "a"));
+        state.apply_event(Some(br#"{"at_ms":1,"by":{"operator":{"name":"a"}},"what":{"dissolved":{}}}"#));
+        assert_eq!((state.unknown_event, state.rollouts.index()), (Some(5), 5));
+    }
+
+    #[test]
+    fn no_wave_is_over_before_all_is_read_that_gateways_have_said() {
+        let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
+        for verdict in [Verdict::Success, Verdict::Failure] {
+            let (mut state, mut plan) = (state(), RolloutPlan::default());
+            plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
+            let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
+            let told = Told { node: node.clone(), number: 3, model: None, verdict, reason: String::new() };
+            for what in [
+                EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
+                EventKind::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
+                EventKind::Started { rollout: id.clone() },
+                EventKind::Reported { reports: vec![told] },
+            ] {
+                let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
+                state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+            }
+            let [before, after] = [false, true].map(|is_heard| state.decide(1, is_heard));
+            if verdict == Verdict::Success {
+                assert_eq!((before, after), (vec![], vec![EventKind::Advanced { rollout: id.clone(), wave: 1 }]));
+            } else {
+                assert!(
+                    before == after && matches!(&before[..], [EventKind::Aborted { .. }]),
+                    "what has failed does not wait"
+                );
+            }
+        }
+    }
+
+    fn report(node: &str, key: Option<u8>) -> Vec<u8> {
+        let report = GatewayReport {
+            node: node.to_owned(),
+            incarnation: "0".into(),
+            process: String::new(),
+            at_ms: None,
+            software: "1".into(),
+            groups: Vec::new(),
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
+            trial: None,
+            accepted: None,
+            progress: Vec::new(),
+            what: Said::Leaving,
+        };
+        report.message(key.map(|n| SecretKey::from_seed(&[n; 32]).unwrap()).as_ref())
+    }
+
+    #[test]
+    fn a_report_counts_under_its_own_name_only() {
+        let mut state = state();
+        let mut take = |key: Option<&str>, node: &str| state.apply_report(key, Some(&report(node, Some(1))), 1).is_ok();
+        assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
+        assert!(!take(Some("press-7"), "press-9") && !take(None, "press 7") && !take(None, "../x") && !take(None, ""));
+        for payload in [Some(&b"[]"[..]), None] {
+            assert_eq!(state.apply_report(None, payload, 1), Err(ReportRejection::Unreadable));
+        }
+        assert_eq!(state.fleet.len(), 2);
+    }
+
+    #[test]
+    fn a_report_counts_when_the_gateway_s_own_key_has_signed_it() {
+        let mut state = state();
+        let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
+        assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));
+        assert_eq!(take(&report("press-7", Some(1))), Ok(()));
+        assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
+        // The proof of another report.
+        let own = String::from_utf8(report("press-7", Some(1))).unwrap();
+        let forged = own.replace("\"0\"", "\"1\"");
+        assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
+        assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
+        // Another process pinned a different key first, so the reported state is discarded.
+        let other = SecretKey::from_seed(&[2; 32]).unwrap().public().clone();
+        let pin = Pins::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), other)] };
+        state.apply_key_event(Some(&serde_json::to_vec(&pin).unwrap())).unwrap();
+        assert!(state.fleet.is_empty());
+        assert_eq!(state.apply_report(None, Some(&report("press-7", Some(2))), 1), Ok(()));
+    }
+}

@@ -1,0 +1,229 @@
+//! Finds documents and models in use that gateways would reject, under the current keyring or a new one. [pure]
+
+use std::collections::BTreeSet;
+
+use super::documents::DocumentInfo;
+use super::rollout::{RolloutId, TargetDigest};
+use super::state::{ControlState, artifact};
+use tidegate_common::event::Timestamp;
+use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
+
+/// Maximum number of documents listed in a warning. Further ones are only counted.
+const NAMED_MAX: usize = 5;
+
+/// Returns whether key `id` is trusted to sign documents and models, and has not been revoked.
+fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
+    !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
+}
+
+/// Returns whether the key set `newer` drops this cloud's own signing key. Gateways would then reject all messages from
+/// this cloud.
+///
+/// Dropping the key is harmless if the epoch also increases. All assignments are then sent again, signed with the next
+/// key.
+pub fn would_revoke_own_key(key_id: KeyId, before: &TrustStore, newer: &TrustStore) -> bool {
+    // The cloud trusts its own key even without a keyring, so a keyring that names it adds a second occurrence.
+    let named = |trust: &TrustStore| trust.keys(Role::Controller).filter(|key| key.id() == key_id).count();
+    newer.epoch() == before.epoch() && (newer.is_revoked(key_id) || named(newer) < named(before))
+}
+
+/// Returns an error message if gateways would reject this configuration document on delivery, because its signer is
+/// untrusted or it has expired.
+fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) -> Option<String> {
+    let DocumentInfo { sha256, version, signer, expires, .. } = known;
+    if !known.keys.iter().any(|id| is_trusted_signer(trust, *id)) {
+        return Some(format!(
+            "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
+             sign the same text and version with another key, and push it again"
+        ));
+    }
+    let expires = expires.filter(|expires| now >= *expires)?;
+    Some(format!(
+        "gateways reject document version {version} ({sha256}) because it expired at {expires}; push it again with a \
+         later expiry time"
+    ))
+}
+
+impl ControlState {
+    /// Returns a warning for each configuration in use that gateways would reject with the keys in `trust`.
+    ///
+    /// Configurations kept for rollback are checked too.
+    pub fn rejected_under(&self, trust: &TrustStore, now: Timestamp) -> Vec<String> {
+        self.rejection_warnings(self.node_documents(), trust, now)
+    }
+
+    /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
+    /// checked too.
+    pub fn rejected_in_rollout(&self, rollout: &RolloutId, now: Timestamp) -> Vec<String> {
+        let lacking = self.rollouts.assigned().filter_map(|node| {
+            let assigned = self.rollouts.assignment(node)?;
+            let target = assigned.target.filter(|_| assigned.document_rollout.as_ref() == Some(rollout))?;
+            let runs = self.fleet.get(node).and_then(|seen| seen.committed.sha256);
+            (runs != Some(artifact(target))).then_some(target)
+        });
+        self.rejection_warnings(lacking, self.documents.trust(), now)
+    }
+
+    /// Returns a warning if `newer` drops a trusted key while models are in use.
+    ///
+    /// The key may have signed those models. Only the model catalog records the actual signers.
+    pub fn model_signer_warning(&self, newer: &TrustStore) -> Option<String> {
+        let before = self.documents.trust();
+        let mut signers = before.keys(Role::Artifact).map(|key| key.id());
+        let gone = signers.find(|id| is_trusted_signer(before, *id) && !is_trusted_signer(newer, *id))?;
+        let assigned = self.rollouts.assigned().filter_map(|node| self.rollouts.assignment(node));
+        let models = assigned.flat_map(|assigned| assigned.models).map(|model| model.name.to_string());
+        let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "gateways will reject any version of their models ({}) that {gone} signed; find these with \
+                 \"tidegate model show\" and publish each again with a higher version and another key (no data is \
+                 transferred twice)",
+                names.join(", ")
+            )
+        })
+    }
+
+    fn rejection_warnings(
+        &self,
+        documents: impl Iterator<Item = TargetDigest>,
+        trust: &TrustStore,
+        now: Timestamp,
+    ) -> Vec<String> {
+        let documents: BTreeSet<TargetDigest> = documents.collect();
+        let known = documents.into_iter().filter_map(|target| self.documents.get(artifact(target)));
+        let mut refusals: Vec<String> = known.filter_map(|known| rejection_reason(known, trust, now)).collect();
+        if refusals.len() > NAMED_MAX {
+            let more = refusals.len() - NAMED_MAX;
+            refusals.truncate(NAMED_MAX);
+            refusals.push(format!("and {more} more documents"));
+        }
+        refusals
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::documents::UploadInfo;
+    use crate::fleet::rollout::{Author, Event, EventKind, NodeId};
+    use crate::fleet::state::target;
+    use crate::topics::EntryId;
+    use tidegate_config::edge::Downlink;
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{self, Envelope, Keyring, Mode, ModelAssignment, PayloadKind, SecretKey};
+
+    const ROOT: u8 = 9;
+
+    fn key(n: u8) -> SecretKey {
+        SecretKey::from_seed(&[n; 32]).unwrap()
+    }
+
+    fn keyring(version: u64, artifact: &[u8], revoked: &[u8]) -> Envelope {
+        let keyring = Keyring {
+            version,
+            epoch: 0,
+            issued_at: Timestamp::from_unix_ms(0),
+            artifact_keys: artifact.iter().map(|n| key(*n).public().clone()).collect(),
+            controller_keys: Vec::new(),
+            revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
+        };
+        keyring.to_envelope().signed_by(&key(ROOT))
+    }
+
+    fn order(state: &mut ControlState, what: EventKind) {
+        let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+        state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+    }
+
+    fn store(state: &mut ControlState, envelope: &Envelope) {
+        let origin = UploadInfo { position: EntryId { ledger: 1, entry: 1 }, by: "anna".into(), at_ms: 1 };
+        state.apply_document(Some(envelope.encode().as_bytes()), origin).unwrap();
+    }
+
+    /// Returns a cloud state that trusts key 1 and assigns version 3 of a document to a gateway.
+    fn assigned(expires: &str, by: &[u8]) -> (ControlState, Envelope) {
+        let own = Downlink {
+            root_keys: vec![key(ROOT).public().to_string()],
+            artifact_keys: vec![key(1).public().to_string()],
+            ..Downlink::default()
+        };
+        let mut state = ControlState::new(TrustStore::new(&own).unwrap());
+        let text = format!("[document]\nversion = 3\n{expires}");
+        let unsigned = Envelope::new(PayloadKind::Config, text.as_bytes().to_vec());
+        let document = by.iter().fold(unsigned.clone(), |document, n| document.signed_by(&key(*n)));
+        store(&mut state, &document);
+        let given = Some(target(artifact::Sha256Digest::of(text.as_bytes())));
+        order(&mut state, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: given });
+        (state, unsigned)
+    }
+
+    #[test]
+    fn a_document_whose_only_key_goes_is_named_until_it_is_signed_anew_and_goes_out_again() {
+        let (mut state, unsigned) = assigned("", &[1]);
+        let now = Timestamp::from_unix_ms(0);
+        assert_eq!(state.rejected_under(state.documents.trust(), now), [""; 0]);
+        let next = keyring(1, &[2], &[1]);
+        let newer = state.documents.trust().with_keyring(next.clone()).unwrap();
+        let refused = state.rejected_under(&newer, now);
+        assert!(refused.len() == 1 && refused[0].contains("document version 3 "), "{refused:?}");
+        store(&mut state, &next);
+
+        state.to_send.clear();
+        store(&mut state, &unsigned.signed_by(&key(2)));
+        assert_eq!(state.rejected_under(&newer, now), [""; 0]);
+        assert!(state.to_send.contains(&NodeId::from("press-7")), "its inbox has the old signature");
+    }
+
+    #[test]
+    fn one_that_another_key_has_signed_as_well_is_not_refused_and_one_that_is_over_is() {
+        let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
+        let newer = state.documents.trust().with_keyring(keyring(1, &[2], &[1])).unwrap();
+        let at = |text: &str| state.rejected_under(&newer, Timestamp::parse(text).unwrap());
+        assert_eq!(at("2026-12-31T23:59:59Z"), [""; 0]);
+        assert!(at("2027-01-01T00:00:00Z")[0].contains("expired at 2027-01-01"));
+    }
+
+    #[test]
+    fn a_keyring_that_takes_the_cloud_s_own_key_away_silences_it_unless_all_goes_out_again() {
+        let (own, next) = (key(5), key(6));
+        let downlink = Downlink {
+            root_keys: vec![key(ROOT).public().to_string()],
+            controller_keys: vec![own.public().to_string()],
+            ..Downlink::default()
+        };
+        let alone = TrustStore::new(&downlink).unwrap();
+        let with = |before: &TrustStore, version: u64, epoch: u64, named: &[&SecretKey], revoked: &[&SecretKey]| {
+            let keyring = Keyring {
+                version,
+                epoch,
+                issued_at: Timestamp::from_unix_ms(0),
+                artifact_keys: Vec::new(),
+                controller_keys: named.iter().map(|key| key.public().clone()).collect(),
+                revoked: revoked.iter().map(|key| key.public().id()).collect(),
+            };
+            before.with_keyring(keyring.to_envelope().signed_by(&key(ROOT))).unwrap()
+        };
+        let silences = |before: &TrustStore, newer: &TrustStore| would_revoke_own_key(own.public().id(), before, newer);
+        let both = with(&alone, 1, 0, &[&own, &next], &[]);
+        assert!(!silences(&alone, &both) && !silences(&alone, &with(&alone, 1, 0, &[&next], &[])));
+        assert!(silences(&alone, &with(&alone, 1, 0, &[&next], &[&own])));
+        assert!(silences(&both, &with(&both, 2, 0, &[&next], &[])), "gateways may have it from the keyring alone");
+        assert!(!silences(&both, &with(&both, 2, 1, &[&next], &[&own])));
+    }
+
+    #[test]
+    fn models_that_gateways_have_are_named_when_a_key_goes_that_may_have_signed_them() {
+        let (mut state, _) = assigned("", &[1]);
+        let with = |state: &ControlState, ring: Envelope| state.documents.trust().with_keyring(ring).unwrap();
+        assert_eq!(state.model_signer_warning(&with(&state, keyring(1, &[], &[1]))), None, "there are none");
+        let name = ModelName::parse("press").unwrap();
+        let model = ModelAssignment { name, version: 7, digest: artifact::Sha256Digest::of(b"7"), mode: Mode::Active };
+        order(
+            &mut state,
+            EventKind::ModelAssigned { nodes: vec![NodeId::from("press-7")], model, reason: String::new() },
+        );
+        assert_eq!(state.model_signer_warning(&with(&state, keyring(1, &[2], &[]))), None, "no key goes");
+        assert!(state.model_signer_warning(&with(&state, keyring(1, &[2], &[1]))).unwrap().contains("(press)"));
+    }
+}

@@ -1,0 +1,274 @@
+//! Runs one lane in one sink: the lane writer and the consumers that feed it.
+//!
+//! If the writer fails, both restart from the last commit, without affecting other lanes or sinks. While another
+//! process stores the lane, this one stays on standby.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::checkpoint::Position;
+use super::lane_monitor::LaneMonitor;
+use super::lane_writer::{LaneWriter, MessageChunk};
+use super::observer::Observers;
+use super::partition_consumer::{self, Purpose};
+use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
+use crate::topics::{Cluster, TopicError};
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::{random, tasks};
+use tidegate_config::cloud::Sink;
+use tidegate_pulsar::wire::LinkError;
+
+/// Capacity of the channel from the Pulsar consumers to the task that writes to the sink, in chunks of messages. A full
+/// channel holds about 10 MB, enough to keep the writer busy.
+pub const CHUNKS: usize = 8;
+
+/// Interval between queries of the topic's partition count, which can grow. Events in a new partition wait this long.
+const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
+/// the lock.
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time without a Pulsar connection after which this process releases a lane to a standby process.
+const DISCONNECTED_MAX: Duration = Duration::from_secs(30);
+
+/// Time to wait after releasing a lane's lock, so that a standby process can acquire it. Must be longer than
+/// [`TAKEOVER_POLL_INTERVAL`].
+const RELEASE_PAUSE: Duration = Duration::from_secs(3);
+
+/// Failure-free run time after which the sink writer's restart backoff is reset.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+pub struct LaneSetup {
+    pub consume: partition_consumer::LaneContext,
+    pub sink: Sink,
+    /// The lock on the lane's directory, if the sink writes files.
+    pub claim: LaneLock,
+    /// Source of the timestamps in file names.
+    pub clock: Clock,
+    pub observers: Observers,
+}
+
+/// An error that stops the lane's writer and Pulsar consumers until they are restarted.
+#[derive(Debug, thiserror::Error)]
+enum LaneError {
+    #[error(transparent)]
+    Opening(SinkError),
+    #[error(transparent)]
+    Storing(SinkError),
+    #[error("the thread that writes events to the sink stopped unexpectedly; see the log for the cause")]
+    Panicked,
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+enum LaneExit {
+    /// The process is shutting down, or another process is already writing this lane's events to the sink.
+    Finished,
+    /// This process cannot reach Pulsar, so it released its lock to let a standby process take over.
+    Released,
+}
+
+/// Consumes a lane's Pulsar topic and writes its events to the sink until shutdown, restarting after failures.
+pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
+    let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
+    let stopping = setup.consume.stopping.clone();
+    while !stopping.is_cancelled() {
+        let started = Instant::now();
+        let ended = run_session(&setup).await;
+        // Being fenced once is a normal takeover. Repeated fencing means that two processes compete for the lane.
+        let is_takeover = matches!(&ended, Err(LaneError::Storing(e)) if e.is_overtaken())
+            && overtaken.replace(Instant::now()).is_none_or(|at| at.elapsed() >= STABLE_AFTER);
+        let wait = match ended {
+            // The process is stopping, or another process stores the lane.
+            Ok(LaneExit::Finished) => TAKEOVER_POLL_INTERVAL,
+            Ok(LaneExit::Released) => RELEASE_PAUSE,
+            Err(LaneError::Opening(_)) if stopping.is_cancelled() => TAKEOVER_POLL_INTERVAL,
+            Err(e) if is_takeover => {
+                tracing::info!(lane = &**setup.consume.monitor.lane(), sink = setup.sink.name(), "{e}");
+                TAKEOVER_POLL_INTERVAL
+            }
+            Err(e) => {
+                if started.elapsed() >= STABLE_AFTER {
+                    backoff.reset();
+                }
+                setup.consume.metrics.sink_failures.inc();
+                // A sink may open and still fail to write, so only a successful commit clears a write problem.
+                let storing = setup.sink.name().to_owned();
+                let part = if matches!(e, LaneError::Opening(_)) { opening(&setup.sink) } else { storing };
+                setup.consume.monitor.set_problem(&part, e.to_string());
+                backoff.after_failure(random::bits())
+            }
+        };
+        stopping.run_until_cancelled(tokio::time::sleep(wait)).await;
+    }
+    Ok(())
+}
+
+fn opening(sink: &Sink) -> String {
+    format!("{}, opening", sink.name())
+}
+
+async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
+    let (chunks, from_consumers) = mpsc::channel(CHUNKS);
+    let (opened, is_open) = oneshot::channel();
+    let (ended, mut has_ended) = oneshot::channel();
+    let runtime = Handle::current();
+    let open = open_writer(setup, &runtime);
+    let thread = tasks::thread("store", move || match open() {
+        Ok(Some(store)) => {
+            let _ = opened.send(store.through().clone());
+            let _ = ended.send(store.run(from_consumers, &runtime).map_err(LaneError::Storing));
+        }
+        Ok(None) => _ = ended.send(Ok(())),
+        Err(e) => _ = ended.send(Err(LaneError::Opening(e))),
+    })?;
+    if let Ok(through) = is_open.await {
+        setup.consume.monitor.clear_problem(&opening(&setup.sink));
+        let store_failed = CancellationToken::new();
+        let lane = partition_consumer::LaneContext { writer_failed: store_failed.clone(), ..setup.consume.clone() };
+        let mut consumers = std::pin::pin!(run_consumers(lane, through, chunks));
+        tokio::select! {
+            () = &mut consumers => {}
+            result = &mut has_ended => {
+                let result = finished(result);
+                // A writer ends cleanly only when its consumers are stopping, and they still have to acknowledge its
+                // final commit.
+                if result.is_err() {
+                    store_failed.cancel();
+                }
+                consumers.await;
+                return result.map(|()| LaneExit::Finished);
+            }
+            () = wait_until_disconnected(&setup.consume.monitor) => {
+                store_failed.cancel();
+                consumers.await;
+                finished(has_ended.await)?;
+                setup.claim.release();
+                return Ok(LaneExit::Released);
+            }
+        }
+    }
+    drop(thread);
+    finished(has_ended.await).map(|()| LaneExit::Finished)
+}
+
+/// Returns once no partition has been connected for [`DISCONNECTED_MAX`].
+async fn wait_until_disconnected(monitor: &LaneMonitor) {
+    let mut since = tokio::time::Instant::now();
+    while since.elapsed() < DISCONNECTED_MAX {
+        tokio::time::sleep(DISCONNECTED_MAX / 30).await;
+        if monitor.is_connected() {
+            since = tokio::time::Instant::now();
+        }
+    }
+}
+
+fn finished(result: Result<Result<(), LaneError>, oneshot::error::RecvError>) -> Result<(), LaneError> {
+    // A thread that sends no result has panicked, and the panic hook has logged the cause.
+    result.unwrap_or(Err(LaneError::Panicked))
+}
+
+/// Returns a closure that opens the sink and creates the lane's writer. The closure returns `None` if another process
+/// is already writing this lane to the sink.
+fn open_writer(
+    setup: &LaneSetup,
+    runtime: &Handle,
+) -> impl FnOnce() -> Result<Option<LaneWriter>, SinkError> + Send + use<> {
+    let (sink, claim, subscription) =
+        (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
+    let (clock, observers, runtime) = (setup.clock.clone(), setup.observers.clone(), runtime.clone());
+    let stopping = setup.consume.stopping.clone();
+    let (monitor, metrics) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
+    move || {
+        let opened = sinks::open((&sink, &claim), &subscription, monitor.lane(), &clock, &runtime, &stopping)?;
+        monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
+        match opened {
+            OpenOutcome::Owned(lane, account) => {
+                let writer = LaneWriter::new((lane, account), sinks::commit_after(&sink), monitor, metrics, observers);
+                Ok(Some(writer))
+            }
+            OpenOutcome::OwnedByOther(account) => {
+                let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
+                metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Waits for the topic to exist, then consumes all its partitions. `through` holds the stored position of each
+/// partition.
+pub async fn run_consumers(
+    lane: partition_consumer::LaneContext,
+    through: BTreeMap<u32, Position>,
+    chunks: mpsc::Sender<MessageChunk>,
+) {
+    let mut chunks = Some(chunks);
+    let mut running = FuturesUnordered::new();
+    let mut known = 0;
+    let mut backoff = Backoff::default();
+    let (stopping, store_failed) = (lane.stopping.clone(), lane.writer_failed.clone());
+    let mut query = std::pin::pin!(partition_count_after(lane.clone(), Duration::ZERO));
+    loop {
+        tokio::select! {
+            () = stopping.cancelled(), if chunks.is_some() => chunks = None,
+            () = store_failed.cancelled() => chunks = None,
+            Some(()) = running.next() => {}
+            answer = &mut query, if chunks.is_some() => {
+                let wait = match answer {
+                    // The broker was restored from a backup with fewer partitions, so the lane starts again.
+                    Ok(partitions) if partitions < known && lane.purpose != Purpose::LiveStream => {
+                        (partitions..known).for_each(|index| lane.monitor.clear_problem(&format!("partition {index}")));
+                        store_failed.cancel();
+                        PARTITION_POLL_INTERVAL
+                    }
+                    Ok(partitions) => {
+                        lane.monitor.clear_problem("topic");
+                        lane.monitor.set_partitions(partitions);
+                        let Some(chunks) = &chunks else { continue };
+                        for index in known..partitions {
+                            let through = through.get(&index).copied();
+                            running.push(partition_consumer::consume_partition(lane.clone(), index, through, chunks.clone()));
+                        }
+                        known = known.max(partitions);
+                        backoff.reset();
+                        PARTITION_POLL_INTERVAL
+                    }
+                    // Running consumers are not affected by a failed partition query.
+                    Err(problem) => {
+                        if known == 0 {
+                            lane.monitor.set_problem("topic", problem);
+                        }
+                        backoff.after_failure(random::bits())
+                    }
+                };
+                query.set(partition_count_after(lane.clone(), wait));
+            }
+        }
+        if chunks.is_none() && running.is_empty() {
+            return;
+        }
+    }
+}
+
+async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Duration) -> Result<u32, String> {
+    tokio::time::sleep(wait).await;
+    let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };
+    // Subscribing to a missing topic could auto-create it without partitions, which would make provisioning fail.
+    match answer.await {
+        Ok(0) => Err(format!("topic {} does not exist or has no partitions; run `tidegate provision`", lane.topic)),
+        Ok(partitions) => Ok(partitions),
+        Err(e @ TopicError::Link(LinkError::Refused { .. })) => {
+            Err(format!("cannot look up topic {}: {e}", lane.topic))
+        }
+        Err(e) => Err(format!("cannot connect to {}: {e}", lane.pulsar.service)),
+    }
+}

@@ -1,0 +1,364 @@
+//! Holds the status of each lane in each sink. Consumers and lane writers update it, and the API reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::Serialize;
+use tokio::sync::{Notify, oneshot};
+
+use super::sinks::bucket;
+use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
+use tidegate_common::sys::clock::Clock;
+use tidegate_fleet::report::LaneProgress;
+
+/// Shared health and audit status of the task that stores one lane's events in one sink. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct LaneMonitor {
+    name: Arc<str>,
+    sink: Arc<str>,
+    clock: Clock,
+    /// Wakes the task that writes to the sink for a gateway's report or an operator's action.
+    reported: Arc<Notify>,
+    inner: Arc<Mutex<Inner>>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    partitions: Option<u32>,
+    connected: BTreeSet<u32>,
+    /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
+    problems: BTreeMap<String, Problem>,
+    last_problem: Option<Problem>,
+    /// Whether the checkpoint has been loaded from the sink.
+    is_read: bool,
+    /// Whether this process is on standby because another process is writing the lane's events to the sink.
+    is_standby: bool,
+    streams: BTreeMap<Box<str>, Summary>,
+    /// Gateways' reports that wait to be added to the sink's checkpoint.
+    reports: ReportQueue,
+    /// Reports that are part of the next commit. They are kept in case the commit fails.
+    uncommitted: ReportQueue,
+    actions: Vec<(AuditAction, NodePattern, ActionReply)>,
+    /// The results of the actions that are part of the next commit.
+    applied: Vec<(ActionReply, (u64, u64))>,
+    without_stream: u64,
+    missing: u64,
+}
+
+/// Receives the result of [`LaneAudit::apply`] once it is committed.
+type ActionReply = oneshot::Sender<(u64, u64)>;
+
+/// A gateway's name, or a prefix of names followed by `*`.
+#[derive(Clone, Debug)]
+pub struct NodePattern(pub String);
+
+impl NodePattern {
+    pub fn matches(&self, node: &str) -> bool {
+        self.0.strip_suffix('*').map_or(self.0 == node, |prefix| node.starts_with(prefix))
+    }
+}
+
+/// Reports, oldest first. Those of one run are merged, so a sink that is down costs little memory.
+#[derive(Debug, Default)]
+struct ReportQueue {
+    /// The arrival number and the report, by the gateway's name and its newest run.
+    reports: BTreeMap<(Box<str>, Box<str>), (u64, LaneProgress)>,
+    arrivals: u64,
+}
+
+impl ReportQueue {
+    fn push(&mut self, node: &str, mut progress: LaneProgress) {
+        let key = (node.into(), progress.runs.last().map_or("", |run| &run.id).into());
+        if let Some((_, earlier)) = self.reports.remove(&key) {
+            progress.complete_from(earlier);
+        }
+        // A report that is dropped here is repeated within an hour.
+        if self.reports.len() < 2 * STREAMS_MAX {
+            self.arrivals += 1;
+            self.reports.insert(key, (self.arrivals, progress));
+        }
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = (Box<str>, LaneProgress)> + use<> {
+        let mut reports: Vec<_> = std::mem::take(&mut self.reports).into_iter().collect();
+        reports.sort_by_key(|(_, (arrival, _))| *arrival);
+        reports.into_iter().map(|((node, _), (_, progress))| (node, progress))
+    }
+}
+
+/// A current or past failure of one of a lane's components.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// Description of the failure and its remedy.
+    pub text: String,
+    /// Start of the failure, in Unix milliseconds.
+    pub since_ms: i64,
+}
+
+/// Status of a lane in one sink, as returned by the API.
+#[derive(Clone, Debug, Serialize)]
+pub struct LaneStatus {
+    pub lane: String,
+    pub sink: String,
+    /// Whether the lane has no blocking problem, and is either fully connected or on standby.
+    pub ready: bool,
+    /// Whether another cloud process is writing the lane's events to the sink. This process takes over when the other
+    /// one exits.
+    pub standby: bool,
+    /// Number of partitions of the lane's topic, or `None` until it is known.
+    pub partitions: Option<u32>,
+    /// Number of partitions that are being consumed.
+    pub connected: usize,
+    pub problems: BTreeMap<String, Problem>,
+    /// The most recent problem, even if it has been resolved.
+    pub last_problem: Option<Problem>,
+}
+
+impl LaneMonitor {
+    pub fn new(lane: &str, sink: &str, clock: Clock) -> Self {
+        Self { name: lane.into(), sink: sink.into(), clock, reported: Arc::default(), inner: Arc::default() }
+    }
+
+    /// Returns a new, independent monitor with the same lane and sink names. Its status does not appear in the API.
+    pub fn detached(&self) -> Self {
+        Self::new(&self.name, &self.sink, self.clock.clone())
+    }
+
+    pub fn sink(&self) -> &str {
+        &self.sink
+    }
+
+    pub fn lane(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    pub fn set_partitions(&self, partitions: u32) {
+        self.lock().partitions = Some(partitions);
+    }
+
+    pub fn set_connected(&self, partition: u32, connected: bool) {
+        let mut inner = self.lock();
+        if connected {
+            inner.connected.insert(partition);
+        } else {
+            inner.connected.remove(&partition);
+        }
+    }
+
+    /// Returns whether at least one partition is being consumed.
+    pub fn is_connected(&self) -> bool {
+        !self.lock().connected.is_empty()
+    }
+
+    /// Records a problem of the component `part`, and logs it if the text has changed.
+    pub fn set_problem(&self, part: &str, text: String) {
+        let mut inner = self.lock();
+        if inner.problems.get(part).is_some_and(|p| p.text == text) {
+            return;
+        }
+        tracing::warn!(lane = &*self.name, sink = &*self.sink, part, "{text}");
+        let since_ms = inner.problems.get(part).map_or_else(|| self.clock.unix_ms(), |p| p.since_ms);
+        let problem = Problem { text, since_ms };
+        inner.last_problem = Some(problem.clone());
+        inner.problems.insert(part.to_owned(), problem);
+    }
+
+    /// Logs and records a problem that does not block the lane.
+    pub fn record_warning(&self, text: String) {
+        tracing::warn!(lane = &*self.name, sink = &*self.sink, "{text}");
+        self.lock().last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
+    }
+
+    /// Clears the problem of the component `part`, if it has one.
+    pub fn clear_problem(&self, part: &str) {
+        if self.lock().problems.remove(part).is_some() {
+            tracing::info!(
+                lane = &*self.name,
+                sink = &*self.sink,
+                part,
+                "the lane has recovered from an earlier error"
+            );
+        }
+    }
+
+    /// Queues a report of the gateway `node` and wakes the lane writer.
+    pub fn report(&self, node: &str, progress: LaneProgress) {
+        self.lock().reports.push(node, progress);
+        self.reported.notify_one();
+    }
+
+    /// Queues an operator's action. The receiver fails if the commit does, and dropping it withdraws the action.
+    pub fn request(&self, action: AuditAction, nodes: NodePattern) -> oneshot::Receiver<(u64, u64)> {
+        let ((reply, result), mut inner) = (oneshot::channel(), self.lock());
+        inner.actions.retain(|(.., reply)| !reply.is_closed());
+        inner.actions.push((action, nodes, reply));
+        self.reported.notify_one();
+        result
+    }
+
+    pub async fn wait_for_report(&self) {
+        self.reported.notified().await;
+    }
+
+    /// Applies the queued reports and actions to `audit`. Returns `true` if a report changed it.
+    pub fn apply_reports(&self, audit: &mut LaneAudit) -> bool {
+        let (reports, actions) = {
+            let mut inner = self.lock();
+            (inner.reports.take(), std::mem::take(&mut inner.actions))
+        };
+        let mut is_changed = false;
+        for (node, progress) in reports {
+            is_changed |= audit.report(&node, &progress);
+            self.lock().uncommitted.push(&node, progress);
+        }
+        for (action, nodes, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
+            let result = audit.apply(action, |node| nodes.matches(node));
+            self.lock().applied.push((reply, result));
+        }
+        is_changed
+    }
+
+    pub fn has_uncommitted_actions(&self) -> bool {
+        !self.lock().applied.is_empty()
+    }
+
+    /// Discards the reports that the sink has now stored, and answers the actions. Call this after each commit.
+    pub fn committed(&self) {
+        let mut inner = self.lock();
+        inner.uncommitted = ReportQueue::default();
+        inner.applied.drain(..).for_each(|(reply, result)| _ = reply.send(result));
+    }
+
+    /// Requeues uncommitted reports when the writer restarts after a failure. Otherwise they would be missing for up to
+    /// an hour, until the gateways repeat them.
+    pub fn requeue_uncommitted(&self) {
+        let mut inner = self.lock();
+        let (older, newer) = (inner.uncommitted.take(), inner.reports.take());
+        older.chain(newer).for_each(|(node, progress)| inner.reports.push(&node, progress));
+        inner.applied.clear();
+        self.reported.notify_one();
+    }
+
+    /// Forgets the audit counters before a checkpoint is loaded, because a restored one may lack streams.
+    pub fn clear_streams(&self) {
+        let mut inner = self.lock();
+        (inner.streams, inner.missing, inner.is_read) = (BTreeMap::new(), 0, false);
+    }
+
+    /// Updates the audit counters that the API serves after a commit, and returns the lane's total number of missing
+    /// events.
+    pub fn update_streams<'a>(&self, changed: impl Iterator<Item = (&'a str, Summary)>, without_stream: u64) -> u64 {
+        let mut inner = self.lock();
+        inner.is_read = true;
+        inner.without_stream = without_stream;
+        for (name, summary) in changed {
+            let now = summary.missing;
+            let before = match inner.streams.get_mut(name) {
+                Some(known) => std::mem::replace(known, summary).missing,
+                None => {
+                    inner.streams.insert(name.into(), summary);
+                    0
+                }
+            };
+            inner.missing = inner.missing.saturating_sub(before).saturating_add(now);
+        }
+        inner.missing
+    }
+
+    /// Records whether this process is on standby for the lane.
+    ///
+    /// Entering standby clears all recorded problems, except for object storage errors.
+    pub fn set_standby(&self, is_elsewhere: bool) {
+        let mut inner = self.lock();
+        let was_elsewhere = std::mem::replace(&mut inner.is_standby, is_elsewhere);
+        if is_elsewhere {
+            inner.problems.retain(|part, _| part == bucket::PART);
+        }
+        drop(inner);
+        let (lane, sink) = (&*self.name, &*self.sink);
+        match (was_elsewhere, is_elsewhere) {
+            (false, true) => tracing::info!(
+                lane,
+                sink,
+                "another process is writing this lane's events to the sink; this process is on standby"
+            ),
+            (true, false) => {
+                tracing::info!(lane, sink, "this process is no longer on standby and now writes events to the sink")
+            }
+            _ => {}
+        }
+    }
+
+    pub fn is_standby(&self) -> bool {
+        self.lock().is_standby
+    }
+
+    /// Returns why the audit is unavailable, or `None` once the checkpoint has been loaded from the sink.
+    pub fn unavailable_reason(&self) -> Option<String> {
+        let inner = self.lock();
+        if inner.is_read {
+            return None;
+        }
+        let problem = inner.problems.iter().find(|(part, _)| part.starts_with(&*self.sink));
+        Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
+    }
+
+    /// Returns the audit counters of each event stream whose name passes `filter`, and the number of events that
+    /// carried no stream name.
+    pub fn audit(&self, filter: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
+        let inner = self.lock();
+        let streams = inner.streams.iter().filter(|(name, _)| filter(name));
+        (streams.map(|(name, summary)| (name.clone(), summary.clone())).collect(), inner.without_stream)
+    }
+
+    pub fn status(&self) -> LaneStatus {
+        let inner = self.lock();
+        let connected = inner.connected.len();
+        LaneStatus {
+            lane: self.name.to_string(),
+            sink: self.sink.to_string(),
+            ready: inner.problems.keys().all(|part| part == bucket::PART)
+                && (inner.is_standby || inner.partitions.is_some_and(|p| connected >= p as usize)),
+            standby: inner.is_standby,
+            partitions: inner.partitions,
+            connected,
+            problems: inner.problems.clone(),
+            last_problem: inner.last_problem.clone(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lane_is_ready_when_all_partitions_are_consumed_and_nothing_is_wrong() {
+        let board = LaneMonitor::new("alarms", "files", Clock::set_to(7).0);
+        assert!(!board.status().ready);
+        assert!(board.unavailable_reason().is_some(), "no streams are not nothing missing before the account was read");
+        board.set_partitions(2);
+        board.set_connected(0, true);
+        assert!(!board.status().ready);
+        board.set_connected(1, true);
+        assert!(board.status().ready);
+        board.set_problem("files", "disk full".into());
+        assert_eq!(board.unavailable_reason().as_deref(), Some("disk full"));
+        board.update_streams(std::iter::empty(), 0);
+        assert_eq!(board.unavailable_reason(), None);
+        assert!(!board.status().ready);
+        board.clear_problem("files");
+        board.set_connected(1, false);
+        assert!(!board.status().ready);
+        board.set_standby(true);
+        let status = board.status();
+        assert!(status.ready && status.standby, "it waits for nothing but its turn");
+        assert_eq!(status.last_problem.unwrap(), Problem { text: "disk full".into(), since_ms: 7 });
+        board.set_problem(bucket::PART, "away".into());
+        assert!(board.status().ready, "events are stored without it");
+    }
+}

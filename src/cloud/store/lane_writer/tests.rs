@@ -1,0 +1,385 @@
+//! Tests the store in isolation: acknowledgments, crash recovery and throughput.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::future::LocalBoxFuture;
+use pulsar::message::proto::{KeyValue, MessageMetadata};
+
+use super::*;
+use crate::store::metrics::CloudMetrics;
+use crate::store::sinks;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::cloud::FilesSink;
+use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
+
+struct Bench {
+    dir: tempfile::TempDir,
+    meters: LaneMetrics,
+    board: LaneMonitor,
+    observers: Observers,
+}
+
+impl Bench {
+    fn new() -> Self {
+        let clock = Clock::set_to(0).0;
+        let meters = CloudMetrics::new(&Metrics::default()).of(("lane", "files"));
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            meters,
+            board: LaneMonitor::new("lane", "files", clock),
+            observers: Observers::default(),
+        }
+    }
+
+    fn open(&self) -> LaneWriter {
+        self.open_with(FilesSink::default())
+    }
+
+    fn open_with(&self, config: FilesSink) -> LaneWriter {
+        let config = FilesSink { dir: self.dir.path().to_owned(), ..config };
+        let opened = sinks::open_files(&config, &sinks::LaneLock::default(), "lane", &Clock::set_to(0).0).unwrap();
+        let sinks::OpenOutcome::Owned(lane, account) = opened else { panic!("another process has the directory") };
+        LaneWriter::new(
+            (lane, account),
+            config.commit_after,
+            self.board.clone(),
+            self.meters.clone(),
+            self.observers.clone(),
+        )
+    }
+
+    fn open_table(&self, table: Table, account: Checkpoint) -> LaneWriter {
+        let (board, meters, observers) = (self.board.clone(), self.meters.clone(), self.observers.clone());
+        LaneWriter::new((Box::new(table), account), Duration::ZERO, board, meters, observers)
+    }
+
+    fn stored(&self) -> String {
+        let mut text = Vec::new();
+        for entry in std::fs::read_dir(self.dir.path().join("lane")).unwrap() {
+            let path = entry.unwrap().path();
+            if path.to_string_lossy().contains(".ndjson.zst") {
+                text.extend(zstd::decode_all(std::fs::File::open(path).unwrap()).unwrap());
+            }
+        }
+        String::from_utf8(text).unwrap()
+    }
+}
+
+/// Message `index` of entry `entry`, which has `of` messages.
+pub(crate) fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -> ReceivedMessage {
+    let properties = [
+        ("tg_stream", stream),
+        ("tg_seq", &seq.to_string()),
+        ("ce_specversion", "1.0"),
+        ("ce_id", "0198c6f0-7d8a-7cc2-b3a1-5f1d2e3c4b5a"),
+        ("ce_source", "/devices/press-7"),
+        ("ce_type", "reading"),
+        ("ce_subject", "press-7"),
+        ("ce_time", "2026-11-23T06:00:00.123Z"),
+        ("content-type", "application/json"),
+    ];
+    let properties = properties.map(|(k, v)| KeyValue { key: k.into(), value: v.into() }).into();
+    let metadata = MessageMetadata { properties, ..MessageMetadata::default() };
+    let data = format!(
+        r#"{{"n":{seq},"temperature":{}.5,"humidity":45.25,"state":"running","note":"{}"}}"#,
+        seq % 37,
+        "simulated reading of a machine on the shop floor ".repeat(4)
+    );
+    let at = Position::new(EntryId { ledger: 1, entry }, index, 0);
+    ReceivedMessage { at, ends_entry: index + 1 == of, payload: Payload { metadata, data: data.into_bytes().into() } }
+}
+
+/// Passes `messages` through a lane writer that has `observers`.
+pub(crate) fn store_with(observers: Observers, messages: Vec<ReceivedMessage>) {
+    let bench = Bench { observers, ..Bench::new() };
+    bench.open().handle_chunk(chunk(&Arc::new(watch::channel(None).0), messages)).unwrap();
+}
+
+fn chunk(acks: &Acks, messages: Vec<ReceivedMessage>) -> MessageChunk {
+    MessageChunk { partition: 0, topic_replaced: false, acks: acks.clone(), messages, empty: None }
+}
+
+#[test]
+fn only_entries_that_are_stored_whole_are_acknowledged_and_only_after_the_commit() {
+    let bench = Bench::new();
+    let mut store = bench.open();
+    let (acks, stored) = watch::channel(None);
+    let acks = Arc::new(acks);
+    store.handle_chunk(chunk(&acks, (0..3).map(|i| message("a.b.c", u64::from(i) + 1, 5, i, 3)).collect())).unwrap();
+    store.handle_chunk(chunk(&acks, (0..2).map(|i| message("a.b.c", u64::from(i) + 4, 6, i, 3)).collect())).unwrap();
+    assert_eq!(*stored.borrow(), None);
+    store.commit().unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 5 }), "entry 6 has one more message");
+    store.handle_chunk(chunk(&acks, vec![message("a.b.c", 6, 6, 2, 3)])).unwrap();
+    store.commit().unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 6 }));
+    assert_eq!(bench.meters.acknowledged.get(), 2);
+    assert_eq!(bench.stored().lines().count(), 6);
+}
+
+#[test]
+fn an_entry_that_holds_nothing_is_acknowledged_once_what_lies_before_it_is_stored() {
+    let bench = Bench::new();
+    let mut store = bench.open();
+    let (acks, stored) = watch::channel(None);
+    let empty = Some(EntryId { ledger: 1, entry: 6 });
+    store.handle_chunk(MessageChunk { empty, ..chunk(&Arc::new(acks), vec![message("a.b.c", 1, 5, 0, 1)]) }).unwrap();
+    assert_eq!(*stored.borrow(), None);
+    store.commit().unwrap();
+    assert_eq!(*stored.borrow(), empty);
+}
+
+#[test]
+fn what_a_commit_holds_is_acknowledged_when_it_ends_and_not_what_came_meanwhile() {
+    let bench = Bench::new();
+    let mut store = bench.open_table(Table { goes_on: true, ..Table::default() }, Checkpoint::default());
+    let (acks, stored) = watch::channel(None);
+    let acks = Arc::new(acks);
+    for entry in 1..=3 {
+        store.handle_chunk(chunk(&acks, vec![message("a.b.c", entry, entry, 0, 1)])).unwrap();
+        store.commit().unwrap();
+        let before = (entry > 1).then(|| EntryId { ledger: 1, entry: entry - 1 });
+        assert_eq!(*stored.borrow(), before, "only the one before has ended");
+    }
+    store.end_commit().unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 3 }));
+    assert_eq!(bench.board.audit(|_| true).0[0].1.delivered, 3);
+}
+
+#[test]
+fn after_a_sudden_end_what_comes_again_is_stored_once_and_not_called_a_duplicate() {
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let mut store = bench.open();
+    store.handle_chunk(chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1), message("a.b.c", 2, 2, 0, 1)])).unwrap();
+    store.commit().unwrap();
+    store.handle_chunk(chunk(&acks, vec![message("a.b.c", 3, 3, 0, 1)])).unwrap();
+    drop(store);
+
+    let mut store = bench.open();
+    let again = (1..=3).map(|n| message("a.b.c", n, n, 0, 1));
+    let duplicate = message("a.b.c", 2, 4, 0, 1);
+    store.handle_chunk(chunk(&acks, again.chain([duplicate]).collect())).unwrap();
+    store.commit().unwrap();
+    assert_eq!(bench.stored().lines().count(), 3);
+    let (streams, _) = bench.board.audit(|_| true);
+    assert_eq!((streams[0].1.delivered, streams[0].1.duplicates_removed), (3, 1));
+    assert_eq!(bench.meters.redelivered.get(), 2);
+}
+
+#[test]
+fn losses_that_a_gateway_reported_before_a_commit_failed_are_in_the_next_one() {
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let chunks = || chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1), message("a.b.c", 3, 2, 0, 1)]);
+    let mut store = bench.open();
+    let runs = vec![RunProgress { id: "b".into(), first: 1, last: 3, after: None, closed: false }];
+    let losses = vec![LostEvents { first: 2, last: 2, events: 1, reason: "full".into() }];
+    bench.board.report("a", LaneProgress { lane: "c".into(), confirmed: 3, runs, losses });
+    store.handle_chunk(chunks()).unwrap();
+    let in_the_way = bench.dir.path().join("lane/state.new");
+    std::fs::create_dir(&in_the_way).unwrap();
+    assert!(store.commit().is_err());
+    drop(store);
+    std::fs::remove_dir(in_the_way).unwrap();
+
+    let mut store = bench.open();
+    store.handle_chunk(chunks()).unwrap();
+    store.commit().unwrap();
+    let (streams, _) = bench.board.audit(|_| true);
+    assert_eq!((streams[0].1.lost, streams[0].1.missing), (1, 0));
+}
+
+#[test]
+fn a_file_that_is_completed_without_new_events_shows_that_the_disk_works_again() {
+    let bench = Bench::new();
+    let mut store = bench.open();
+    store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message("a.b.c", 1, 1, 0, 1)])).unwrap();
+    store.commit().unwrap();
+    drop(store);
+    bench.board.set_problem("files", "no space left".into());
+    let mut store = bench.open_with(FilesSink { rotate_after: Duration::ZERO, ..FilesSink::default() });
+    store.commit().unwrap();
+    assert!(bench.board.status().problems.is_empty());
+}
+
+#[test]
+fn what_came_from_no_gateway_is_told_by_its_place_as_long_as_the_topic_is_the_same() {
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let mut store = bench.open();
+    for _ in 0..2 {
+        store.handle_chunk(chunk(&acks, vec![message("", 1, 5, 0, 1)])).unwrap();
+        store.commit().unwrap();
+        assert_eq!(bench.stored().lines().count(), 1);
+    }
+    assert_eq!(bench.meters.redelivered.get(), 1);
+    let of_another = MessageChunk { topic_replaced: true, ..chunk(&acks, vec![message("", 2, 3, 0, 1)]) };
+    store.handle_chunk(of_another).unwrap();
+    store.handle_chunk(chunk(&acks, vec![message("", 3, 4, 0, 1)])).unwrap();
+    store.commit().unwrap();
+    assert_eq!(bench.stored().lines().count(), 3);
+}
+
+#[test]
+fn entry_of_a_replaced_topic_is_not_acknowledged_in_the_new_one() {
+    let bench = Bench::new();
+    let mut store = bench.open();
+    store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message("", 1, 9, 0, 1)])).unwrap();
+    let (acks, stored) = watch::channel(None);
+    let first = chunk(&Arc::new(acks), vec![message("", 2, 3, 0, 1)]);
+    store.handle_chunk(MessageChunk { topic_replaced: true, ..first }).unwrap();
+    store.commit().unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 3 }));
+}
+
+#[test]
+fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stream() {
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let mut store = bench.open();
+    // One stream more than the limit per gateway.
+    store.handle_chunk(chunk(&acks, (1..=1025).map(|n| message(&format!("a.{n}.c"), 1, n, 0, 1)).collect())).unwrap();
+    store.commit().unwrap();
+    assert_eq!(bench.meters.unchecked.get(), 1);
+    drop(store);
+
+    let mut store = bench.open();
+    store.handle_chunk(chunk(&acks, vec![message("a.1025.c", 1, 1025, 0, 1)])).unwrap();
+    store.commit().unwrap();
+    assert_eq!(bench.stored().lines().count(), 1025);
+}
+
+#[test]
+fn an_absurd_publish_time_leaves_a_time_in_the_account_that_a_database_can_hold() {
+    /// The last day of PostgreSQL's timestamps, in the year 294276.
+    const LAST_MS: i64 = 9_224_318_016_000_000 - 1;
+    let bench = Bench::new();
+    let mut store = bench.open();
+    for (seq, publish_time) in [(1, 1_800_000_000_000_000_000), (2, u64::MAX)] {
+        let mut message = message("a.b.c", seq, seq, 0, 1);
+        message.payload.metadata.publish_time = publish_time;
+        store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message])).unwrap();
+        store.commit().unwrap();
+        let last_ms = bench.board.audit(|_| true).0[0].1.last_ms;
+        assert!((1..=LAST_MS).contains(&last_ms), "{publish_time}: {last_ms}");
+    }
+}
+
+/// A fake remote database that only counts rows.
+#[derive(Default)]
+struct Table {
+    rows: Arc<AtomicU64>,
+    /// Whether a commit runs in the background while the next batch is filled.
+    goes_on: bool,
+    /// Callback that runs during the first commit, which finishes only after more rows are added.
+    meanwhile: Option<Box<dyn FnOnce()>>,
+}
+
+impl LaneSink for Table {
+    fn needs_lines(&self) -> bool {
+        false
+    }
+
+    fn is_local(&self) -> bool {
+        false
+    }
+
+    fn add(&mut self, _: &Event<'_>) -> Result<u64, SinkError> {
+        self.rows.fetch_add(1, Ordering::Relaxed);
+        Ok(1)
+    }
+
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    fn due(&self) -> Option<Instant> {
+        None
+    }
+
+    fn commit(&mut self, _: &Checkpoint) -> Result<Option<sinks::CommitStats>, SinkError> {
+        Ok((!self.goes_on).then(sinks::CommitStats::default))
+    }
+
+    fn wait_for_commit(&mut self) -> LocalBoxFuture<'_, ()> {
+        match self.meanwhile.take() {
+            Some(happens) => {
+                happens();
+                Box::pin(std::future::pending())
+            }
+            None => Box::pin(std::future::ready(())),
+        }
+    }
+
+    fn finish_commit(&mut self) -> Result<sinks::CommitStats, SinkError> {
+        assert!(self.meanwhile.is_none(), "the store takes nothing while it waits for a commit");
+        Ok(sinks::CommitStats::default())
+    }
+}
+
+#[test]
+fn what_comes_while_a_commit_goes_on_does_not_wait_for_its_end() {
+    let bench = Bench::new();
+    let (acks, stored) = watch::channel(None);
+    let acks = Arc::new(acks);
+    let (send, receive) = mpsc::channel(1);
+    send.try_send(chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1)])).unwrap();
+    let more = chunk(&acks, vec![message("a.b.c", 2, 2, 0, 1)]);
+    let meanwhile: Box<dyn FnOnce()> = Box::new(move || send.try_send(more).unwrap());
+    let table = Table { goes_on: true, meanwhile: Some(meanwhile), ..Table::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    bench.open_table(table, Checkpoint::default()).run(receive, runtime.handle()).unwrap();
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 2 }));
+}
+
+#[test]
+fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_more() {
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let rows = Arc::new(AtomicU64::new(0));
+    // The store had continued past the gap before the subscription was rewound.
+    let through = Position::new(EntryId { ledger: 1, entry: 9 }, 0, 0);
+    let account = Checkpoint { through: [(0, through)].into(), ..Checkpoint::default() };
+    let mut store = bench.open_table(Table { rows: rows.clone(), ..Table::default() }, account);
+    store.handle_chunk(chunk(&acks, vec![message("", 1, 5, 0, 1)])).unwrap();
+    assert_eq!(rows.load(Ordering::Relaxed), 1);
+}
+
+/// `cargo test --release --lib -- --ignored --nocapture events_per_second_of_the_store`
+#[test]
+#[ignore = "a figure, not a test"]
+fn events_per_second_of_the_store() {
+    const CHUNKS: u64 = 1200;
+    const EACH: u64 = 500;
+    let bench = Bench::new();
+    let acks = Arc::new(watch::channel(None).0);
+    let streams: Vec<String> = (0..50).map(|n| format!("press-{n}.0123456789abcdef.lane")).collect();
+    let mut chunks: Vec<MessageChunk> = (0..CHUNKS)
+        .map(|entry| {
+            let messages = (0..EACH).map(|i| {
+                let stream = &streams[(i % 50) as usize];
+                message(stream, (entry * EACH + i) / 50 + 1, entry, i as u32, EACH as u32)
+            });
+            chunk(&acks, messages.collect())
+        })
+        .collect();
+    let bytes: usize = chunks.iter().flat_map(|c| &c.messages).map(|m| m.payload.data.len()).sum();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (send, receive) = mpsc::channel(CHUNKS as usize);
+    chunks.drain(..).for_each(|c| send.try_send(c).unwrap());
+    drop(send);
+    let store = bench.open();
+    let begun = Instant::now();
+    store.run(receive, runtime.handle()).unwrap();
+    let seconds = begun.elapsed().as_secs_f64();
+    let events = CHUNKS * EACH;
+    println!(
+        "{:.0} events/s of {} B; {} B raw and {} B compressed per event",
+        events as f64 / seconds,
+        bytes as u64 / events,
+        bench.meters.raw_bytes.get() / events,
+        bench.meters.compressed_bytes.get() / events
+    );
+}

@@ -1,0 +1,29 @@
+//! Consumes each lane's topic, removes duplicates, and writes the events to the sinks.
+//!
+//! ```text
+//!            ┌─► partition_consumer ─► lane_writer (one thread per lane) ─┬─► sinks::files
+//! Pulsar,    │      ▲                        │ deduplicates               └─► observer: live stream, history
+//! per sink ──┤      └── acknowledges ◄───────┘ after committing events and checkpoint
+//!            └─► the same pipeline ─────────────────────────────────────────► sinks::postgres
+//! ```
+//! An event is acknowledged to Pulsar only after it is committed together with the checkpoint. After `kill -9` at any
+//! point, redelivered events are recognized and not stored twice. Each sink has its own subscription, so Pulsar keeps
+//! its position and backlog, and no sink waits for another.
+//!
+//! Any number of processes may run, but only one stores a lane at a time, so that its checkpoint is complete. The owner
+//! is the process that holds the lock in the database or directory. If processes have separate directories, it is the
+//! one to which Pulsar assigns the partitions (`partition_consumer`). The others stay on standby and still serve the
+//! live stream (`standby`).
+
+pub(crate) mod checkpoint;
+mod contiguity;
+pub(crate) mod gap_reader;
+pub(crate) mod lane;
+pub mod lane_monitor;
+pub(crate) mod lane_writer;
+pub(crate) mod metrics;
+pub(crate) mod ndjson;
+pub(crate) mod observer;
+pub(crate) mod partition_consumer;
+pub mod sinks;
+pub(crate) mod standby;

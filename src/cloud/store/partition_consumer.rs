@@ -1,0 +1,482 @@
+//! Consumes one partition of a lane's topic in order, and acknowledges entries once the lane writer has committed them.
+//!
+//! The design follows from this behavior of Pulsar 4.0.7:
+//! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
+//!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
+//! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
+//!   priority level. Each process picks a random level per lane, so that one process gets all partitions, as the audit
+//!   requires.
+//! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
+//!   The lane writer removes the duplicates.
+//! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,
+//!   so an idle consumer requests redelivery of everything unacknowledged.
+//! - The broker accepts any payload from a client with write access to the topic. Unreadable entries are skipped
+//!   immediately.
+//!
+//! The sink's checkpoint decides where reading continues, not the subscription, because either the sink or the broker
+//! may have been restored from a backup.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use pulsar::message::proto::CommandSubscribe;
+use pulsar::message::proto::command_subscribe::InitialPosition;
+use tidegate_pulsar::wire::{EntryError, Payload};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::checkpoint::{Position, fingerprint};
+use super::contiguity::ContiguityTracker;
+use super::gap_reader::{self, GapReader};
+use super::lane_monitor::LaneMonitor;
+use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
+use super::metrics::LaneMetrics;
+use crate::topics::chunked::ChunkJoiner;
+use crate::topics::{
+    Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
+};
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::random;
+use tidegate_config::cloud;
+
+/// Number of messages that the consumer prefetches per partition (Pulsar flow permits). It covers two gateway batches,
+/// so one can arrive while the other is unpacked.
+const PERMITS: u32 = 2000;
+
+/// Approximate maximum number of messages that a consumer passes to the sink's writer in one chunk. [`CHUNK_BYTES`]
+/// limits the size. A Pulsar entry is never split.
+const CHUNK_MESSAGES: usize = 500;
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Idle time after which a consumer asks Pulsar for redelivery, in case the broker skipped the newest messages without
+/// delivering them.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for the broker to confirm that a consumer is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time to wait at shutdown for the sink's final commit, so that its messages can still be acknowledged.
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether a lane is consumed for storage or only for the live stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Consumes events for storage, starting at the sink's checkpoint.
+    ///
+    /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
+    Store(i32),
+    /// Feeds the live stream with new events, using a non-durable subscription.
+    LiveStream,
+}
+
+impl Purpose {
+    /// Returns [`Purpose::Store`] with a random priority level.
+    pub fn store() -> Self {
+        Self::Store((random::bits() >> 33) as i32)
+    }
+}
+
+/// Settings and handles shared by the consumers of all partitions of a lane.
+#[derive(Clone)]
+pub struct LaneContext {
+    pub pulsar: cloud::Pulsar,
+    pub purpose: Purpose,
+    /// Whether other processes store acknowledged entries in directories of their own, so that this sink must skip them.
+    pub has_separate_dirs: bool,
+    pub topic: String,
+    pub monitor: LaneMonitor,
+    pub metrics: LaneMetrics,
+    /// Canceled when the process shuts down.
+    pub stopping: CancellationToken,
+    /// Canceled when the lane writer fails.
+    pub writer_failed: CancellationToken,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ConsumeError {
+    #[error("cannot subscribe to {topic} as {subscription}: {reason}")]
+    Subscribe { topic: String, subscription: String, reason: String },
+    #[error("cannot read the topic from the position of the sink: {0}")]
+    Gap(#[from] TopicError),
+    #[error("cannot read topic {topic} up to entry {}:{}: the broker delivered that entry, but now reports that the \
+         topic ends before it", to.ledger, to.entry)]
+    TopicTooShort { topic: String, to: EntryId },
+    #[error("the subscription to {topic} was interrupted: {reason}")]
+    Broken { topic: String, reason: String },
+    /// The task that writes to the sink has failed. It logs the cause itself, so consumers exit silently.
+    #[error("the thread that writes events to the sink has failed")]
+    WriterFailed,
+}
+
+/// Consumes partition `index` into `chunks` until the process stops or the lane writer fails. Messages up to `through`
+/// are already stored.
+pub async fn consume_partition(
+    lane: LaneContext,
+    index: u32,
+    through: Option<Position>,
+    chunks: mpsc::Sender<MessageChunk>,
+) {
+    let mut reader = PartitionConsumer::new(lane, index, through, chunks);
+    let part = format!("partition {index}");
+    let mut backoff = Backoff::default();
+    let writer_failed = reader.lane.writer_failed.clone();
+    loop {
+        let ended = tokio::select! {
+            ended = Box::pin(reader.session(&mut backoff)) => ended,
+            () = writer_failed.cancelled() => return reader.lane.monitor.set_connected(index, false),
+        };
+        reader.lane.monitor.set_connected(index, false);
+        match ended {
+            Ok(()) | Err(ConsumeError::WriterFailed) => return,
+            Err(e) => {
+                reader.lane.monitor.set_problem(&part, format!("{e}; retrying"));
+                reader.lane.metrics.restarts.inc();
+                let wait = backoff.after_failure(random::bits());
+                tokio::select! {
+                    () = reader.lane.stopping.cancelled() => return,
+                    () = reader.lane.writer_failed.cancelled() => return,
+                    () = tokio::time::sleep(wait) => {}
+                }
+            }
+        }
+    }
+}
+
+struct PartitionConsumer {
+    lane: LaneContext,
+    index: u32,
+    topic: String,
+    chunks: Option<mpsc::Sender<MessageChunk>>,
+    /// Channel on which the lane writer reports the entries to acknowledge. Cloned into every chunk, and dropped at
+    /// shutdown so that it closes when the writer is done.
+    acks: Option<Acks>,
+    stored: watch::Receiver<Option<EntryId>>,
+    /// The last message that the sink has stored or the lane writer has received.
+    through: Option<Position>,
+    contiguity: ContiguityTracker,
+    /// Set when the topic no longer has the entry of `through`. Cleared once the lane writer has been told to discard
+    /// its stored position.
+    topic_replaced: bool,
+    joiner: ChunkJoiner,
+    /// Throttles the log lines about unreadable entries, whose number is unbounded.
+    unreadable: LogThrottle,
+}
+
+#[derive(Default)]
+struct ChunkBuilder {
+    messages: Vec<ReceivedMessage>,
+    bytes: usize,
+    /// The last Pulsar entry that yielded no messages, for example because it was unreadable. It must still be
+    /// acknowledged.
+    empty: Option<EntryId>,
+}
+
+impl PartitionConsumer {
+    fn new(lane: LaneContext, index: u32, through: Option<Position>, chunks: mpsc::Sender<MessageChunk>) -> Self {
+        let (acks, stored) = watch::channel(None);
+        let topic = tidegate_pulsar::names::partition(&lane.topic, index);
+        let (chunks, acks) = (Some(chunks), Some(Arc::new(acks)));
+        Self {
+            lane,
+            index,
+            topic,
+            chunks,
+            acks,
+            stored,
+            through,
+            contiguity: ContiguityTracker::new(through),
+            topic_replaced: false,
+            joiner: ChunkJoiner::default(),
+            unreadable: LogThrottle::default(),
+        }
+    }
+
+    /// Subscribes and consumes until the process stops or an error occurs.
+    async fn session(&mut self, backoff: &mut Backoff) -> Result<(), ConsumeError> {
+        let stopping = self.lane.stopping.clone();
+        let (mut consumer, driver) = tokio::select! {
+            subscribed = self.subscribe() => subscribed?,
+            () = stopping.cancelled() => return Ok(()),
+        };
+        self.lane.monitor.set_connected(self.index, true);
+        self.lane.monitor.clear_problem(&format!("partition {}", self.index));
+        let topic = self.topic.clone();
+        let work = async {
+            // Nothing may be acknowledged before this check, not even at shutdown.
+            let Some(checked) = stopping.run_until_cancelled(Box::pin(self.rewind())).await else { return Ok(()) };
+            checked?;
+            self.read(&mut consumer, backoff).await?;
+            self.finish(&mut consumer).await;
+            Ok::<(), ConsumeError>(())
+        };
+        tokio::select! {
+            done = work => done,
+            ended = driver.run() => ended.map_err(|e| ConsumeError::Broken { topic, reason: e.to_string() }),
+        }
+    }
+
+    async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
+        let subscribe = match self.lane.purpose {
+            Purpose::Store(priority) => CommandSubscribe {
+                priority_level: Some(priority),
+                ..failover(&self.lane.pulsar.subscription, "tidegate")
+            },
+            Purpose::LiveStream => CommandSubscribe {
+                durable: Some(false),
+                initial_position: Some(InitialPosition::Latest as i32),
+                ..failover(&format!("tidegate-show-{}", random::hex16()), "tidegate")
+            },
+        };
+        let subscription = subscribe.subscription.clone();
+        let subscribed =
+            async { Consumer::open(&Cluster::of(&self.lane.pulsar)?, &self.topic, subscribe, PERMITS).await };
+        subscribed.await.map_err(|e| ConsumeError::Subscribe {
+            topic: self.topic.clone(),
+            subscription,
+            reason: e.to_string(),
+        })
+    }
+
+    async fn read(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) -> Result<(), ConsumeError> {
+        let stopping = self.lane.stopping.clone();
+        let mut is_active = consumer.is_active.clone();
+        let mut waited = Duration::ZERO;
+        loop {
+            self.expire_chunks(std::mem::take(&mut waited), consumer).await;
+            let since = Instant::now();
+            let next = async {
+                let came = timeout(IDLE_TIMEOUT, consumer.next()).await;
+                waited = since.elapsed().min(IDLE_TIMEOUT);
+                came
+            };
+            tokio::select! {
+                biased;
+                () = stopping.cancelled() => return Ok(()),
+                Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
+                Ok(()) = is_active.changed() => if *is_active.borrow_and_update() {
+                    stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
+                },
+                came = next => match came {
+                    Err(_) => if self.is_storing() {
+                        consumer.redeliver().await;
+                    },
+                    // The connection has closed, and its driver returns the error.
+                    Ok(None) => std::future::pending().await,
+                    Ok(Some(came)) => {
+                        let (gathered, ahead) = self.gather(came, consumer);
+                        self.send(gathered, consumer).await?;
+                        if let Some(ahead) = ahead {
+                            // At shutdown the rest of the gap is left unread, and Pulsar redelivers it.
+                            let closing = Box::pin(self.close_gap(ahead, consumer));
+                            stopping.run_until_cancelled(closing).await.transpose()?;
+                        }
+                        backoff.reset();
+                    }
+                },
+            }
+        }
+    }
+
+    /// Returns `false` for the live stream, where gaps do not matter.
+    fn is_storing(&self) -> bool {
+        self.lane.purpose != Purpose::LiveStream
+    }
+
+    /// Continues after the last message that the lane writer has. If the topic no longer has that message, its
+    /// IDs may have been reused, so the whole topic is read.
+    async fn rewind(&mut self) -> Result<(), ConsumeError> {
+        if let Some(through) = self.through.filter(|_| self.is_storing())
+            && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
+        {
+            tracing::info!(
+                topic = self.topic,
+                "the last stored entry has expired, or the broker was restored or replaced; reading the topic from its \
+                 beginning"
+            );
+            // Commits of earlier messages must not acknowledge the entries that have their IDs now.
+            let (acks, stored) = watch::channel(None);
+            (self.acks, self.stored) = (Some(Arc::new(acks)), stored);
+            (self.through, self.topic_replaced, self.joiner) = (None, true, ChunkJoiner::default());
+        }
+        self.contiguity = ContiguityTracker::new(self.through);
+        Ok(())
+    }
+
+    /// Reads the acknowledged entries that the sink lacks. An idle lane has no later entry that would reveal the gap.
+    async fn catch_up(&mut self, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        if self.is_storing() && !self.lane.has_separate_dirs {
+            let pulsar = &self.lane.pulsar;
+            let to = unacknowledged(&Cluster::of(pulsar)?, &self.topic, &pulsar.subscription).await?;
+            self.read_gap(self.contiguity.next()..to.unwrap_or(UNNAMED), consumer).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a chunk to the lane writer. Keeps acknowledging while it waits, because the writer can be slow.
+    async fn send(&mut self, gathered: ChunkBuilder, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        let ChunkBuilder { messages, empty, .. } = gathered;
+        if messages.is_empty() && empty.is_none() {
+            return Ok(());
+        }
+        let (chunks, acks) = self.chunks.clone().zip(self.acks.clone()).ok_or(ConsumeError::WriterFailed)?;
+        let mut through = self.through;
+        for message in &messages {
+            through = if message.at.is_after(through.as_ref()) { Some(message.at) } else { through };
+        }
+        let chunk = MessageChunk { partition: self.index, topic_replaced: self.topic_replaced, acks, messages, empty };
+        let mut sent = std::pin::pin!(chunks.send(chunk));
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
+                sent = &mut sent => {
+                    self.through = through;
+                    self.topic_replaced &= sent.is_err();
+                    return sent.map_err(|_| ConsumeError::WriterFailed);
+                }
+            }
+        }
+    }
+
+    /// Fetches the Pulsar entries that the broker skipped before `ahead`. Sends them to the sink's writer, followed by
+    /// `ahead`.
+    async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        let (to, payload) = ahead;
+        let mut from = self.contiguity.next();
+        if self.lane.has_separate_dirs {
+            // If the position is unavailable, duplicates are better than loss.
+            from =
+                from.max(gap_reader::first_unacknowledged(&self.lane.pulsar, &self.topic, to).await?.unwrap_or(from));
+        }
+        if !self.read_gap(from..to, consumer).await? {
+            return Err(ConsumeError::TopicTooShort { topic: self.topic.clone(), to });
+        }
+        self.send_entry((to, payload), consumer).await.map(drop)
+    }
+
+    /// Sends the entries in `range` to the lane writer. Returns `false` if the topic ends within the range.
+    async fn read_gap(&mut self, range: Range<EntryId>, consumer: &mut Consumer) -> Result<bool, ConsumeError> {
+        let EntryId { ledger, entry } = range.start;
+        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, range).await?;
+        let mut count = 0;
+        while let Some(entry) = gap.next().await? {
+            count += self.send_entry(entry, consumer).await?;
+        }
+        if count > 0 {
+            tracing::info!(
+                topic = self.topic,
+                ledger,
+                entry,
+                count,
+                "recovered messages that Pulsar had skipped during delivery, or that a restored sink lacked"
+            );
+        }
+        Ok(gap.is_finished())
+    }
+
+    /// Sends the next entry of the topic to the lane writer, and returns its number of messages.
+    async fn send_entry(&mut self, (entry, payload): RawEntry, consumer: &mut Consumer) -> Result<usize, ConsumeError> {
+        let mut gathered = ChunkBuilder::default();
+        self.unpack_entry(entry, payload, &mut gathered);
+        self.contiguity.advance(entry);
+        let count = gathered.messages.len();
+        self.send(gathered, consumer).await.map(|()| count)
+    }
+
+    /// Builds a chunk from `first` and any further Pulsar entries that have already arrived. Stops at a possible gap,
+    /// and returns the entry after the gap separately.
+    fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
+        let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
+        while let Some((entry, payload)) = next {
+            if self.is_storing() && !self.contiguity.accepts(entry) {
+                return (gathered, Some((entry, payload)));
+            }
+            self.unpack_entry(entry, payload, &mut gathered);
+            let is_enough = gathered.messages.len() >= CHUNK_MESSAGES || gathered.bytes >= CHUNK_BYTES;
+            next = if is_enough { None } else { consumer.try_next() };
+        }
+        (gathered, None)
+    }
+
+    /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
+    /// redelivery would block the lane.
+    fn unpack_entry(&mut self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+        let mut at = Position::new(entry, 0, payload.as_ref().map_or(0, fingerprint));
+        let Some(payload) = payload.map(|payload| self.joiner.join(entry, payload)).transpose() else {
+            gathered.empty = Some(entry);
+            return;
+        };
+        at.resume = at.resume.min(self.joiner.first_incomplete().unwrap_or(UNNAMED));
+        if !self.is_storing() {
+            self.joiner.forget_through(entry);
+        }
+        let why = match payload.and_then(unpack::messages) {
+            Ok(messages) if !messages.is_empty() => {
+                gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
+                gathered.messages.extend(in_order(at, messages));
+                return;
+            }
+            Ok(_) => "the batch has no messages".to_owned(),
+            Err(why) => why.to_string(),
+        };
+        gathered.empty = Some(entry);
+        self.report_unreadable(entry, &why);
+    }
+
+    /// Discards chunked messages whose remaining chunks did not arrive in time. Then sends any acknowledgment that
+    /// those messages were blocking.
+    async fn expire_chunks(&mut self, waited: Duration, consumer: &mut Consumer) {
+        for first in self.joiner.expire(waited) {
+            self.report_unreadable(first, "the producer did not send the remaining chunks of this message");
+            self.acknowledge(consumer).await;
+        }
+    }
+
+    fn report_unreadable(&self, entry: EntryId, why: &str) {
+        self.lane.metrics.undecodable.inc();
+        if self.unreadable.should_log(why) {
+            let EntryId { ledger, entry } = entry;
+            tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
+        }
+    }
+
+    async fn acknowledge(&mut self, consumer: &mut Consumer) {
+        let stored = *self.stored.borrow_and_update();
+        if let Some(entry) = stored.filter(|entry| self.joiner.may_acknowledge(*entry)) {
+            consumer.acknowledge(entry).await;
+        }
+    }
+
+    /// Waits for the lane writer's final commit, acknowledges it, and closes the consumer.
+    async fn finish(&mut self, consumer: &mut Consumer) {
+        self.chunks = None;
+        self.acks = None;
+        let acknowledged = timeout(FINAL_COMMIT_TIMEOUT, async {
+            while self.stored.changed().await.is_ok() {
+                self.acknowledge(consumer).await;
+            }
+        });
+        if acknowledged.await.is_err() {
+            tracing::warn!(
+                topic = self.topic,
+                "timed out writing the last events to the sink during shutdown; Pulsar will redeliver them"
+            );
+        }
+        if timeout(CLOSE_TIMEOUT, consumer.close()).await.is_err() {
+            tracing::info!(topic = self.topic, "timed out waiting for the broker to close the consumer");
+        }
+    }
+}
+
+fn in_order(first: Position, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
+    let last = messages.len().saturating_sub(1);
+    let received = move |(index, payload)| ReceivedMessage {
+        at: Position { index, ..first },
+        ends_entry: index as usize == last,
+        payload,
+    };
+    (0..).zip(messages).map(received)
+}

@@ -1,0 +1,412 @@
+//! Stores events in a ClickHouse table through the HTTP interface.
+//!
+//! ClickHouse has no transactions, so a commit inserts the rows first and the checkpoint second. After a crash in
+//! between, the events are redelivered and inserted twice. Duplicate rows have the same `place`, which is part
+//! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
+//! carries a deduplication token, so an insert that a proxy repeats counts once.
+//!
+//! A lane cannot be locked in ClickHouse. The process to which Pulsar assigns the partitions stores the lane (see
+//! `partition_consumer`). It restarts from the newest checkpoint if another process wrote that checkpoint.
+
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use ureq::Agent;
+
+use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http};
+use crate::audit::SnapshotError;
+use crate::store::checkpoint::Checkpoint;
+use tidegate_common::event::Timestamp;
+use tidegate_common::security::tls::TlsError;
+use tidegate_common::sys::random;
+use tidegate_config::cloud::ClickHouseSink;
+
+/// Timeout of a ClickHouse request, long enough for a server that is busy merging.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Maximum size of a response body in bytes, enough for the checkpoints of 100,000 streams.
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+
+/// ClickHouse settings for inserts. `async_insert` is off so that the server only responds after storing the rows.
+///
+/// JSON values of any type are stored as text, exactly as sent.
+const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
+    date_time_input_format = 'best_effort', input_format_json_read_numbers_as_strings = 1, \
+    input_format_json_read_bools_as_strings = 1, input_format_json_read_arrays_as_strings = 1, \
+    input_format_json_read_objects_as_strings = 1";
+
+/// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
+/// of insert tokens that the server remembers.
+const TABLES: [&str; 3] = [
+    "create table if not exists {} (node LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
+       seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
+       id String, source String, data String, data_base64 String, datacontenttype LowCardinality(String), dataschema String, \
+       extensions String, properties String, place String, received_at DateTime64(3, 'UTC') default now64(3)) \
+     engine = ReplacingMergeTree order by (lane, subject, time, place) settings non_replicated_deduplication_window = 1000",
+    "create table if not exists {}_rejected (lane LowCardinality(String), line String, reason String, place String, \
+       received_at DateTime64(3, 'UTC') default now64(3)) engine = ReplacingMergeTree order by (lane, place)",
+    "create table if not exists {}_streams (subscription String, lane String, stream String, delivered UInt64, missing UInt64, \
+       last_at DateTime64(3, 'UTC'), number UInt64, state String) \
+     engine = ReplacingMergeTree(number) order by (subscription, lane, stream)",
+];
+
+#[derive(Debug, thiserror::Error)]
+pub enum ClickHouseError {
+    /// The server is unreachable or rejected the request.
+    #[error(
+        "a request to ClickHouse at {url} failed: {action}: {why}; nothing is lost because Pulsar keeps the events \
+         until a retry succeeds"
+    )]
+    Failed { url: String, action: &'static str, why: String },
+    #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
+    Password { path: PathBuf, reason: String },
+    #[error("{0}; check ca_file in the [[sink]] section")]
+    Trust(#[from] TlsError),
+    #[error(
+        "ClickHouse at {url}: another process has written this lane's events to table {table}, or the table was \
+         restored; resuming from the checkpoint in it"
+    )]
+    Overtaken { url: String, table: String },
+    #[error(
+        "ClickHouse at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote it, \
+         or delete this lane's rows from that table to reset the checkpoint"
+    )]
+    Checkpoint { url: String, table: String, source: SnapshotError },
+}
+
+/// Error response from ClickHouse, or a transport failure.
+struct ServerError {
+    /// ClickHouse error code, or 0 if the server sent none.
+    code: u32,
+    why: String,
+}
+
+struct Server {
+    agent: Agent,
+    config: ClickHouseSink,
+    password: Option<String>,
+}
+
+impl Server {
+    /// Creates a client without connecting. Reads the password and CA files on every call, so that rotated files take
+    /// effect.
+    fn new(config: &ClickHouseSink) -> Result<Self, ClickHouseError> {
+        let agent = http::agent(config.ca_file.as_deref(), REQUEST_TIMEOUT)?;
+        let password = config.password_file.as_deref().map(password).transpose()?;
+        Ok(Self { agent, config: config.clone(), password })
+    }
+
+    /// Sends `query` with `data` as the request body and returns the response body.
+    fn query(&self, query: &str, data: &[u8]) -> Result<String, ServerError> {
+        let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
+        let ClickHouseSink { url, database, user, .. } = &self.config;
+        let address = format!("{url}/?database={}&query={}", encode(database), encode(query));
+        let mut request = self.agent.post(address).header("x-clickhouse-user", user);
+        if let Some(password) = &self.password {
+            request = request.header("x-clickhouse-key", password);
+        }
+        let away = |e: ureq::Error| ServerError { code: 0, why: e.to_string() };
+        let mut answer = request.send(data).map_err(away)?;
+        let status = answer.status();
+        let text = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_string().map_err(away)?;
+        if status == 200 {
+            return Ok(text);
+        }
+        let code = text.strip_prefix("Code: ").and_then(|rest| rest.split('.').next()?.parse().ok());
+        let line = text.lines().next().unwrap_or_default();
+        Err(ServerError { code: code.unwrap_or(0), why: format!("{line} ({status})") })
+    }
+
+    fn failed(&self, action: &'static str) -> impl Fn(ServerError) -> ClickHouseError + use<> {
+        let url = self.config.url.clone();
+        move |no| ClickHouseError::Failed { url: url.clone(), action, why: no.why }
+    }
+}
+
+fn password(path: &Path) -> Result<String, ClickHouseError> {
+    http::secret(path).map_err(|reason| ClickHouseError::Password { path: path.to_owned(), reason })
+}
+
+/// Checks that the server is reachable and accepts the credentials.
+pub fn check(config: &ClickHouseSink) -> Result<(), ClickHouseError> {
+    let server = Server::new(config)?;
+    server.query("select 1", b"").map(|_| ()).map_err(server.failed("cannot run a test query"))
+}
+
+struct Table {
+    server: Server,
+    subscription: String,
+    lane: String,
+    /// Sequence number of the last checkpoint that this process wrote, or loaded when it opened the sink.
+    number: u64,
+    /// Sequence number of the latest checkpoint returned to the caller.
+    ///
+    /// A higher number in the database means that another process has written to the sink.
+    reported: u64,
+    lines: Vec<u8>,
+    /// End offset of each line in `lines`.
+    ends: Vec<usize>,
+}
+
+/// Connects to ClickHouse, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
+pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<OpenOutcome, SinkError> {
+    let server = Server::new(config)?;
+    for table in TABLES {
+        server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
+    }
+    // Inserts skip unknown fields, so they would not notice.
+    let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
+    server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
+    let (number, checkpoint) = load_checkpoint(&server, subscription, lane)?;
+    let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
+    let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };
+    Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
+}
+
+fn load_checkpoint(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Checkpoint), ClickHouseError> {
+    let (table, whose) = (&server.config.table, lane_condition(subscription, lane));
+    let query =
+        format!("select stream = '', number, state from {table}_streams final where {whose} format TabSeparated");
+    let kept = server.query(&query, b"").map_err(server.failed("cannot read the checkpoint"))?;
+    let (mut number, mut head, mut streams) = (0, None, Vec::new());
+    for line in kept.lines() {
+        let mut columns = line.split('\t');
+        let is_head = matches!(columns.next(), Some("1" | "true"));
+        let of = columns.next().and_then(|text| text.parse().ok()).unwrap_or(0);
+        let state = STANDARD.decode(columns.next().unwrap_or_default()).unwrap_or_default();
+        if is_head {
+            (number, head) = (of, Some(state));
+        } else {
+            streams.push(state);
+        }
+    }
+    let checkpoint = head.map_or(Ok(Checkpoint::default()), |head| Checkpoint::from_parts(head, &streams));
+    let (url, table) = (server.config.url.clone(), server.config.table.clone());
+    Ok((number, checkpoint.map_err(|source| ClickHouseError::Checkpoint { url, table, source })?))
+}
+
+/// Builds the `where` condition for one lane. Needs no escaping, because subscription and lane names cannot contain
+/// quotes.
+fn lane_condition(subscription: &str, lane: &str) -> String {
+    format!("subscription = '{subscription}' and lane = '{lane}'")
+}
+
+impl Table {
+    /// Fails if another process has written a newer checkpoint.
+    ///
+    /// This can happen when Pulsar moves the subscription to another process while this one is idle.
+    fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
+        if self.newest()? == Some(self.number) { Ok(()) } else { Err(self.overtaken()) }
+    }
+
+    fn overtaken(&self) -> ClickHouseError {
+        let ClickHouseSink { url, table, .. } = &self.server.config;
+        ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
+    }
+
+    fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
+        let (table, whose) = (&self.server.config.table, lane_condition(&self.subscription, &self.lane));
+        let query = format!("select max(number) from {table}_streams where {whose} and stream = ''");
+        let newest = self.server.query(&query, b"").map_err(self.server.failed("cannot read the checkpoint number"))?;
+        Ok(newest.trim().parse().ok())
+    }
+
+    /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
+    fn store(&self) -> Result<Option<RejectedEvents>, ClickHouseError> {
+        let table = &self.server.config.table;
+        let mut refused: Option<RejectedEvents> = None;
+        let mut left: Vec<Range<usize>> = std::iter::once(0..self.ends.len()).collect();
+        while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
+            let token = random::hex16();
+            let query = format!(
+                "insert into {table} settings {INSERT_SETTINGS}, insert_deduplication_token = '{token}' format JSONEachRow"
+            );
+            match self.server.query(&query, self.part(&part)) {
+                Ok(_) => {}
+                Err(no) if !is_row_error(no.code) => return Err(self.server.failed("cannot store events")(no)),
+                Err(_) if part.len() > 1 => {
+                    let middle = part.start + part.len() / 2;
+                    left.extend([middle..part.end, part.start..middle]);
+                }
+                Err(no) => {
+                    self.reject(self.part(&part), &no.why)?;
+                    let location = format!("table {table}_rejected");
+                    refused.get_or_insert(RejectedEvents { events: 0, location, reason: no.why }).events += 1;
+                }
+            }
+        }
+        Ok(refused)
+    }
+
+    fn part(&self, part: &Range<usize>) -> &[u8] {
+        let start = part.start.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.lines[start..self.ends[part.end - 1]]
+    }
+
+    fn reject(&self, line: &[u8], reason: &str) -> Result<(), ClickHouseError> {
+        /// The fields that identify a rejected row. Other fields are not parsed, because device JSON may hold values
+        /// that no Rust number or string can represent.
+        #[derive(Deserialize)]
+        struct Key<'l> {
+            lane: &'l str,
+            place: String,
+        }
+        let line = String::from_utf8_lossy(line);
+        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: String::new() });
+        let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
+        let query =
+            format!("insert into {}_rejected settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
+        self.server
+            .query(&query, row.to_string().as_bytes())
+            .map_err(self.server.failed("cannot store a rejected event"))?;
+        Ok(())
+    }
+
+    fn store_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), ClickHouseError> {
+        let (subscription, lane, number) = (&self.subscription, &self.lane, self.number + 1);
+        let time = |ms| Timestamp::from_unix_ms(ms).to_string();
+        let mut head = Vec::new();
+        checkpoint.save_head(&mut head);
+        // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
+        let mut rows = serde_json::json!({
+            "subscription": subscription, "lane": lane, "stream": "", "delivered": checkpoint.without_stream, "missing": 0,
+            "last_at": time(0), "number": number, "state": STANDARD.encode(head),
+        })
+        .to_string();
+        for (name, stream, state) in checkpoint.audit.changed() {
+            let row = serde_json::json!({
+                "subscription": subscription, "lane": lane, "stream": name, "delivered": stream.delivered,
+                "missing": stream.missing, "last_at": time(stream.last_ms), "number": number, "state": STANDARD.encode(state),
+            });
+            // Writing to a string cannot fail.
+            let _ = write!(rows, "\n{row}");
+        }
+        let query =
+            format!("insert into {}_streams settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
+        self.server.query(&query, rows.as_bytes()).map_err(self.server.failed("cannot store the checkpoint"))?;
+        Ok(())
+    }
+}
+
+impl LaneSink for Table {
+    fn needs_lines(&self) -> bool {
+        true
+    }
+
+    fn is_local(&self) -> bool {
+        false
+    }
+
+    fn is_locked(&self) -> bool {
+        false
+    }
+
+    fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
+        let before = self.lines.len();
+        let (partition, at) = event.at;
+        // A gateway sends an event again if a restored broker has lost it, so its position does not identify it.
+        let place = match event.place.stream {
+            Some(stream) => format!("{stream}:{}", event.place.seq),
+            None => at.name(partition),
+        };
+        event.write_line_with(("place", &place), &mut self.lines);
+        self.ends.push(self.lines.len());
+        Ok((self.lines.len() - before) as u64)
+    }
+
+    fn is_full(&self) -> bool {
+        self.ends.len() >= self.server.config.batch as usize
+    }
+
+    /// Returns the checkpoint in the database if another process has written a newer one.
+    ///
+    /// Before this process can commit again, it must reopen the lane and its consumers from that checkpoint.
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+        match self.newest()? {
+            Some(newest) if newest == self.reported => return Ok(None),
+            Some(newest) if newest < self.reported => return Err(self.overtaken().into()),
+            _ => {}
+        }
+        let (number, checkpoint) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
+        self.reported = number;
+        Ok(Some(checkpoint))
+    }
+
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+        self.ensure_own_checkpoint()?;
+        let rejected = self.store()?;
+        self.store_checkpoint(checkpoint)?;
+        self.number += 1;
+        self.reported = self.number;
+        let bytes = self.lines.len() as u64;
+        self.lines.clear();
+        self.ends.clear();
+        Ok(Some(CommitStats { bytes, rejected, ..CommitStats::default() }))
+    }
+}
+
+/// Returns whether a ClickHouse error code means that a row contains invalid data.
+///
+/// The codes are from `errorCodeToName` in version 26.5: `CANNOT_PARSE_…`, other value errors, and
+/// `VIOLATED_CONSTRAINT` (469).
+fn is_row_error(code: u32) -> bool {
+    const CODES: [u32; 23] =
+        [6, 25, 26, 27, 38, 41, 53, 69, 70, 72, 117, 131, 321, 349, 376, 407, 441, 467, 469, 632, 675, 676, 691];
+    CODES.contains(&code)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::{Arc, Mutex};
+
+    use percent_encoding::percent_decode_str;
+    use pulsar::message::proto::MessageMetadata;
+    use tidegate_pulsar::wire::Payload;
+
+    use super::*;
+    use crate::store::checkpoint::Position;
+    use crate::store::ndjson::{Attributes, EventOrigin};
+    use crate::topics::EntryId;
+
+    #[test]
+    fn what_the_server_has_no_room_for_is_in_no_account_and_not_set_aside() {
+        let (inserts, is_full) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+        let (inserted, full) = (inserts.clone(), is_full.clone());
+        let address = http::testing::server(move |asked| {
+            let query = percent_decode_str(asked.lines().next().unwrap_or_default()).decode_utf8_lossy();
+            if query.contains("select max(number)") {
+                return ("200 OK", "0\n");
+            }
+            let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
+            inserted.lock().unwrap().push(into.split(' ').next().unwrap_or_default().to_owned());
+            match full.load(Ordering::Relaxed) {
+                true => ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB"),
+                false => ("200 OK", ""),
+            }
+        });
+        let config = ClickHouseSink { url: format!("http://{address}"), ..ClickHouseSink::default() };
+        for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
+            is_full.store(!is_stored, Ordering::Relaxed);
+            let opened = open(&config, "tidegate-cloud", "lane").unwrap();
+            let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
+            let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
+            let event = Event {
+                at: (0, Position::new(EntryId { ledger: 1, entry: 1 }, 0, 0)),
+                place: EventOrigin { lane: "lane", stream: None, seq: 0 },
+                attributes: &Attributes::default(),
+                payload: &payload,
+                line: b"{\"lane\":\"lane\"}\n",
+            };
+            table.add(&event).unwrap();
+            assert_eq!(table.commit(&account).is_ok(), is_stored);
+            assert_eq!(std::mem::take(&mut *inserts.lock().unwrap()), expected);
+        }
+    }
+}

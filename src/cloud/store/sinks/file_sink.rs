@@ -1,0 +1,115 @@
+//! Implements [`LaneSink`] for NDJSON files, with the checkpoint in the lane's state file.
+//!
+//! Only one process at a time writes to a lane's directory. Other processes wait until it exits.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::files::{FilesError, LaneFiles, failed};
+use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, recovery, state};
+use crate::store::checkpoint::Checkpoint;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files::{self, DirLock};
+use tidegate_config::cloud::FilesSink;
+
+/// Bytes of lines to buffer before compressing them, enough to make the per-call overhead negligible.
+const BUFFER_BYTES: usize = 128 << 10;
+
+struct FileSink {
+    files: LaneFiles,
+    buffer: Vec<u8>,
+}
+
+/// Exclusive lock on a lane's directory. Clones share the lock.
+#[derive(Clone, Debug, Default)]
+pub struct LaneLock(Arc<Mutex<Option<DirLock>>>);
+
+impl LaneLock {
+    /// Tries to lock `dir`, and returns whether this process now holds the lock.
+    fn try_acquire(&self, dir: &Path) -> io::Result<bool> {
+        let mut lock = self.lock();
+        if lock.is_none() {
+            *lock = DirLock::take(dir)?;
+        }
+        Ok(lock.is_some())
+    }
+
+    /// Returns whether this process holds the lock, without trying to acquire it.
+    pub fn is_held(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Releases the lock for other processes. The caller must have stopped writing.
+    pub fn release(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<DirLock>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Opens the output directory of `lane` and loads the checkpoint from which to resume writing.
+pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
+    let dir = &config.dir.join(lane);
+    files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
+    if !lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
+        let theirs = recovery::read_state(&dir.join(state::FILE))?.unwrap_or_default();
+        return Ok(OpenOutcome::OwnedByOther(theirs.1));
+    }
+    let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
+    Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer: Vec::with_capacity(2 * BUFFER_BYTES) }), checkpoint))
+}
+
+impl FileSink {
+    fn write(&mut self) -> Result<(), FilesError> {
+        self.files.write(&self.buffer)?;
+        self.buffer.clear();
+        Ok(())
+    }
+}
+
+impl LaneSink for FileSink {
+    fn needs_lines(&self) -> bool {
+        true
+    }
+
+    fn is_local(&self) -> bool {
+        true
+    }
+
+    fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
+        let (partition, at) = event.at;
+        match event.place.stream {
+            Some(_) => self.buffer.extend_from_slice(event.line),
+            // Nothing else identifies such an event if the state is lost.
+            None => event.write_line_with(("position", &at.name(partition)), &mut self.buffer),
+        }
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.write()?;
+        }
+        Ok(event.line.len() as u64)
+    }
+
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    fn due(&self) -> Option<Instant> {
+        self.files.rotate_at()
+    }
+
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+        self.files.ensure_unchanged()?;
+        Ok(None)
+    }
+
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+        self.write()?;
+        self.files.ensure_unchanged()?;
+        let done = self.files.commit(checkpoint)?;
+        Ok(Some(CommitStats { bytes: done.bytes, files: done.rotated.into(), ..CommitStats::default() }))
+    }
+}

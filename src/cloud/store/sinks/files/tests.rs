@@ -1,0 +1,371 @@
+//! Tests that a lane's files survive every kind of crash, damage and restore.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::audit::{EventArrival, Verdict};
+use crate::store::checkpoint::Position;
+use crate::topics::EntryId;
+
+struct LaneFixture {
+    dir: tempfile::TempDir,
+    config: FilesSink,
+    clock: Clock,
+    hand: Arc<AtomicI64>,
+}
+
+type Backup = BTreeMap<String, Vec<u8>>;
+
+impl LaneFixture {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let config = FilesSink { dir: dir.path().to_owned(), ..FilesSink::default() };
+        let (clock, hand) = Clock::set_to(1_795_413_600_500); // 2026-11-23T06:00:00.5Z
+        Self { dir, config, clock, hand }
+    }
+
+    fn open(&self) -> (LaneFiles, Checkpoint) {
+        LaneFiles::open(&self.config, "lane", &self.clock).unwrap()
+    }
+
+    /// Returns the number of events in the checkpoint after a start.
+    fn counted(&self) -> u64 {
+        let (_, checkpoint) = self.open();
+        checkpoint.without_stream + checkpoint.audit.summaries().map(|(_, stream)| stream.delivered).sum::<u64>()
+    }
+
+    /// Reads a topic of `last` entries from the checkpoint on, commits, and then simulates a crash.
+    fn store(&self, last: u64) {
+        let (mut files, mut checkpoint) = self.open();
+        write(&mut files, &mut checkpoint, last);
+        files.commit(&checkpoint).unwrap();
+    }
+
+    /// Like [`Self::store`], but completes the file.
+    fn complete(&mut self, last: u64) {
+        let before = std::mem::replace(&mut self.config.rotate_bytes, 1);
+        self.store(last);
+        self.config.rotate_bytes = before;
+    }
+
+    fn backup(&self) -> Backup {
+        let entries = fs::read_dir(self.path("")).unwrap().map(Result::unwrap);
+        entries.map(|e| (e.file_name().into_string().unwrap(), fs::read(e.path()).unwrap())).collect()
+    }
+
+    fn lay_over(&self, backup: &Backup) {
+        backup.iter().for_each(|(name, bytes)| fs::write(self.path(name), bytes).unwrap());
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.backup().into_keys().filter(|name| name.contains(EXTENSION)).collect()
+    }
+
+    fn set_aside(&self) -> Vec<Vec<u8>> {
+        self.backup().into_iter().filter(|(name, _)| name.ends_with(".damaged")).map(|(_, bytes)| bytes).collect()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join("lane").join(name)
+    }
+
+    fn newest(&self) -> PathBuf {
+        self.path(self.names().last().unwrap())
+    }
+
+    /// The events of all files, in order.
+    fn content(&self) -> Vec<u64> {
+        let all = self.names().into_iter().flat_map(|n| zstd::decode_all(File::open(self.path(&n)).unwrap()).unwrap());
+        let event = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["data"].as_u64().unwrap();
+        String::from_utf8(all.collect()).unwrap().lines().map(event).collect()
+    }
+}
+
+/// Does what the lane writer does. Odd events have a stream, and even ones have none.
+fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
+    for n in checkpoint.through.get(&0).map_or(1, |at| at.resume.entry)..=last {
+        let (at, seq) = (Position::new(EntryId { ledger: 1, entry: n }, 0, 7), n.div_ceil(2));
+        checkpoint.through.insert(0, at);
+        let arrival = EventArrival { partition: 0, at_ms: 5, is_redelivery: false };
+        let identity = if n % 2 == 0 {
+            checkpoint.without_stream += 1;
+            format!(r#""position":"{}","node":null,"run":null,"seq":null"#, at.name(0))
+        } else if checkpoint.audit.observe("a.b.lane", seq, arrival) == Verdict::New {
+            format!(r#""node":"a","run":"b","seq":{seq}"#)
+        } else {
+            continue;
+        };
+        files.write(format!("{{{identity},\"lane\":\"lane\",\"data\":{n}}}\n").as_bytes()).unwrap();
+    }
+}
+
+#[test]
+fn file_of_an_unsupported_format_stops_the_sink() {
+    let mut lane = LaneFixture::new();
+    lane.complete(1);
+    let (name, line) = (lane.names().remove(0), br#"{"node":"a","incarnation":"b","lane":"lane","seq":1}"#);
+    lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
+    fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
+    let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
+    assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+}
+
+#[test]
+fn committed_events_are_read_back_with_their_checkpoint() {
+    let lane = LaneFixture::new();
+    assert_eq!(lane.open().1, Checkpoint::default());
+    lane.store(1);
+    lane.store(2);
+    assert_eq!((lane.content(), lane.counted()), (vec![1, 2], 2));
+    assert_eq!(lane.names(), ["2026-11-23T06-00-00Z-000001.ndjson.zst.partial"]);
+}
+
+#[test]
+fn crash_anywhere_in_a_commit_keeps_all_or_nothing() {
+    let lane = LaneFixture::new();
+    lane.store(1);
+    let (path, before, old) = (lane.newest(), lane.backup(), lane.open().1);
+    let committed = fs::read(&path).unwrap();
+    lane.store(3);
+    let (longer, staged, new) = (fs::read(&path).unwrap(), fs::read(lane.path("state")).unwrap(), lane.open().1);
+    for length in committed.len()..=longer.len() {
+        lane.lay_over(&before);
+        fs::write(lane.path("state.new"), &staged).unwrap();
+        fs::write(&path, &longer[..length]).unwrap();
+        let expected = if length < longer.len() { (&old, &committed) } else { (&new, &longer) };
+        assert_eq!((&lane.open().1, &fs::read(&path).unwrap()), expected, "cut at {length}");
+    }
+    lane.store(4);
+    assert_eq!((lane.content(), lane.names().len(), lane.set_aside().len()), (vec![1, 2, 3, 4], 1, 0));
+}
+
+#[test]
+fn old_state_deletes_nothing_and_counts_the_newer_events() {
+    let mut lane = LaneFixture::new();
+    lane.store(1);
+    let old = fs::read(lane.path("state")).unwrap();
+    for (last, completes) in [(4, false), (7, true), (10, false)] {
+        if completes {
+            lane.complete(last)
+        } else {
+            lane.store(last)
+        }
+        fs::write(lane.path("state"), &old).unwrap();
+        assert_eq!(lane.counted(), last);
+    }
+    lane.store(11);
+    assert!(lane.content().into_iter().eq(1..=11));
+}
+
+#[test]
+fn backup_laid_over_the_directory_stores_each_event_once() {
+    let mut lane = LaneFixture::new();
+    lane.store(2);
+    let backup = lane.backup();
+    lane.complete(5);
+    lane.complete(8);
+    lane.store(11);
+    lane.lay_over(&backup);
+    assert_eq!(lane.counted(), 11);
+    lane.store(12);
+    assert!(lane.content().into_iter().eq(1..=12) && lane.set_aside().is_empty());
+}
+
+#[test]
+fn files_from_before_a_restore_leave_no_gap_in_the_audit() {
+    let mut lane = LaneFixture::new();
+    lane.complete(2);
+    let first = lane.backup();
+    lane.complete(4);
+    let second = lane.backup();
+    fs::remove_file(lane.newest()).unwrap();
+    lane.lay_over(&first);
+    lane.hand.fetch_add(1000, Ordering::Relaxed);
+    lane.complete(8);
+    lane.complete(10);
+    lane.lay_over(&second);
+    lane.store(10);
+    assert_eq!(lane.counted(), 10);
+}
+
+#[test]
+fn file_without_a_commit_is_removed() {
+    let lane = LaneFixture::new();
+    let (mut files, mut checkpoint) = lane.open();
+    write(&mut files, &mut checkpoint, 10_000);
+    drop(files);
+    assert!(fs::metadata(lane.newest()).unwrap().len() > 0);
+    assert_eq!((lane.counted(), lane.names().len(), lane.set_aside().len()), (0, 0, 0));
+}
+
+#[test]
+fn a_full_file_gets_its_name_and_the_next_one_its_number() {
+    let mut lane = LaneFixture::new();
+    lane.complete(1);
+    assert_eq!(lane.names(), ["2026-11-23T06-00-00Z-000001.ndjson.zst"]);
+    lane.hand.fetch_add(3_600_000, Ordering::Relaxed);
+    lane.complete(2);
+    assert_eq!(lane.names()[1], "2026-11-23T07-00-00Z-000002.ndjson.zst");
+    assert_eq!(lane.content(), [1, 2]);
+}
+
+#[test]
+fn an_old_file_is_completed_also_when_the_process_was_away() {
+    let mut lane = LaneFixture::new();
+    lane.config.rotate_after = Duration::from_secs(60);
+    lane.store(1);
+    assert!(lane.names()[0].ends_with(PARTIAL));
+    lane.hand.fetch_add(60_000, Ordering::Relaxed);
+    let (mut files, checkpoint) = lane.open();
+    assert!(files.rotate_at().unwrap() <= Instant::now());
+    assert!(files.commit(&checkpoint).unwrap().rotated);
+    assert!(!lane.names()[0].ends_with(PARTIAL));
+}
+
+#[test]
+fn crash_before_a_full_file_is_renamed_is_repaired() {
+    let mut lane = LaneFixture::new();
+    lane.complete(2);
+    fs::rename(lane.newest(), lane.path(&(lane.names().remove(0) + PARTIAL))).unwrap();
+    lane.store(3);
+    assert_eq!((lane.content(), lane.counted(), lane.names().len()), (vec![1, 2, 3], 3, 2));
+}
+
+#[test]
+fn completed_file_that_was_moved_away_still_counts() {
+    let mut lane = LaneFixture::new();
+    lane.complete(2);
+    fs::remove_file(lane.newest()).unwrap();
+    lane.store(3);
+    assert_eq!((lane.content(), lane.counted()), (vec![3], 3));
+}
+
+#[test]
+fn missing_or_damaged_state_is_rebuilt_from_the_files() {
+    for names in [&["state"][..], &["state.base"], &["state", "state.base"]] {
+        for is_missing in [true, false] {
+            let mut lane = LaneFixture::new();
+            lane.complete(3);
+            lane.store(5);
+            for path in names.iter().map(|name| lane.path(name)) {
+                if is_missing { fs::remove_file(path) } else { fs::write(path, "nonsense") }.unwrap();
+            }
+            assert_eq!(lane.counted(), 5);
+            lane.store(6);
+            assert!(lane.content().into_iter().eq(1..=6) && lane.names()[2].contains("-000003."), "{names:?}");
+        }
+    }
+}
+
+#[test]
+fn state_of_another_version_stops_the_lane_with_a_remedy() {
+    let lane = LaneFixture::new();
+    lane.store(1);
+    let checked = b"\x02\0\0\0{}";
+    fs::write(lane.path("state"), [b"TGSTATE1", &crc32fast::hash(checked).to_le_bytes()[..], checked].concat())
+        .unwrap();
+    let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
+    assert!(error.contains("another version") && error.contains("remove it"), "{error}");
+}
+
+#[test]
+fn damaged_open_file_is_kept_and_its_events_stored_again() {
+    let mut lane = LaneFixture::new();
+    lane.complete(2);
+    lane.store(4);
+    let first_frame = fs::read(lane.newest()).unwrap().len();
+    lane.store(6);
+    let (path, backup, good) = (lane.newest(), lane.backup(), fs::read(lane.newest()).unwrap());
+    for at in [0, 3, first_frame - 1, first_frame + 1, good.len() - 9] {
+        for filler in [vec![0; good.len() - at], vec![0xff]] {
+            fs::remove_dir_all(lane.path("")).and_then(|()| fs::create_dir(lane.path(""))).unwrap();
+            lane.lay_over(&backup);
+            let bad = [&good[..at], &filler].concat();
+            fs::write(&path, &bad).unwrap();
+            assert_eq!(lane.counted(), if at < first_frame { 2 } else { 4 }, "at {at}");
+            lane.store(7);
+            assert_eq!((lane.content(), lane.set_aside()), ((1..=7).collect(), vec![bad]), "at {at}");
+        }
+    }
+}
+
+#[test]
+fn damage_in_use_is_found_before_the_file_is_completed() {
+    let lane = LaneFixture::new();
+    lane.store(2);
+    let (mut files, checkpoint) = lane.open();
+    fs::write(lane.newest(), vec![0; fs::read(lane.newest()).unwrap().len()]).unwrap();
+    files.config.rotate_bytes = 1;
+    assert!(matches!(files.commit(&checkpoint), Err(FilesError::Changed { .. })));
+    assert_eq!(lane.counted(), 0);
+}
+
+#[test]
+fn file_that_is_removed_in_use_is_noticed() {
+    let lane = LaneFixture::new();
+    for name in ["2026-11-23T06-00-00Z-000001.ndjson.zst.partial", "state"] {
+        lane.store(2);
+        let (files, _) = lane.open();
+        files.ensure_unchanged().unwrap();
+        fs::remove_file(lane.path(name)).unwrap();
+        assert!(matches!(files.ensure_unchanged(), Err(FilesError::Changed { .. })), "{name}");
+    }
+}
+
+#[test]
+fn failed_write_or_sync_leaves_the_previous_commit() {
+    let lane = LaneFixture::new();
+    lane.store(1);
+    // A file opened for reading refuses writes, as a full disk does. `/dev/null` accepts them but cannot be synced.
+    let null = OpenOptions::new().append(true).open("/dev/null");
+    for (file, failure) in [(File::open(lane.newest()), "cannot write"), (null, "cannot sync")] {
+        let (mut files, mut checkpoint) = lane.open();
+        files.open.as_mut().unwrap().file = file.unwrap();
+        write(&mut files, &mut checkpoint, 2);
+        let error = files.commit(&checkpoint).unwrap_err().to_string();
+        assert!(error.contains(failure) && error.contains("Pulsar keeps"), "{error}");
+        assert_eq!((lane.counted(), lane.content()), (1, vec![1]));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_sequence_of_restores_and_damage_loses_an_event(steps in prop::collection::vec((0..9u8, 0..400usize), 0..14)) {
+        let (mut lane, mut last) = (LaneFixture::new(), 1);
+        lane.store(last);
+        let (mut backup, mut may_repeat) = (lane.backup(), false);
+        for (step, at) in steps {
+            lane.hand.fetch_add(1000, Ordering::Relaxed);
+            let partial = lane.names().pop().filter(|name| name.ends_with(PARTIAL)).map(|name| lane.path(&name));
+            match (step, partial) {
+                (0, _) => backup = lane.backup(),
+                (1 | 2, _) => {
+                    if step == 1 {
+                        fs::remove_dir_all(lane.path("")).and_then(|()| fs::create_dir(lane.path(""))).unwrap();
+                    }
+                    lane.lay_over(&backup);
+                    // The files of the backup and of the directory may hold the same events.
+                    may_repeat |= step == 2;
+                }
+                (3, _) => fs::remove_file(lane.path(["state", "state.base"][at % 2])).unwrap(),
+                (4, Some(partial)) => File::options().write(true).open(partial).unwrap().set_len(at as u64).unwrap(),
+                (5, Some(partial)) => fs::remove_file(partial).unwrap(),
+                _ => {}
+            }
+            last += 1 + at as u64 % 3;
+            if at % 5 == 0 { lane.complete(last) } else { lane.store(last) }
+            let mut content = lane.content();
+            if may_repeat {
+                content.sort_unstable();
+                content.dedup();
+            }
+            prop_assert_eq!(content, (1..=last).collect::<Vec<_>>());
+        }
+    }
+}

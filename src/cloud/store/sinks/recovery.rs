@@ -1,0 +1,257 @@
+//! Makes a lane's checkpoint match its files after a crash, damage, or the restore of some or all of the directory.
+//!
+//! Recovery starts from the latest state whose open file is intact, and adds the events in all frames that this state
+//! does not cover. Events that are in no file are then not in the checkpoint either, and are read again from the broker.
+//!
+//! Only two things are deleted: the incomplete frame that a crash leaves, and a partial file whose bytes are all in the
+//! completed file of the same name. Other unreadable bytes are kept in a file that ends in `.damaged`.
+
+use std::cmp::Reverse;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::files::{EXTENSION, FilesError, PARTIAL, failed};
+use super::state::{self, CurrentFile, FileSinkState, StateError};
+use crate::audit::EventArrival;
+use crate::store::checkpoint::{Checkpoint, Position};
+use tidegate_common::sys::{files, random};
+
+type State = (FileSinkState, Checkpoint);
+
+/// A partial or completed file.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EventFile {
+    number: u64,
+    /// The name that the file has once it is completed.
+    name: String,
+    is_partial: bool,
+    path: PathBuf,
+}
+
+/// The fields of a line that identify its event.
+#[derive(Deserialize)]
+struct Identity {
+    node: Option<String>,
+    run: Option<String>,
+    /// Marks a line of an unsupported format, whose event could not be recognized again.
+    incarnation: Option<serde::de::IgnoredAny>,
+    lane: String,
+    seq: Option<u64>,
+    position: Option<String>,
+}
+
+struct Recovery {
+    state: FileSinkState,
+    checkpoint: Checkpoint,
+    /// Whether a crash explains all that was found so far.
+    is_crash: bool,
+}
+
+/// Repairs `dir`, and returns the state that covers all files in it. The state's open file ends with its last commit.
+pub fn recover(dir: &Path) -> Result<State, FilesError> {
+    let mut found = list(dir)?;
+    let (mut recovery, next) = load(dir)?;
+    // The number of the first file that the checkpoint does not cover completely.
+    let mut expected = recovery.state.next.max(1) - u64::from(recovery.state.current.is_some());
+    let next = found.iter().map(|file| file.number.saturating_add(1)).fold(next.max(1), u64::max);
+    // Two files with one number are from before and after a restore. The numbers then say nothing about gaps.
+    let is_mixed = found.windows(2).any(|pair| pair[0].number == pair[1].number);
+    found.retain(|file| file.is_partial || file.number >= expected);
+    for file in &found {
+        let is_contiguous = file.number == expected && !is_mixed;
+        let is_whole = recovery.scan(file, is_contiguous)?;
+        expected += u64::from(is_whole && is_contiguous);
+    }
+    let Recovery { mut state, checkpoint, is_crash } = recovery;
+    if !is_crash || state.current.is_none() {
+        state = FileSinkState { next, current: None };
+        write_state(dir, state::BASE_FILE, &state, &checkpoint)?;
+        for file in found.iter().filter(|file| file.is_partial && file.path.exists()) {
+            fs::rename(&file.path, dir.join(&file.name)).map_err(failed("cannot rename", &file.path))?;
+        }
+    }
+    write_state(dir, state::FILE, &state, &checkpoint)?;
+    Ok((state, checkpoint))
+}
+
+/// Returns the event files in the order in which they were written.
+///
+/// A backup that is laid over the directory brings back a partial file that has been completed since. That one is
+/// removed, or set aside if it differs.
+fn list(dir: &Path) -> Result<Vec<EventFile>, FilesError> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed("cannot list", dir))? {
+        let path = entry.map_err(failed("cannot list", dir))?.path();
+        let full_name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = full_name.strip_suffix(PARTIAL).unwrap_or(&full_name).to_owned();
+        let number = name.strip_suffix(EXTENSION).and_then(|stem| stem.rsplit('-').next()?.parse().ok());
+        let Some(number) = number else { continue };
+        let file = EventFile { number, is_partial: name != full_name, name, path };
+        let completed = dir.join(&file.name);
+        if !file.is_partial || !completed.exists() {
+            found.push(file);
+            continue;
+        }
+        let length = fs::metadata(&file.path).map_err(failed("cannot read", &file.path))?.len();
+        match crc_of(&file.path, length)?.is_some_and(|crc| crc_of(&completed, length).is_ok_and(|c| c == Some(crc))) {
+            true => fs::remove_file(&file.path).map_err(failed("cannot remove", &file.path))?,
+            false => set_aside(&file, 0)?,
+        }
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// Loads the latest state that matches the files. Also returns the lowest file number that no state has used.
+fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
+    let (path, mut states, mut is_crash) = (dir.join(state::FILE), Vec::new(), true);
+    for (path, is_staged) in [(files::staged(&path), true), (path, false), (dir.join(state::BASE_FILE), false)] {
+        match read_state(&path) {
+            Ok(Some(state)) => states.push((state, is_staged)),
+            _ if is_staged => {}
+            Ok(None) => is_crash = false,
+            Err(FilesError::State { reason: StateError::Damaged, .. }) => {
+                tracing::warn!(file = %path.display(), "the sink's state is damaged; rebuilding it from the files");
+                is_crash = false;
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    states.sort_by_key(|((state, _), _)| Reverse(state.progress()));
+    let next = states.first().map_or(0, |((state, _), _)| state.next);
+    for ((state, checkpoint), is_staged) in states {
+        let Some(current) = &state.current else { return Ok((Recovery { state, checkpoint, is_crash }, next)) };
+        let partial = dir.join(format!("{}{PARTIAL}", current.name));
+        if is_intact(&partial, current)? || is_intact(&dir.join(&current.name), current)? {
+            return Ok((Recovery { is_crash: is_crash && partial.exists(), state, checkpoint }, next));
+        }
+        if !is_staged {
+            tracing::error!(file = %partial.display(),
+                "a sink output file is damaged or missing; the events that it has lost are read again from the broker");
+            is_crash = false;
+        }
+    }
+    Ok((Recovery { state: FileSinkState::default(), checkpoint: Checkpoint::default(), is_crash: false }, next))
+}
+
+impl Recovery {
+    /// Adds the events of `file` that the state does not cover, and cuts off its unreadable end. Returns whether the
+    /// file was completed and has lost nothing.
+    ///
+    /// `is_contiguous` means that all earlier events are stored. Only then may an event's position advance the
+    /// checkpoint.
+    fn scan(&mut self, file: &EventFile, is_contiguous: bool) -> Result<bool, FilesError> {
+        let current = self.state.current.as_ref().filter(|current| current.name == file.name);
+        let covered = current.map_or(0, |current| current.committed);
+        let unreadable = failed("cannot read", &file.path);
+        let mut reader = BufReader::new(File::open(&file.path).map_err(&unreadable)?);
+        let metadata = reader.get_ref().metadata().map_err(&unreadable)?;
+        let is_redelivery = current.is_none() && file.number < self.state.next;
+        let arrival = EventArrival { partition: u32::MAX, at_ms: metadata.mtime().saturating_mul(1000), is_redelivery };
+        let (mut intact, mut events, mut is_torn) = (covered, 0, true);
+        reader.seek(SeekFrom::Start(covered)).map_err(&unreadable)?;
+        while intact < metadata.len() {
+            let Ok(frame) = read_frame(&mut reader).inspect_err(|e| is_torn = e.kind() == io::ErrorKind::UnexpectedEof)
+            else {
+                break;
+            };
+            if frame.iter().any(|event| event.incarnation.is_some()) {
+                return Err(FilesError::Format { path: file.path.clone() });
+            }
+            events += frame.len();
+            frame.into_iter().for_each(|event| self.observe(event, arrival, is_contiguous));
+            intact = reader.stream_position().map_err(&unreadable)?;
+        }
+        if events > 0 {
+            tracing::warn!(file = %file.path.display(), events,
+                "the sink's state did not cover these stored events; added them to the checkpoint");
+        }
+        self.is_crash &= file.is_partial && intact == covered && is_torn;
+        if intact < metadata.len() && !self.is_crash {
+            set_aside(file, intact)?;
+        } else if intact == 0 {
+            fs::remove_file(&file.path).map_err(failed("cannot remove", &file.path))?;
+        } else if file.is_partial {
+            // A process that was killed may not have synced its last frame.
+            let cut = File::options().write(true).open(&file.path).and_then(|f| f.set_len(intact).and(f.sync_all()));
+            cut.map_err(failed("cannot truncate", &file.path))?;
+        }
+        Ok(!file.is_partial && intact > 0 && intact == metadata.len())
+    }
+
+    fn observe(&mut self, event: Identity, arrival: EventArrival, is_contiguous: bool) {
+        if let Identity { node: Some(node), run: Some(run), lane, seq: Some(seq), .. } = &event {
+            self.checkpoint.audit.observe(&format!("{node}.{run}.{lane}"), *seq, arrival);
+        } else if let Some((partition, at)) = event.position.as_deref().and_then(Position::parse)
+            && is_contiguous
+        {
+            self.checkpoint.without_stream += 1;
+            self.checkpoint.through.insert(partition, at);
+        }
+    }
+}
+
+/// Reads the events of one zstd frame. Fails with `UnexpectedEof` if the frame is incomplete.
+fn read_frame(file: &mut impl BufRead) -> io::Result<Vec<Identity>> {
+    let lines = BufReader::new(zstd::Decoder::with_buffer(file)?.single_frame()).split(b'\n');
+    lines.map(|line| serde_json::from_slice(&line?).map_err(io::Error::other)).collect()
+}
+
+/// Renames a damaged file so that readers do not match its name, and puts a copy of its `intact` bytes in its place.
+fn set_aside(file: &EventFile, intact: u64) -> Result<(), FilesError> {
+    let stem = file.name.strip_suffix(EXTENSION).unwrap_or_default();
+    let aside = file.path.with_file_name(format!("{stem}-{}.damaged", random::hex16()));
+    let copy = file.path.with_file_name("repair.new");
+    let repair = || {
+        files::remove_if_exists(&copy)?;
+        let mut out = File::create_new(&copy)?;
+        io::copy(&mut File::open(&file.path)?.take(intact), &mut out)?;
+        out.sync_all()?;
+        fs::rename(&file.path, &aside)?;
+        if intact > 0 { fs::rename(&copy, &file.path) } else { fs::remove_file(&copy) }
+    };
+    repair().map_err(failed("cannot repair", &file.path))?;
+    tracing::warn!(file = %aside.display(), intact_bytes = intact,
+        "set aside a damaged output file of the sink; any intact beginning stays under the old name");
+    Ok(())
+}
+
+/// Returns whether the file at `path` begins with the committed bytes of `current`.
+pub fn is_intact(path: &Path, current: &CurrentFile) -> Result<bool, FilesError> {
+    Ok(crc_of(path, current.committed)? == Some(current.crc))
+}
+
+/// Returns the CRC-32 of the first `length` bytes of a file, or `None` if they are missing or unreadable.
+fn crc_of(path: &Path, length: u64) -> Result<Option<u32>, FilesError> {
+    let file = match File::open(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(failed("cannot open", path))?,
+    };
+    let (mut file, mut crc, mut buffer) = (file.take(length), crc32fast::Hasher::new(), vec![0; 64 << 10]);
+    while let Ok(read @ 1..) = file.read(&mut buffer) {
+        crc.update(&buffer[..read]);
+    }
+    Ok((file.limit() == 0).then(|| crc.finalize()))
+}
+
+/// Reads a state file, or returns `None` if it does not exist.
+pub fn read_state(path: &Path) -> Result<Option<State>, FilesError> {
+    let bytes = match fs::read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.map_err(failed("cannot read", path))?,
+    };
+    state::decode(&bytes).map(Some).map_err(|reason| FilesError::State { path: path.to_owned(), reason })
+}
+
+/// Replaces a state file unless it is up to date, so that a lane also opens on a full disk.
+pub fn write_state(dir: &Path, name: &str, state: &FileSinkState, checkpoint: &Checkpoint) -> Result<(), FilesError> {
+    let (path, bytes) = (dir.join(name), state::encode(state, checkpoint));
+    if fs::read(&path).is_ok_and(|present| present == bytes) {
+        return files::sync_dir(dir).map_err(failed("cannot sync directory", dir));
+    }
+    files::replace(&path, &bytes).map_err(failed("cannot replace", &path))
+}

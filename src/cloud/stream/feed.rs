@@ -1,0 +1,81 @@
+//! Turns the events that the store observes into live events.
+
+use bytes::Bytes;
+
+use super::{LiveEvent, LiveStream};
+use crate::store::observer::{ObservedEvent, Observer};
+
+/// Maximum size of a streamed event, in bytes. Larger events are sent without their data.
+pub const LINE_BYTES_MAX: usize = 64 << 10;
+
+impl Observer for LiveStream {
+    fn is_watched(&self) -> bool {
+        self.is_active()
+    }
+
+    fn needs_lines(&self) -> bool {
+        self.is_active()
+    }
+
+    fn observe(&self, event: &ObservedEvent<'_>) {
+        let Some((line, data_at)) = event.line else { return };
+        let (head, whole) = (&line[..data_at], &line[..line.len() - 1]);
+        let line = if whole.len() <= LINE_BYTES_MAX {
+            Bytes::copy_from_slice(whole)
+        } else {
+            [head, b",\"data_left_out\":true}"].concat().into()
+        };
+        self.send(LiveEvent {
+            lane: event.lane.clone(),
+            node: event.stream.and_then(|s| s.split('.').next()).map(Into::into),
+            device: event.attributes.device(event.payload).map(Into::into),
+            ty: event.attributes.ty.map(Into::into),
+            line,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use pulsar::message::proto::MessageMetadata;
+
+    use super::*;
+    use crate::store::lane_writer::tests::{message, store_with};
+    use crate::store::observer::Observers;
+    use crate::stream::{Filter, Transport};
+
+    #[tokio::test]
+    async fn listeners_get_the_line_and_of_a_huge_one_its_head() {
+        let live = LiveStream::default();
+        let mut listener = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
+        let mut huge = message("a.b.c", 2, 2, 0, 1);
+        huge.payload.data = format!("[{}1]", "1,".repeat(LINE_BYTES_MAX)).into();
+        store_with(Observers::new([Box::new(live)]), vec![message("a.b.c", 1, 1, 0, 1), huge]);
+        let mut told = VecDeque::new();
+        assert!(listener.fill(&mut told).await);
+        let lines: Vec<serde_json::Value> = String::from_utf8(Vec::from(told).concat())
+            .unwrap()
+            .lines()
+            .filter_map(|line| line.strip_prefix("data: "))
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        assert_eq!((&lines[0]["data"]["n"], &lines[1]["seq"]), (&1.into(), &2.into()));
+        assert_eq!((lines[1].get("data"), &lines[1]["data_left_out"]), (None, &true.into()));
+    }
+
+    #[tokio::test]
+    async fn listeners_find_a_device_that_its_producer_names_in_the_key_alone() {
+        let live = LiveStream::default();
+        let filter = Filter { device: Some("dev-2".into()), ..Filter::default() };
+        let mut listener = live.subscribe(Transport::Sse, filter, None).unwrap();
+        let mut foreign = message("", 1, 1, 0, 1);
+        foreign.payload.metadata =
+            MessageMetadata { partition_key: Some("dev-2".to_owned()), ..MessageMetadata::default() };
+        store_with(Observers::new([Box::new(live)]), vec![foreign]);
+        let mut told = VecDeque::new();
+        assert!(listener.fill(&mut told).await);
+        assert!(String::from_utf8(Vec::from(told).concat()).unwrap().contains("\"subject\":\"dev-2\""));
+    }
+}

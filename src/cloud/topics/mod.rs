@@ -1,0 +1,31 @@
+//! Reads and writes Pulsar topics: follows a topic from its start, consumes it, unpacks its entries, writes with a
+//! receipt, elects the leader, and writes to many inboxes at once. The connections are those of
+//! `tidegate_pulsar::wire`.
+
+mod channel;
+pub(crate) mod chunked;
+mod consumer;
+mod entry_id;
+mod fanout_writer;
+mod leader_election;
+mod mirror_writer;
+mod permits;
+mod pipelined_writer;
+mod read_back;
+mod reader;
+mod topic;
+mod topic_range;
+pub(crate) mod unpack;
+mod writer;
+
+pub use consumer::{Consumer, ConsumerDriver};
+pub use entry_id::EntryId;
+pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};
+pub use leader_election::{LeaderElection, LeaderLease};
+pub use mirror_writer::MirrorWriter;
+pub use pipelined_writer::PipelinedWriter;
+pub use read_back::{READ_BACK_MAX, ReadBackWriter};
+pub use reader::{Entry, Start, TopicEvent, UNNAMED, failover, fetch, tail, unacknowledged};
+pub use topic::{Cluster, RawEntry, TopicError};
+pub use topic_range::{TopicRange, entry_at, newest, read_all};
+pub use writer::{WriteError, Writer};

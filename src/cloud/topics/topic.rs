@@ -1,0 +1,151 @@
+//! Connects to the cluster of `[pulsar]`, and defines its topic errors and received entries.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use pulsar::message::proto::MessageIdData;
+
+use super::entry_id::EntryId;
+use tidegate_config::cloud;
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
+
+/// Time limit for connecting to one broker address.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The address of the Pulsar cluster and the credentials for it.
+#[derive(Clone, Debug)]
+pub struct Cluster(wire::Cluster);
+
+#[derive(Debug, thiserror::Error)]
+pub enum TopicError {
+    /// The connection failed, or the broker rejected a request.
+    ///
+    /// The error type is shared with the gateway, so config keys in its message are rewritten from `[uplink]` to
+    /// `[pulsar]`.
+    #[error("{}", error_text(.0))]
+    Link(#[from] LinkError),
+    /// Control topics must not be partitioned, because their messages need a total order.
+    #[error(
+        "topic {topic} has {partitions} partitions but must not be partitioned; delete it and run `tidegate \
+         provision`"
+    )]
+    Partitioned { topic: String, partitions: u32 },
+    #[error(
+        "topic {topic} has delivered nothing for {seconds} s although messages remain; check whether the broker or \
+         its disk is slow"
+    )]
+    Silent { topic: String, seconds: u64 },
+    #[error("the broker closed topic {topic}, which was moved to another broker, unloaded or deleted")]
+    Closed { topic: String },
+}
+
+impl TopicError {
+    /// Returns whether an exclusive producer was rejected because the topic already has a producer.
+    pub fn is_taken(&self) -> bool {
+        use pulsar::message::proto::ServerError as E;
+        matches!(self, Self::Link(LinkError::Refused { code: E::ProducerFenced | E::ProducerBusy, .. }))
+    }
+
+    /// Returns whether the topic's policies or permissions deny the request, so that retrying is pointless.
+    pub fn is_forbidden(&self) -> bool {
+        use pulsar::message::proto::ServerError as E;
+        matches!(self, Self::Link(LinkError::Refused { code: E::NotAllowedError | E::AuthorizationError, .. }))
+    }
+}
+
+fn error_text(error: &LinkError) -> String {
+    error.to_string().replace("uplink.pulsar", "pulsar.service").replace("uplink.", "pulsar.")
+}
+
+impl Cluster {
+    /// Builds the connection settings from the `[pulsar]` section.
+    pub fn of(pulsar: &cloud::Pulsar) -> Result<Self, TopicError> {
+        let connector = Connector {
+            credentials: Credentials::from(pulsar),
+            ca_file: pulsar.ca_file.clone(),
+            identity: None,
+            connect_timeout: CONNECT_TIMEOUT,
+            traffic: Default::default(),
+        };
+        Ok(Self(wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) }))
+    }
+
+    /// Returns the underlying cluster, for callers that look up topics and connect themselves.
+    pub(super) fn brokers(&self) -> &wire::Cluster {
+        &self.0
+    }
+
+    /// Connects to the broker that owns `topic`. Fails if the topic is partitioned.
+    pub async fn connect_to(&self, topic: &str) -> Result<Connection, TopicError> {
+        let mut pool = Pool::new(&self.0);
+        match pool.partitions(topic).await? {
+            0 => Ok(pool.broker_of(topic).await?),
+            partitions => Err(TopicError::Partitioned { topic: topic.to_owned(), partitions }),
+        }
+    }
+
+    /// Returns the partition count of `topic`, or 0 if it is not partitioned or does not exist.
+    pub async fn partitions(&self, topic: &str) -> Result<u32, TopicError> {
+        Ok(Pool::new(&self.0).partitions(topic).await?)
+    }
+}
+
+/// A received entry: its position in the topic, and its content or the reason why it cannot be read.
+pub type RawEntry = (EntryId, Result<Payload, EntryError>);
+
+/// Returns an entry and the number of permits that the broker counts for it. Fails if the entry was damaged in transit; the
+/// broker sends it again on a new connection.
+pub(super) fn unpack_entry(
+    broker: &str,
+    Entry { command: to, permits: counted, payload }: Entry,
+) -> Result<(RawEntry, i32), LinkError> {
+    if payload == Err(EntryError::Checksum)
+        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&to.message_id)
+    {
+        let reason = "a message was corrupted in transit".to_owned();
+        return Err(LinkError::Lost { broker: broker.to_owned(), reason });
+    }
+    Ok(((EntryId::from(&to.message_id), payload), counted.unwrap_or(1)))
+}
+
+/// Distinguishes messages corrupted in transit from messages stored with a wrong checksum.
+///
+/// The former are intact when redelivered. Any producer can create the latter, because the broker does not check what
+/// follows broker-style metadata (Pulsar 4.0.7, `Commands.hasChecksum`). Once a stored one has been seen, no further
+/// message is requested again.
+#[derive(Debug)]
+struct ChecksumHistory {
+    last: Option<(u64, u64)>,
+    found_in_topic: bool,
+}
+
+/// Process-wide record of checksum failures. All topics share it to limit redeliveries of corrupt messages, each of
+/// which requires a reconnect.
+static CHECKSUM_HISTORY: Mutex<ChecksumHistory> = Mutex::new(ChecksumHistory { last: None, found_in_topic: false });
+
+impl ChecksumHistory {
+    /// Records a checksum failure, and returns whether a redelivery would presumably fail too.
+    fn is_persistent(&mut self, id: &MessageIdData) -> bool {
+        let position = Some((id.ledger_id, id.entry_id));
+        self.found_in_topic |= self.last == position;
+        self.last = position;
+        self.found_in_topic
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_config::CloudConfig;
+
+    #[tokio::test]
+    async fn what_is_wrong_is_named() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut config = CloudConfig::default().pulsar;
+        config.service = format!("pulsar+ssl://{}", listener.local_addr().unwrap());
+        config.ca_file = Some("/no/such/ca.pem".into());
+        let error = Cluster::of(&config).unwrap().partitions("topic").await.err().unwrap().to_string();
+        assert!(error.contains("/no/such/ca.pem") && error.contains("pulsar.ca_file"), "{error}");
+    }
+}

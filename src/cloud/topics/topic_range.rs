@@ -1,0 +1,86 @@
+//! Reads raw entries of any topic, from a position up to the end that the topic had when reading started.
+//!
+//! The subscription is non-durable and leaves no state at the broker.
+
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use super::entry_id::EntryId;
+use super::reader::{Entry, EntryReader, SILENT_MAX, Start, entry};
+use super::topic::{Cluster, RawEntry, TopicError};
+use tidegate_pulsar::wire::Payload;
+
+/// Number of messages that the broker may send ahead (Pulsar flow permits).
+///
+/// This equals the size of a batch from a gateway. The messages wait in the socket, not in memory.
+const PERMITS: u32 = 1000;
+
+/// Returns the position of the newest entry of `topic`, or `None` if the topic is empty.
+///
+/// Returns [`UNNAMED`](super::UNNAMED) if the broker cannot report the position.
+pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
+    Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
+}
+
+/// Returns the entry with the ID `position`, or `None` if the topic has no such entry or it is unreadable.
+pub async fn entry_at(cluster: &Cluster, topic: &str, position: EntryId) -> Result<Option<Payload>, TopicError> {
+    let mut range = TopicRange::of(EntryReader::open(cluster, topic, Start::At(position), 1).await?).await?;
+    Ok(range.next().await?.filter(|(found, _)| *found == position).and_then(|(_, payload)| payload.ok()))
+}
+
+/// Calls `take` for each message currently in `topic`, stopping early if it returns `Break`. Prefetches up to `permits`
+/// messages.
+pub async fn read_all(
+    cluster: &Cluster,
+    topic: &str,
+    permits: u32,
+    mut take: impl FnMut(Entry) -> ControlFlow<()>,
+) -> Result<(), TopicError> {
+    let entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
+    let mut range = TopicRange::of(entries).await?;
+    while let Some((position, payload)) = range.next().await? {
+        if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A topic reader that ignores messages published after it was opened.
+pub struct TopicRange {
+    entries: EntryReader,
+    last: Option<EntryId>,
+    /// Position of the topic's last entry when this reader was opened. Holds the placeholder
+    /// [`UNNAMED`](super::UNNAMED) if the broker could not report it.
+    pub end: Option<EntryId>,
+}
+
+impl TopicRange {
+    pub async fn open(cluster: &Cluster, topic: &str, start: Start) -> Result<Self, TopicError> {
+        Self::of(EntryReader::open(cluster, topic, start, PERMITS).await?).await
+    }
+
+    async fn of(mut entries: EntryReader) -> Result<Self, TopicError> {
+        let end = entries.end().await?;
+        Ok(Self { entries, last: None, end })
+    }
+
+    /// Returns the next entry (a message or a batch), or `None` at the end of the range. Must not be called again after
+    /// a cancellation.
+    pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
+        let started = Instant::now();
+        while self.end.is_some() && self.last < self.end {
+            if let Some(entry) = self.entries.next().await? {
+                self.last = Some(entry.0);
+                return Ok(Some(entry));
+            }
+            if self.entries.is_at_end {
+                return Ok(None);
+            }
+            if started.elapsed() > SILENT_MAX {
+                return Err(self.entries.silent(SILENT_MAX));
+            }
+        }
+        Ok(None)
+    }
+}
