@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 /// Modules, and what each of them must not use.
 const MAY_NOT_USE: &[(&str, &[&str])] = &[
-    ("src/common/sys", &["crate::event", "crate::observe", "crate::security", "crate::console", "crate::websocket"]),
-    ("src/common/event", &["crate::observe", "crate::security", "crate::console", "crate::websocket"]),
-    ("src/common/observe", &["crate::security", "crate::console", "crate::websocket"]),
-    ("src/common/security", &["crate::console", "crate::websocket"]),
+    ("src/common/sys", &["crate::event", "crate::observe", "crate::security", "crate::websocket"]),
+    ("src/common/event", &["crate::observe", "crate::security", "crate::websocket"]),
+    ("src/common/observe", &["crate::security", "crate::websocket"]),
+    ("src/common/security", &["crate::websocket"]),
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),

@@ -1,7 +1,6 @@
-//! Code shared by all Tidegate crates: events, clocks, tasks, sockets, files, logging, metrics, TLS, WebSocket framing
-//! and the web console.
+//! Code shared by all Tidegate crates: events, clocks, tasks, sockets, files, logging, metrics, TLS and
+//! WebSocket framing.
 
-pub mod console;
 pub mod event;
 pub mod json;
 pub mod listen;

@@ -41,7 +41,6 @@ use crate::history::Readings;
 use crate::replay::Replays;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
 use crate::stream::LiveStream;
-use tidegate_common::console::Page;
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::{self, Metrics};
@@ -51,6 +50,7 @@ use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::Http;
+use tidegate_console::Page;
 
 mod access_control;
 mod audit;

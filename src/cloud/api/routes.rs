@@ -63,7 +63,7 @@ const fn post(path: &'static str, bytes_max: usize) -> Route {
     change(Operator, "POST", path, BodyKind::Json(bytes_max))
 }
 
-/// All routes except the pages of the web console (`tidegate_common::console`).
+/// All routes except the pages of the web console (`tidegate_console`).
 pub static ROUTES: &[Route] = &[
     open("/healthz"),
     open("/readyz"),

@@ -24,11 +24,11 @@ use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::identity::IdentityStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::rejection::{Rejection, RejectionKind};
-use tidegate_common::console;
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::security::server::{ServerTls, TlsStatus};
+use tidegate_console::Page;
 use tidegate_downlink::agent::status::Snapshot;
 use tidegate_downlink::commands;
 use tidegate_mqtt::broker::Counts;
@@ -92,7 +92,7 @@ fn warp_reply(page: FullResponse) -> warp::reply::Response {
 
 /// Serves a static file of the status page, or 404.
 fn static_file(method: &Method, path: FullPath, if_none_match: Option<HeaderValue>) -> FullResponse {
-    match console::Page::Edge.respond(path.as_str(), if_none_match.as_ref()) {
+    match Page::Edge.respond(path.as_str(), if_none_match.as_ref()) {
         None => not_found(path.as_str()),
         Some(file) if [Method::GET, Method::HEAD].contains(method) => file.map(Full::new),
         Some(_) => problem::method_not_allowed("GET, HEAD"),
