@@ -19,6 +19,10 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/edge/ingest", &["crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
 ];
 
+/// The modules of the cloud crate, from the bottom up. Each may import only those before it.
+const CLOUD_ROOMS: &[&str] =
+    &["topics", "audit", "store", "fleet", "history", "stream", "replay", "migrate", "api", "run"];
+
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
     ".await",
@@ -74,6 +78,102 @@ fn dependencies_point_one_way() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Splits a line into words and single punctuation marks, without its comment.
+fn tokens(line: &str) -> impl Iterator<Item = &str> {
+    let is_mark = |c: char| !c.is_alphanumeric() && c != '_';
+    let pieces = line.split("//").next().unwrap_or_default().split_inclusive(is_mark);
+    let split = pieces.map(move |piece| piece.split_at(piece.find(is_mark).unwrap_or(piece.len())));
+    split.flat_map(<[&str; 2]>::from).filter(|token| !token.trim().is_empty())
+}
+
+/// Returns the names that `text` takes from the root of its crate, through `crate` or enough `super`. The text is a
+/// formatted file, whose module lies `depth` levels below the root.
+fn names_from_root(text: &str, depth: usize) -> Vec<&str> {
+    let mut names = Vec::new();
+    // The last line of each open `mod name {`.
+    let mut module_ends: Vec<String> = Vec::new();
+    // The depth of the module that the current path has reached, and the same for each open `::{`.
+    let (mut reached, mut groups): (Option<usize>, Vec<Option<usize>>) = (None, Vec::new());
+    for line in text.lines() {
+        module_ends.pop_if(|end| end == line);
+        let tokens: Vec<&str> = tokens(line).collect();
+        if let [.., "mod", _, "{"] = tokens[..] {
+            module_ends.push(format!("{}}}", &line[..line.len() - line.trim_start().len()]));
+        }
+        for (at, &token) in tokens.iter().enumerate() {
+            match token {
+                "crate" => reached = Some(0),
+                "super" => reached = reached.unwrap_or(depth + module_ends.len()).checked_sub(1),
+                ":" | "self" => {}
+                "{" if tokens[..at].ends_with(&[":", ":"]) => groups.push(reached),
+                "," => reached = groups.last().copied().flatten(),
+                "}" => (reached, _) = (None, groups.pop()),
+                ")" => reached = None, // pub(crate)
+                name if reached.take() == Some(0) => names.push(name),
+                _ => {}
+            }
+        }
+    }
+    names
+}
+
+/// Returns how a file breaks the order of [`CLOUD_ROOMS`]. `file` is relative to the crate.
+fn room_violations(file: &Path, text: &str) -> Vec<String> {
+    let module = file.with_extension("");
+    let module: Vec<&str> = module.iter().map(|part| part.to_str().unwrap()).filter(|part| *part != "mod").collect();
+    let level = CLOUD_ROOMS.iter().position(|room| *room == module[0]);
+    match level {
+        // Through a re-export, a room could reach one above it.
+        None if module == ["lib"] => {
+            let items =
+                text.lines().filter(|line| !matches!(tokens(line).collect::<Vec<_>>()[..], [] | [.., "mod", _, ";"]));
+            items.map(|line| format!("lib.rs may only declare modules: {line}")).collect()
+        }
+        Some(level) if file.iter().count() > 1 || module == ["run"] => {
+            let upward =
+                names_from_root(text, module.len()).into_iter().filter(|name| !CLOUD_ROOMS[..=level].contains(name));
+            upward.map(|name| format!("{} imports {name}, which is not below it", file.display())).collect()
+        }
+        _ => vec![format!("{} is not in the folder of a room", file.display())],
+    }
+}
+
+#[test]
+fn cloud_files_are_in_rooms_and_import_only_downward() {
+    let root = Path::new("src/cloud");
+    let files = sources(root);
+    for room in CLOUD_ROOMS {
+        assert!(files.iter().any(|file| file.with_extension("").starts_with(root.join(room))), "no room {room}");
+    }
+    let check = |path: &PathBuf| room_violations(path.strip_prefix(root).unwrap(), &fs::read_to_string(path).unwrap());
+    let wrong: Vec<String> = files.iter().flat_map(check).collect();
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn room_check_rejects_upward_imports_and_loose_files() {
+    for (file, text, violations) in [
+        ("store/lane.rs", "use crate::api::Problem;", 1),
+        ("store/lane.rs", "let problem = crate::api::Problem::new();", 1),
+        ("store/lane.rs", "use crate::{\n    audit::{run, api},\n    fleet::Control,\n    stream,\n};", 2),
+        ("store/lane.rs", "use super::super::api;", 1),
+        ("store/lane.rs", "use super::{metrics, super::{audit, api}};", 1),
+        ("store/lane.rs", "use crate::*;", 1),
+        ("store/mod.rs", "use super::api;", 1),
+        ("store/mod.rs", "mod tests {\n    use super::super::api;\n}\nuse super::fleet;", 2),
+        ("store/mod.rs", "mod tests {\n    use super::*;\n}", 0),
+        ("store/sinks/files.rs", "use super::super::lane;", 0),
+        ("store/lane.rs", "pub(crate) use crate::{audit, store, topics}; // not crate::api", 0),
+        ("store.rs", "", 1),
+        ("loose.rs", "", 1),
+        ("unknown/mod.rs", "", 1),
+        ("lib.rs", "//! About.\n\npub mod api;\npub use api::bind;", 1),
+    ] {
+        let found = room_violations(Path::new(file), text);
+        assert_eq!(found.len(), violations, "{file}: {text}: {found:?}");
+    }
 }
 
 /// The `pulsar` crate's client decompresses without a limit and stalls on malformed messages; `tidegate_pulsar::wire`

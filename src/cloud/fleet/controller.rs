@@ -448,9 +448,7 @@ fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
 }
 
 #[cfg(test)]
-#[path = "cut_off_tests.rs"]
 mod cut_off;
 
 #[cfg(test)]
-#[path = "controller_tests.rs"]
 mod tests;
