@@ -12,7 +12,6 @@ mod commit;
 mod rows;
 mod schema;
 mod session;
-mod tls;
 
 use std::sync::Arc;
 use std::time::Duration;

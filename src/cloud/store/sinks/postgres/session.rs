@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::Future;
@@ -11,11 +11,12 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep_until};
+use tokio_postgres::config::ChannelBinding;
 use tokio_postgres::{Client, Config, Error};
+use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::tls::Tls;
 use tidegate_common::security::tls::{self, TlsError};
 use tidegate_common::sys::tasks;
 use tidegate_config::cloud::PostgresSink;
@@ -106,7 +107,12 @@ pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionErr
     if let Some(password) = password(sink)? {
         config.password(password);
     }
-    let tls = Tls(tls::client(sink.ca_file.as_deref())?);
+    // Channel binding fails behind a proxy that ends TLS, and the server's certificate and name are verified anyway. So
+    // it is used only if the URL requires it.
+    if config.get_channel_binding() == ChannelBinding::Prefer {
+        config.channel_binding(ChannelBinding::Disable);
+    }
+    let tls = MakeRustlsConnect::new(Arc::unwrap_or_clone(tls::client(sink.ca_file.as_deref())?));
     let connected = tokio::time::timeout(OPEN_TIMEOUT, config.connect(tls)).await;
     let (client, connection) = connected.map_err(|_| SessionError::Timeout(OPEN_TIMEOUT))??;
     Ok((client, Box::pin(connection)))
