@@ -1,18 +1,14 @@
 //! Defines the keys of `cloud.toml` and loads the file.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use super::cloud_rules;
-use super::document::Document;
 use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
-use super::env::Env;
 use super::key_text::{RevokedId, TrustedKey};
 use super::log::Log;
 use super::names::{ACCESS_KEY, HOST_NAME, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
-use super::problem::{ConfigErrors, Warning};
-use super::reader::{ConfigReader, OtherMode, TableReader};
+use super::reader::{ConfigReader, TableReader};
 use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
 use super::units::{GIB, MIB, TIB};
@@ -387,16 +383,10 @@ impl Default for CloudConfig {
 }
 
 impl CloudConfig {
-    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
-    pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        Self::read(&Document::load(path)?, env)
-    }
-
-    pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let root = document.parse().map_err(ConfigErrors::new)?;
-        let mut reader = ConfigReader::new(document, &root, env);
+    /// Parses each key on its own. Opens no file.
+    pub(super) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         let default = Self::default();
-        let mut config = Self {
+        Self {
             pulsar: reader.section(),
             is_embedded: false,
             broker: reader.section(),
@@ -409,12 +399,7 @@ impl CloudConfig {
             models: reader.section(),
             trace: reader.section(),
             log: reader.section(),
-        };
-        cloud_rules::resolve_embedded(&mut config, &mut reader, env);
-        cloud_rules::check(&config, &mut reader);
-        let other =
-            OtherMode { file: "edge.toml", sections: &super::edge::SECTIONS, variables: super::edge::variables() };
-        reader.finish(config, &other)
+        }
     }
 
     /// Returns the name of the Pulsar subscription for `sink`. Each sink has its own, with an independent position and

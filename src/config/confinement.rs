@@ -4,34 +4,10 @@
 //! The rules depend on value types (`ValueType::resources`), not on key names, so they also cover keys that are added
 //! later.
 
-use std::path::PathBuf;
-
 use super::edge::Downlink;
-use super::reader::KeyPath;
+use super::reader::{KeyPath, Reference};
 use super::urls::matches_server;
-use super::value_types::quoted;
-
-/// Something outside the configuration that a value refers to, or a secret within it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Resource {
-    /// A file or directory whose content is not sent to any server as a credential.
-    File(PathBuf),
-    /// A file with a credential for the servers that the same TOML table names.
-    SecretFile(PathBuf),
-    /// An inline token or password for the servers that the same TOML table names.
-    Secret,
-    /// A server that the gateway connects to, as `scheme://host:port`.
-    Server(String),
-}
-
-/// A resource and the key that refers to it.
-#[derive(Clone, Debug)]
-pub(super) struct Reference {
-    pub(super) key: KeyPath,
-    pub(super) resource: Resource,
-    /// Whether the value comes from the document, and no environment variable overrides it.
-    pub(super) is_pushed: bool,
-}
+use super::value_types::{Resource, quoted};
 
 /// Returns the keys of the overlaid configuration that go beyond the local one, each with its error message.
 pub(super) fn violations(overlaid: &[Reference], local: &[Reference], downlink: &Downlink) -> Vec<(KeyPath, String)> {
@@ -94,8 +70,9 @@ impl Reference {
 mod tests {
     use super::*;
     use crate::document::Document;
-    use crate::overlay::{self, FileChecks, PushedDocument, check_alone};
+    use crate::overlay::{self, PushedDocument, check_alone};
     use crate::reader::ConfigReader;
+    use crate::reader::FileChecks;
     use crate::{EdgeConfig, Env};
 
     fn bridge(name: &str, url: &str, more: &str) -> String {

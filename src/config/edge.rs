@@ -1,16 +1,13 @@
 //! Defines the keys of `edge.toml` and loads the file.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 pub use super::devices::{
     Bridge, BridgeVersion, CONNECTION_BYTES, CertificateName, ClientCertificates, Commands, Identity, IdentityMode,
     Mapping, Mqtt, Payload, Precision, RetainedPolicy, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
 };
-use super::document::Document;
-use super::edge_rules;
-use super::env::{Env, with_cloud_prefix};
 pub use super::inference::Inference;
 use super::key_text::{RevokedId, TrustedKey};
 pub use super::link::Hours;
@@ -18,9 +15,7 @@ use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
 pub use super::models::{Model, Models};
 use super::names::{HOST_NAME, LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
-use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
-use super::problem::{ConfigErrors, Warning};
-use super::reader::{ConfigReader, OtherMode};
+use super::reader::ConfigReader;
 pub use super::secret::Secret;
 use super::standby::StandbyUrl;
 pub use super::standby::{Cluster, Standby};
@@ -388,6 +383,26 @@ pub enum Compression {
     Zstd,
 }
 
+impl Uplink {
+    /// Returns how far back already confirmed events are resent after a failover, or zero if there are no standby
+    /// clusters.
+    pub fn resend_window(&self) -> Duration {
+        if self.standby.is_empty() { Duration::ZERO } else { self.failover_resend }
+    }
+
+    /// Returns the primary cluster followed by the standby clusters, in order of preference.
+    pub fn clusters(&self) -> Vec<Cluster> {
+        let mut clusters = vec![Cluster { name: self.cluster.clone(), urls: self.pulsar.clone() }];
+        for Standby { cluster, url } in &self.standby {
+            match clusters.iter_mut().find(|known| known.name == *cluster) {
+                Some(known) => known.urls.push(url.clone()),
+                None => clusters.push(Cluster { name: cluster.clone(), urls: vec![url.clone()] }),
+            }
+        }
+        clusters
+    }
+}
+
 impl Default for EdgeConfig {
     fn default() -> Self {
         Self {
@@ -414,39 +429,6 @@ impl Default for EdgeConfig {
 }
 
 impl EdgeConfig {
-    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
-    pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        Self::read(&Document::load(path)?, env)
-    }
-
-    /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
-    /// not set local-only keys.
-    pub fn load_with(
-        path: Option<&Path>,
-        document: PushedDocument<'_>,
-        env: &Env,
-    ) -> Result<OverlaidConfig, ConfigErrors> {
-        overlay::read(Document::load(path)?, document, env, FileChecks::Local)
-    }
-
-    pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let root = document.parse().map_err(ConfigErrors::new)?;
-        let mut reader = ConfigReader::new(document, &root, env);
-        Self::read_keys(&mut reader).validate(reader, env)
-    }
-
-    /// Completes the result of [`Self::read_keys`], and checks the files and the rules that involve several keys.
-    pub(super) fn validate(
-        self,
-        mut reader: ConfigReader<'_>,
-        env: &Env,
-    ) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let config = Self::apply_rules(self, &mut reader, env);
-        let variables = super::cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]);
-        let other = OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: variables.collect() };
-        reader.finish(config, &other)
-    }
-
     /// Parses each key on its own. Opens no file.
     pub(super) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         Self {
@@ -469,25 +451,6 @@ impl EdgeConfig {
             trace: reader.section(),
             log: reader.section(),
         }
-    }
-
-    fn apply_rules(mut config: Self, reader: &mut ConfigReader<'_>, env: &Env) -> Self {
-        edge_rules::default_node_id(&mut config.node, reader, env);
-        let first = reader.problem_count();
-        edge_rules::check(&config, reader);
-        let tables = config.mappings.iter().enumerate();
-        let expanded = tables.flat_map(|(index, table)| super::presets::expand(table, index, reader)).collect();
-        config.mappings = super::presets::in_matching_order(expanded);
-        if !reader.checks_files() {
-            // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
-            reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {
-                Some((Lane::NAME | Bridge::NAME | Inference::NAME, _)) => false,
-                Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
-                Some((Mapping::NAME, _)) => false,
-                _ => true,
-            });
-        }
-        config
     }
 
     /// Returns one line for each setting that differs from its default. Secrets are hidden.

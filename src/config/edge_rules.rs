@@ -38,9 +38,9 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     mqtt(config, reader);
     uplink(&config.uplink, reader);
     downlink(&config.downlink, reader);
-    super::models::check(config, reader);
-    inference::check(config, reader);
-    super::trace::check(config, reader);
+    super::models::check(&config.model, reader);
+    inference::check(&config.inferences, reader);
+    super::trace::check(&config.trace, reader);
 }
 
 /// Checks that every lane can receive events and that every event type has a lane.

@@ -71,13 +71,9 @@ impl Env {
         }
     }
 
-    /// Returns the environment for the cloud side of `tidegate standalone`, which shares its variables with a gateway.
-    ///
-    /// A variable that exists for both, such as `TIDEGATE_HTTP_LISTEN`, belongs to the gateway. The cloud side reads
-    /// `TIDEGATE_CLOUD_HTTP_LISTEN` instead. `pulsar.service` defaults to `"embedded"`.
-    #[must_use]
-    pub fn for_standalone_cloud(self) -> Self {
-        Self { gateway_variables: super::edge::variables(), ..self }
+    /// Leaves `gateway_variables` to the gateway. See [`Self::for_standalone_cloud`].
+    pub(super) fn beside_gateway(self, gateway_variables: Vec<String>) -> Self {
+        Self { gateway_variables, ..self }
     }
 
     pub(super) fn is_standalone_cloud(&self) -> bool {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde_json::Value as Json;
 use toml::de::DeValue;
 
-use super::edge::EdgeConfig;
 use super::models::MODEL_NAME;
 use super::names::TypePattern;
 use super::reader::{ConfigReader, KeyPath};
@@ -178,8 +177,7 @@ impl ValueType for Pointer {
     }
 }
 
-pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
-    let all = &config.inferences;
+pub(super) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Inference>() || all.is_empty() {
         return;
     }
@@ -211,6 +209,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::EdgeConfig;
 
     #[test]
     fn pointers_are_rfc_6901s_and_bounded() {

@@ -2,7 +2,7 @@
 //!
 //! [`edge`] and [`cloud`] each define their keys in tables. The structs, the parser (`reader` and `value_types`), the
 //! environment variables and the files `config/*.toml` (`generate`) are all derived from these tables. Checks that
-//! involve several keys are in `edge_rules`, `device_rules`, `cloud_rules` and `rules`.
+//! involve several keys are in `edge_rules`, `device_rules`, `cloud_rules` and `rules`. `load` runs these steps.
 
 mod changes;
 pub mod cloud;
@@ -20,6 +20,7 @@ pub mod generate;
 pub mod inference;
 pub mod key_text;
 mod link;
+mod load;
 mod local_config;
 pub mod log;
 pub mod mode;

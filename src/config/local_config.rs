@@ -5,8 +5,9 @@ use std::path::Path;
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
-use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
+use super::overlay::{self, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
+use super::reader::FileChecks;
 
 /// An in-memory snapshot of the local configuration file and the environment variables.
 ///

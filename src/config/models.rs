@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use super::edge::EdgeConfig;
 use super::names::{NameRule, TopicFilter};
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::check_unique_names;
@@ -65,12 +64,12 @@ section! {
     }
 }
 
-pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
+pub(super) fn check(models: &[Model], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Model>() {
         return;
     }
-    check_unique_names::<Model>(config.model.iter().map(|model| model.name.as_str()), reader);
-    for (index, model) in config.model.iter().enumerate() {
+    check_unique_names::<Model>(models.iter().map(|model| model.name.as_str()), reader);
+    for (index, model) in models.iter().enumerate() {
         for (key, command) in [("hook", &model.hook), ("health", &model.health)] {
             if let Some(program) = command.first().filter(|program| !program.starts_with('/')) {
                 let text =
@@ -83,7 +82,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
             reader.error(KeyPath::in_table::<Model>(index, "http"), text);
         }
         let Some(topic) = model.topic.as_deref() else { continue };
-        let earlier = config.model.iter().take(index).any(|other| other.topic.as_deref() == Some(topic));
+        let earlier = models.iter().take(index).any(|other| other.topic.as_deref() == Some(topic));
         if topic.contains(['+', '#']) || topic.starts_with('$') {
             let text = format!("{topic:?} must have no + or #, and not begin with $: it is a topic name, not a filter");
             reader.error(KeyPath::in_table::<Model>(index, "topic"), text);

@@ -17,7 +17,7 @@ use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
 use super::problem::{ConfigErrors, Problem, Warning};
-use super::reader::{ConfigReader, OtherMode, UNLESS_RESOLVED, bare};
+use super::reader::{ConfigReader, FileChecks, OtherMode, UNLESS_RESOLVED, bare};
 use super::table::{Section, key, section, variable};
 use super::value_types::{Count, Instant, Optional};
 use tidegate_common::event::time::Timestamp;
@@ -121,15 +121,6 @@ impl Header {
         let nothing_else = OtherMode { file: "", sections: &[], variables: Vec::new() };
         reader.finish(header, &nothing_else).map(|(header, _)| header)
     }
-}
-
-/// Whether the files that a configuration names are on this machine and can be checked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileChecks {
-    /// The configuration is for this machine, so the files that it names must exist.
-    Local,
-    /// The configuration is for another machine, so its file paths and local settings cannot be checked.
-    Remote,
 }
 
 /// Validates a configuration before it is pushed, by overlaying it on the defaults instead of a gateway's local file.

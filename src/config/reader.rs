@@ -6,14 +6,12 @@ use std::fmt;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::confinement::{Reference, Resource};
 use super::document::Document;
 use super::env::Env;
-use super::overlay::FileChecks;
 use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
-use super::value_types::{ValueError, ValueType, echo};
+use super::value_types::{Resource, ValueError, ValueType, echo};
 
 /// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
 /// connections.
@@ -62,6 +60,27 @@ pub(super) struct OtherMode {
     pub(super) file: &'static str,
     pub(super) sections: &'static [&'static str],
     pub(super) variables: Vec<String>,
+}
+
+/// A resource and the key that refers to it.
+#[derive(Clone, Debug)]
+pub(super) struct Reference {
+    pub(super) key: KeyPath,
+    pub(super) resource: Resource,
+    /// Whether the value comes from the document, and no environment variable overrides it.
+    pub(super) is_pushed: bool,
+}
+
+/// Whether the files that a configuration names are on this machine and can be checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FileChecks {
+    /// The configuration is for this machine, so the files that it names must exist.
+    Local,
+    /// Like `Local`, for a document that this gateway accepted before Tidegate limited the files and servers of
+    /// documents. Exceeding those limits is only a warning, so that an upgrade does not stop delivery.
+    Exempt,
+    /// The configuration is for another machine, so its file paths and local settings cannot be checked.
+    Remote,
 }
 
 /// Reads one configuration and accumulates its errors and warnings.

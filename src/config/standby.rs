@@ -1,12 +1,8 @@
 //! Parses `uplink.standby`, the list of Pulsar clusters for failover. [pure]
 
-use std::time::Duration;
-
-use super::confinement::Resource;
-use super::edge::Uplink;
 use super::names::PULSAR_NAME;
 use super::urls::SERVICE_URL;
-use super::value_types::{ValueType, quoted};
+use super::value_types::{Resource, ValueType, quoted};
 
 /// One item of `uplink.standby`: a cluster name and one of its service URLs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,26 +18,6 @@ pub struct Cluster {
     pub name: String,
     /// The cluster's service URLs, tried in turn.
     pub urls: Vec<String>,
-}
-
-impl Uplink {
-    /// Returns how far back already confirmed events are resent after a failover, or zero if there are no standby
-    /// clusters.
-    pub fn resend_window(&self) -> Duration {
-        if self.standby.is_empty() { Duration::ZERO } else { self.failover_resend }
-    }
-
-    /// Returns the primary cluster followed by the standby clusters, in order of preference.
-    pub fn clusters(&self) -> Vec<Cluster> {
-        let mut clusters = vec![Cluster { name: self.cluster.clone(), urls: self.pulsar.clone() }];
-        for Standby { cluster, url } in &self.standby {
-            match clusters.iter_mut().find(|known| known.name == *cluster) {
-                Some(known) => known.urls.push(url.clone()),
-                None => clusters.push(Cluster { name: cluster.clone(), urls: vec![url.clone()] }),
-            }
-        }
-        clusters
-    }
 }
 
 /// Value type for a [`Standby`], written as the cluster name, a space and the URL.
@@ -73,6 +49,7 @@ impl ValueType for StandbyUrl {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::Uplink;
 
     #[test]
     fn addresses_of_one_name_are_one_cluster() {

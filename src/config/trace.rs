@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use serde_json::Value as Json;
 use toml::de::DeValue;
 
-use super::edge::EdgeConfig;
 use super::inference::Float;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::Credentials;
@@ -60,8 +59,8 @@ impl ValueType for Fraction {
     }
 }
 
-pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
-    let Trace { otlp, token_file, ca_file, sample } = &config.trace;
+pub(super) fn check(trace: &Trace, reader: &mut ConfigReader<'_>) {
+    let Trace { otlp, token_file, ca_file, sample } = trace;
     collector::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);
     if otlp.is_none() && *sample > 0.0 {
         reader.warn(KeyPath::of::<Trace>("sample"), "has no effect without trace.otlp; name a collector there");
@@ -96,6 +95,7 @@ pub(super) fn collector<S: Section>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::EdgeConfig;
     use crate::document::Document;
     use crate::{CloudConfig, Env};
 

@@ -7,9 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
-use super::confinement::Resource;
 use super::suggest::closest;
-use super::value_types::{ValueType, echo};
+use super::value_types::{Resource, ValueType, echo};
 
 /// OTLP's default port for HTTP (IANA).
 const OTLP_PORT: u16 = 4318;

@@ -10,7 +10,6 @@ use std::time::Duration;
 use serde_json::Value as Json;
 use toml::de::DeValue;
 
-use super::confinement::Resource;
 use super::secret::Secret;
 use super::suggest::closest;
 use super::units::{format_duration, format_size, parse_duration, parse_size};
@@ -25,6 +24,19 @@ const ECHO_MAX: usize = 60;
 pub(super) struct ValueError {
     pub(super) span: Option<Range<usize>>,
     pub(super) text: String,
+}
+
+/// Something outside the configuration that a value refers to, or a secret within it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Resource {
+    /// A file or directory whose content is not sent to any server as a credential.
+    File(PathBuf),
+    /// A file with a credential for the servers that the same TOML table names.
+    SecretFile(PathBuf),
+    /// An inline token or password for the servers that the same TOML table names.
+    Secret,
+    /// A server that the gateway connects to, as `scheme://host:port`.
+    Server(String),
 }
 
 /// Parses, validates and prints one type of configuration value.
