@@ -32,12 +32,12 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use load::Load;
 use tempfile::TempDir;
+use tidegate_commands::Commands;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::commands::Commands;
 use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::http::{HttpContext, Listener};
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
@@ -215,11 +215,11 @@ async fn tidegate(dir: PathBuf) {
             links: Links::default(),
             clock,
             metrics,
-            http: tidegate_edge::ingest::http::Settings::new(&config.http),
+            http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
             max_event: config.outbox.max_event,
             bridges: Default::default(),
             local: None,
-            authenticator: tidegate_edge::ingest::identity::Authenticator::open(),
+            authenticator: tidegate_identity::Authenticator::open(),
             tls: None,
             ready: Arc::new(AtomicBool::new(true)),
             downlink: Default::default(),

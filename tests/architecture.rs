@@ -15,8 +15,15 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
-    ("src/edge/inference", &["crate::ingest", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
-    ("src/edge/ingest", &["crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
+    ("src/edge/agents", &["crate::app", "crate::ingest"]),
+    ("src/edge/decode", &["tidegate_identity", "tidegate_storage::outbox::Outbox", "tokio::net"]),
+    (
+        "src/edge/inference",
+        &["crate::ingest", "crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"],
+    ),
+    ("src/edge/ingest", &["crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
+    ("src/edge/ingest/bridge", &["ingest::http::"]),
+    ("src/edge/ingest/mqtt", &["ingest::bridge", "ingest::http::"]),
 ];
 
 /// The modules of the cloud crate, from the bottom up. Each may import only those before it.

@@ -14,9 +14,9 @@ use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
 use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
-use tidegate_edge::ingest::identity::{Keys, devices_file};
-use tidegate_edge::ingest::mapping::subject_warnings;
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
+use tidegate_identity::subject_warnings;
+use tidegate_identity::{Keys, devices_file};
 
 /// Runs `tidegate check`, which validates a configuration file, or the defaults if `file` is `None`. The environment
 /// variables of this process and of the service apply.

@@ -13,8 +13,8 @@ use super::{CliError, print_warnings, service_env};
 use edit::{DevicesText, EditError, hashes, quoted};
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
-use tidegate_edge::ingest::identity::devices_file::{Device, Role};
-use tidegate_edge::ingest::identity::secrets::{self, NoRandomness};
+use tidegate_identity::devices_file::{Device, Role};
+use tidegate_identity::secrets::{self, NoRandomness};
 use tidegate_storage::service_user;
 
 const AFTER: &str = "\

@@ -53,7 +53,8 @@ Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 inter
 #[cfg(feature = "edge")]
 pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
     use tidegate_config::LocalConfig;
-    use tidegate_edge::app::{self, ConfigInput};
+    use tidegate_edge::agents::startup::ConfigInput;
+    use tidegate_edge::app;
 
     let file = args.config.config.clone();
     let again = move || LocalConfig::load(file.as_deref(), Env::of_process());

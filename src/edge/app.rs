@@ -1,11 +1,8 @@
 //! Builds the edge from its configuration. Components start in dependency order, and stop in an order that loses no
 //! events.
 
-pub mod config_agent;
 mod known_time;
-pub mod models;
 mod running_edge;
-pub mod startup;
 mod status_line;
 
 use std::net::SocketAddr;
@@ -14,18 +11,19 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use running_edge::RunningEdge;
-use startup::{AgentContext, StartupPlan};
 use tokio::signal::unix::SignalKind;
 
+use crate::agents::startup::{AgentContext, ConfigInput, StartupPlan};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
-use crate::ingest::http::{HttpContext, Listener, Settings};
-use crate::ingest::identity::Authenticator;
+use crate::ingest::http::{HttpContext, Listener};
+use crate::ingest::http_settings::Settings;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
+use tidegate_commands::Commands;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::metrics::Metrics;
@@ -39,11 +37,12 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Trace;
-use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_downlink::agent::Status;
-use tidegate_downlink::commands::Commands;
 use tidegate_downlink::link::{self, Link};
+use tidegate_identity::Authenticator;
+use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore as Programs;
@@ -55,13 +54,6 @@ const STOP_INGEST_MAX: Duration = Duration::from_secs(10);
 const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
 /// Time limit for exporting the remaining spans at shutdown.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
-
-pub struct ConfigInput {
-    pub local: LocalConfig,
-    pub reload: config_agent::ReloadFn,
-    /// Whether to ignore configuration pushed from the cloud and use only the local file (`--ignore-pushed`).
-    pub ignore_pushed: bool,
-}
 
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
@@ -295,21 +287,15 @@ impl Components {
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
         let saving = known_time::keep_saved(config.node.data_dir.clone(), clock.clone(), tasks.stopping().clone());
         tasks.spawn_contained("known time", saving);
-        forwarder.sparkplug().start(tasks, &config.node.data_dir, broker.clone());
+        let rebirths = broker.clone();
+        let request_rebirth = move |message| rebirths.publish_nowait(Source::Gateway, message);
+        forwarder.sparkplug().start(tasks, &config.node.data_dir, request_rebirth);
         authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));
         state_store.start(tasks);
         Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, inference })
     }
-}
-
-/// Runs `work` on a blocking thread, and converts its error or panic to a message.
-async fn run_blocking<T: Send + 'static, E: std::fmt::Display + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, String> {
-    let joined = tokio::task::spawn_blocking(move || work().map_err(|e| e.to_string())).await;
-    joined.unwrap_or_else(|e| Err(e.to_string()))
 }
 
 fn log_started(config: &EdgeConfig, http: SocketAddr) {

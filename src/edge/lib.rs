@@ -7,9 +7,14 @@
 //!                          └── 202 ◄─┘
 //! ```
 //!
-//! Configuration, commands and models travel in the opposite direction. The directories `uplink`, `downlink` and `models`
-//! are crates of their own, so that a change to ingest does not compile them again.
+//! Configuration, commands and models travel in the opposite direction. The [`agents`] apply configuration and models,
+//! and [`app`] wires all parts together.
+//!
+//! The directories `commands`, `decode`, `downlink`, `identity`, `models` and `uplink` are crates of their own, so that
+//! a change to ingest does not compile them again.
 
+pub mod agents;
 pub mod app;
+mod blocking;
 pub mod inference;
 pub mod ingest;

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
-use tidegate_edge::ingest::identity::secrets;
+use tidegate_identity::secrets;
 
 use crate::security::identity::harness::{Http, SOON, Site, bearer, device, with_password};
 use crate::support::mqtt::Options;

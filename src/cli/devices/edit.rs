@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use tidegate_common::sys::hex::to_hex;
-use tidegate_edge::ingest::identity::devices_file::{Device, parse};
+use tidegate_identity::devices_file::{Device, parse};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {

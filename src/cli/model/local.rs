@@ -11,7 +11,7 @@ use super::super::outbox::DataDirArgs;
 use super::{CliError, parse_name};
 use tidegate_downlink::agent;
 use tidegate_downlink::trial::AssignmentNumber;
-use tidegate_edge::app::models::control_socket;
+use tidegate_edge::agents::models::control_socket;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_models::store::model_dir::ModelDir;
 use tidegate_models::store::{DIR, Files, ModelStore, StoreError, disk};

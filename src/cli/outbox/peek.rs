@@ -11,7 +11,7 @@ use super::super::{CliError, print, terminal};
 use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::data::{Data, classify, is_json};
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
-use tidegate_edge::ingest::decode::json_text;
+use tidegate_decode::request::json_text;
 use tidegate_storage::outbox::{Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
     use tidegate_common::event::Event;
     use tidegate_common::event::testing::sample;
-    use tidegate_edge::ingest::decode::{Context, Format, Input, decode};
+    use tidegate_decode::request::{Context, Format, Input, decode};
 
     /// Prints `event` as a line and decodes it again.
     fn back(event: &Event) -> Event {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::blocking::run_blocking;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
 use tidegate_common::sys::files;
 
@@ -35,7 +36,7 @@ pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: Cancel
         let (is_last, KnownTime { own_ms, estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
         if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
             let (path, text) = (data_dir.join(FILE), format!("{own_ms} {estimate_ms} {confirmed_ms}\n"));
-            if let Err(reason) = super::run_blocking(move || files::replace(&path, text.as_bytes())).await {
+            if let Err(reason) = run_blocking(move || files::replace(&path, text.as_bytes())).await {
                 tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
             }
             saved_ms = estimate_ms;

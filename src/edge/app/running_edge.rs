@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::config_agent::device_access::{AccessCounts, DeviceAccess};
-use super::config_agent::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
+use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
+use crate::agents::config::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
-use crate::ingest::http::Settings;
-use crate::ingest::identity::Authenticator;
+use crate::ingest::http_settings::Settings;
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::Router;
@@ -28,6 +27,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
+use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
 use tidegate_uplink::{AckCounters, AddressAllowlist, Uplink};
 

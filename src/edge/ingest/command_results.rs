@@ -4,8 +4,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Router;
+use tidegate_commands::{EventStore, EventStoreError};
 use tidegate_common::event::Event;
-use tidegate_downlink::commands::{EventStore, EventStoreError};
 use tidegate_storage::outbox::AppendError;
 
 impl EventStore for Router {

@@ -1,28 +1,21 @@
-//! Turns HTTP requests and MQTT packets into events, appends them to the outbox, and acknowledges them once they are on
-//! disk.
+//! Listens for HTTP requests and MQTT packets, appends their events to the outbox, and acknowledges them once they are
+//! on disk. `tidegate_identity` checks the sender, and `tidegate_decode` builds the events.
 //!
 //! Architecture invariant: ingest does not depend on Pulsar or the uplink, so a gateway responds the same way without a
 //! cloud.
 
-mod attributes;
 pub mod bridge;
 mod busy_retry;
 mod command_results;
-pub mod dapr;
-pub mod decode;
-mod decode_permits;
 pub mod device_activity;
 mod gauge_guard;
 pub mod http;
-pub mod identity;
-pub mod mapping;
+pub mod http_settings;
+mod memory_budget;
 pub mod mqtt;
-pub mod payload;
-pub mod rejection;
 pub mod retained;
 pub mod router;
 pub mod scoring;
 mod trace;
-mod url;
 
 pub use router::{Router, RouterError};

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use tidegate_commands::Commands;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::commands::Commands;
 use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::http::{HttpContext, Listener};
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
@@ -75,11 +75,11 @@ impl Gate {
             links: links.clone(),
             clock,
             metrics,
-            http: tidegate_edge::ingest::http::Settings::new(&config.http),
+            http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
             max_event: config.outbox.max_event,
             bridges: Default::default(),
             local: None,
-            authenticator: tidegate_edge::ingest::identity::Authenticator::open(),
+            authenticator: tidegate_identity::Authenticator::open(),
             tls: None,
             ready: ready.clone(),
             downlink: Default::default(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tidegate_common::event::Event;
 use tidegate_common::sys::hex::to_hex;
-use tidegate_edge::ingest::identity::secrets::{password_hash, token_hash};
+use tidegate_identity::secrets::{password_hash, token_hash};
 
 use crate::support::certificates::certificates;
 use crate::support::outbox::events_in;

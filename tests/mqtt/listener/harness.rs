@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tempfile::TempDir;
+use tidegate_commands::Commands;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::commands::Commands;
 use tidegate_edge::inference::Inference;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::identity::Authenticator as Identities;
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tidegate_edge::ingest::mqtt::{Listener, MqttContext, SharedBroker};
+use tidegate_identity::Authenticator as Identities;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 
@@ -61,7 +61,7 @@ impl Gate {
             links,
             authenticator,
             tls: None,
-            http: tidegate_edge::ingest::http::Settings::new(&config.http),
+            http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
         };
         listener.start(&tasks, around, &metrics);
         Self { tasks, hub, outbox, metrics, addresses, _dir: dir }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
-use tidegate_edge::ingest::identity::secrets;
+use tidegate_identity::secrets;
 
 use super::harness::{Http, Site, bearer, device, subscribe, token};
 use crate::support::mqtt::{Options, Reply};

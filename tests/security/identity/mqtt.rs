@@ -278,7 +278,7 @@ async fn a_device_has_so_many_connections_and_may_take_its_own_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
     let (user, devices) = ("typed", device("a", ""));
-    let hash = tidegate_edge::ingest::identity::secrets::password_hash(b"right").unwrap();
+    let hash = tidegate_identity::secrets::password_hash(b"right").unwrap();
     let devices = devices + &format!("[[device]]\nname = \"{user}\"\npassword = \"{hash}\"\n");
     let mut site = Site::start("mode = \"required\"\nlockout_after = 3\nlockout_max = \"30s\"", &devices, "");
     let guess = |n: u32| with_password(Options::new("g"), user, &format!("guess {n}"));

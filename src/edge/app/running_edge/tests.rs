@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use super::RunningEdge;
+use crate::agents::config::gateway::Reconfigurable as _;
 use crate::app::Components;
-use crate::app::config_agent::gateway::Reconfigurable as _;
-use crate::ingest::http::Settings;
-use crate::ingest::identity::Authenticator;
+use crate::ingest::http_settings::Settings;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::logs::Logs;
@@ -17,6 +16,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{Bridge, OnFull};
+use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::{AppendError, testing};
 use tidegate_uplink::{AddressAllowlist, Uplink};
 

@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::expiry_now;
-use crate::commands::{CommandError, CommandRejection, Commands, Request};
 use crate::link::{COMMANDS_MAX, CommandAck};
+use tidegate_commands::{CommandError, CommandRejection, Commands, Request};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -119,7 +119,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::commands::{EventStore, EventStoreError};
+    use tidegate_commands::{EventStore, EventStoreError};
     use tidegate_common::event::{Event, Timestamp};
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_config::EdgeConfig;

@@ -1,5 +1,5 @@
 //! Building blocks for pushed configuration on a gateway: storage, startup, verification and status. The loop that uses
-//! them is `app::config_agent`, which controls the running gateway through a narrow trait.
+//! them is `agents::config`, which controls the running gateway through a narrow trait.
 //!
 //! ```text
 //! inbox ─► Inbox (signature, number) ─► accepted (on disk) ─► valid with the local file? ─► trial::Machine ─► slots

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 
-use crate::ingest::mapping::properties::VIA;
+use tidegate_decode::mapping::properties::VIA;
 use tidegate_mqtt::broker::record::AppMessage;
 
 /// Maximum number of identical messages within [`SPAN`] before a loop is suspected.

@@ -21,16 +21,15 @@ use warp::{Filter, Reply};
 use super::problem::{self, FullResponse};
 use super::{ServerState, devices};
 use crate::ingest::bridge::BridgeStatus;
-use crate::ingest::identity::IdentityStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
-use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_console::Page;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_downlink::agent::status::Snapshot;
-use tidegate_downlink::commands;
+use tidegate_identity::IdentityStatus;
 use tidegate_mqtt::broker::Counts;
 use tidegate_storage::outbox::{LaneStatus, Wear};
 
@@ -202,8 +201,8 @@ struct CommandStatus {
     held_bytes: u64,
 }
 
-fn command_status(counts: &commands::Counts) -> CommandStatus {
-    let commands::Counts { waiting, unreported, configs, devices, bytes: held_bytes, .. } = *counts;
+fn command_status(counts: &tidegate_commands::Counts) -> CommandStatus {
+    let tidegate_commands::Counts { waiting, unreported, configs, devices, bytes: held_bytes, .. } = *counts;
     CommandStatus { waiting, unreported, configs, devices, held_bytes }
 }
 

@@ -8,9 +8,9 @@ use futures_util::future::poll_immediate;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-use super::memory_budget::{Exhausted, MemoryReservation};
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::memory_budget::{Exhausted, MemoryReservation};
 use tidegate_common::observe::limit::Limit;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
@@ -148,8 +148,8 @@ pub fn memory_full(exhausted: Exhausted) -> Rejection {
 
 #[cfg(test)]
 mod tests {
-    use super::super::memory_budget::MemoryBudget;
     use super::*;
+    use crate::ingest::memory_budget::MemoryBudget;
     use futures_util::{StreamExt as _, stream};
     use http_body_util::{Full, StreamBody};
     use hyper::body::Frame;

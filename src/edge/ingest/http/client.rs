@@ -9,12 +9,12 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, Method};
 use rustls_pki_types::CertificateDer;
 
-use super::Settings;
-use crate::ingest::identity::{
+use crate::ingest::http_settings::Settings;
+use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_identity::{
     Authenticator, ConnectionGuard, Denied, DeniedAction, Identity, PresentedCredentials, QuotaExceeded, seconds,
 };
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 
 pub struct ClientAuth {
     authenticator: Authenticator,
@@ -268,9 +268,9 @@ pub fn over_quota(exceeded: QuotaExceeded) -> Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingest::identity::secrets;
     use tidegate_common::sys::hex::to_hex;
     use tidegate_config::edge::{self, IdentityMode};
+    use tidegate_identity::secrets;
 
     fn read(header: &str) -> (Option<String>, Option<Vec<u8>>, Option<String>) {
         let header = HeaderValue::from_str(header).unwrap();

@@ -38,13 +38,13 @@ use super::commit;
 use super::events::admit;
 use super::problem::{self, FullResponse, HttpResponse};
 use crate::ingest::gauge_guard::GaugeGuard;
-use crate::ingest::identity::{self, Identity};
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use crate::ingest::url;
+use tidegate_commands::command::{check_device, check_id};
+use tidegate_commands::{CommandError, CommandRejection, EventStoreError};
 use tidegate_common::security::connection_limit;
 use tidegate_config::units::parse_duration;
-use tidegate_downlink::commands::command::{check_device, check_id};
-use tidegate_downlink::commands::{CommandError, CommandRejection, EventStoreError};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::url;
+use tidegate_identity::Identity;
 use tidegate_storage::journal::{AppendError, JournalError};
 
 /// Returns the maximum number of long polls and event streams that may wait for commands.
@@ -140,10 +140,10 @@ fn authorize(
     }
 }
 
-fn denied(device: &str, action: Action) -> identity::DeniedAction<'_> {
+fn denied(device: &str, action: Action) -> tidegate_identity::DeniedAction<'_> {
     match action {
-        Action::Receive => identity::DeniedAction::Subject(device),
-        Action::Send => identity::DeniedAction::Operator(device),
+        Action::Receive => tidegate_identity::DeniedAction::Subject(device),
+        Action::Send => tidegate_identity::DeniedAction::Operator(device),
     }
 }
 

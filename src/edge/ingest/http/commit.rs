@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 /// Maximum time to wait for the disk before the request fails. Most clients have timed out by then.
 pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,10 +28,10 @@ use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
 use super::{ServerState, admin};
 use crate::ingest::gauge_guard::GaugeGuard;
-use crate::ingest::rejection::Rejection;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_common::security::server::ServerTls;
+use tidegate_decode::rejection::Rejection;
 
 /// Time allowed for an in-flight request to finish during shutdown.
 ///

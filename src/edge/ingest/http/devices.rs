@@ -11,8 +11,8 @@ use super::ServerState;
 use super::admin::json;
 use super::problem::{self, FullResponse};
 use crate::ingest::device_activity::Device;
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use crate::ingest::url;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::url;
 
 /// Maximum number of devices in one response. Clients can narrow the list with the `name` filter.
 const LISTED_MAX: usize = 500;

@@ -17,16 +17,17 @@ use super::client::{self, ClientAuth};
 use super::commit::COMMIT_TIMEOUT;
 use super::inflate::{self, Encoding};
 use super::influx;
-use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse};
 use super::timer::ConnectionTimer;
-use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
-use crate::ingest::decode_permits::{DENSE_BYTE_COST, INLINE_COST_MAX};
-use crate::ingest::identity::{DeniedAction, Identity};
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use crate::ingest::{trace, url};
+use crate::ingest::memory_budget::MemoryReservation;
+use crate::ingest::trace;
 use tidegate_common::event::trace::TraceContext;
 use tidegate_common::event::{Event, Timestamp, record};
+use tidegate_decode::permits::{DENSE_BYTE_COST, INLINE_COST_MAX};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::request::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
+use tidegate_decode::url;
+use tidegate_identity::{DeniedAction, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter, PendingAppend};
 
@@ -292,7 +293,7 @@ fn check(
             return Err(mixed(event, first.lane(), writer.lane()).at(decoded.positions.get(i)));
         }
     }
-    lane.map(|writer| writer.sent_by(identity.sender())).ok_or_else(decode::no_event)
+    lane.map(|writer| writer.sent_by(identity.sender())).ok_or_else(request::no_event)
 }
 
 /// Returns the error for a request whose events belong to different lanes. Requests are stored atomically, which is
@@ -429,7 +430,7 @@ impl DecodeJob {
             Some(encoding) => inflate::inflate(encoding, &self.raw, self.max_inflated, &mut self.lease)?,
         };
         let may_convert = matches!(self.format, Format::Text(_) | Format::Influx(_));
-        let decoded = decode::decode(self.format, &self.context, &body)?;
+        let decoded = request::decode(self.format, &self.context, &body)?;
         if may_convert {
             // The JSON of Influx lines takes the place of the body, and is larger.
             let data_bytes: usize = decoded.events.iter().map(|event| event.data.len()).sum();

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_ENCODING, HeaderMap};
 
 use super::body::{growth_step, memory_full};
-use super::memory_budget::MemoryReservation;
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::memory_budget::MemoryReservation;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 /// The supported encodings, as a value for the `Accept-Encoding` response header (RFC 7694).
 pub const ACCEPTED: &str = "gzip, zstd";
@@ -110,8 +110,8 @@ fn read_all(
 
 #[cfg(test)]
 mod tests {
-    use super::super::memory_budget::MemoryBudget;
     use super::*;
+    use crate::ingest::memory_budget::MemoryBudget;
     use hyper::header::HeaderValue;
     use prometheus_client::metrics::gauge::Gauge;
     use std::io::Write;

@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 
 use super::problem::{self, FullResponse};
-use crate::ingest::rejection::Rejection;
+use tidegate_decode::rejection::Rejection;
 
 /// Builds an error response in the format that InfluxDB clients expect.
 ///
@@ -26,7 +26,7 @@ mod tests {
     use hyper::header::RETRY_AFTER;
 
     use super::*;
-    use crate::ingest::rejection::RejectionKind;
+    use tidegate_decode::rejection::RejectionKind;
 
     #[test]
     fn a_client_that_must_wait_gets_a_status_after_which_it_keeps_its_batch() {

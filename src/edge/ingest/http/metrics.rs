@@ -6,9 +6,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::observe::metrics::family;
 use tidegate_common::observe::refusals;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Code {

@@ -21,7 +21,6 @@ mod events;
 mod history;
 mod inflate;
 mod influx;
-pub(in crate::ingest) mod memory_budget;
 mod metrics;
 #[cfg(test)]
 mod openapi;
@@ -29,25 +28,26 @@ mod problem;
 mod stall_guard;
 mod timer;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
-use crate::ingest::decode_permits::DecodePermits;
-use crate::ingest::identity::Authenticator;
+use crate::ingest::http_settings::Settings;
+use crate::ingest::memory_budget::MemoryBudget;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::scoring::Scoring;
+use tidegate_commands::Commands;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::edge;
+use tidegate_decode::permits::DecodePermits;
 use tidegate_downlink::agent;
-use tidegate_downlink::commands::Commands;
+use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
 
@@ -88,29 +88,10 @@ pub struct HttpContext {
     pub downlink: agent::Status,
 }
 
-/// The current `[http]` settings, which can change at runtime. Cheap to clone, and all clones see updates.
-#[derive(Clone, Debug)]
-pub struct Settings(Arc<RwLock<Arc<edge::Http>>>);
-
-impl Settings {
-    pub fn new(http: &edge::Http) -> Self {
-        Self(Arc::new(RwLock::new(Arc::new(http.clone()))))
-    }
-
-    pub fn current(&self) -> Arc<edge::Http> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Replaces the settings. Listen addresses, the connection limit and the memory budget keep their startup values.
-    pub fn set(&self, http: &edge::Http) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(http.clone());
-    }
-}
-
 struct ServerState {
     gateway: HttpContext,
     counters: metrics::HttpMetrics,
-    budget: memory_budget::MemoryBudget,
+    budget: MemoryBudget,
     decode_permits: Arc<DecodePermits>,
     /// Limits the number of clients that wait for commands.
     listeners: Arc<ConnectionLimit>,
@@ -123,7 +104,7 @@ impl ServerState {
     fn new(gateway: HttpContext, stopping: tokio_util::sync::CancellationToken) -> Arc<Self> {
         let counters = metrics::HttpMetrics::new(&gateway.metrics);
         let http = gateway.http.current();
-        let budget = memory_budget::MemoryBudget::new(http.max_memory, counters.body_memory.clone());
+        let budget = MemoryBudget::new(http.max_memory, counters.body_memory.clone());
         let decode_permits = gateway.upstream.rules().decode_permits().clone();
         let listeners = ConnectionLimit::new(commands::listeners_max(http.max_connections));
         let history = history::History::default();

@@ -6,9 +6,9 @@
 
 use serde_json::{Map, Value, json};
 
+use tidegate_commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSION_NAME_BYTES_MAX};
 use tidegate_common::openapi::{self, Schemas, content, reference};
-use tidegate_downlink::commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 
 struct Operation {
     /// The method and path, such as `GET /v1/status`.

@@ -7,7 +7,7 @@ use hyper::{Response, StatusCode};
 use serde::Serialize;
 
 use super::inflate;
-use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
+use tidegate_decode::rejection::{ItemPosition, Rejection, RejectionKind};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -35,8 +35,7 @@ use super::event_forwarder::MessageOrigin;
 use super::shared_broker::ConnectionHandle;
 use super::signal::PendingSignals;
 use super::transport::{Transport, TransportKind};
-use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::identity::{ConnectionGuard, Identity};
+use crate::ingest::memory_budget::MemoryReservation;
 use appends::{AppendOutcome, InFlightAppends};
 use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
@@ -45,6 +44,7 @@ use output::Output;
 use reading::{CostlyMessages, ThrottledInput};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
+use tidegate_identity::{ConnectionGuard, Identity};
 use tidegate_mqtt::packet::{Decoder, PacketId, ReasonCode};
 use tidegate_storage::journal::{JournalError, Position};
 

@@ -8,12 +8,7 @@ use std::time::Duration;
 
 use crate::inference::Inference;
 use crate::ingest::busy_retry;
-use crate::ingest::decode_permits::{DecodePermits, off_runtime};
 use crate::ingest::device_activity::DeviceActivity;
-use crate::ingest::identity::{self, Authenticator, Identity};
-use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
-use crate::ingest::payload::sparkplug::Sparkplug;
-use crate::ingest::payload::{self, Decoders, MessageContext};
 use crate::ingest::retained::{self, Age, Arrival, LastValues};
 use crate::ingest::router::{Router, Table};
 use crate::ingest::scoring::Scoring;
@@ -25,6 +20,11 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Payload;
+use tidegate_decode::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
+use tidegate_decode::payload::sparkplug::Sparkplug;
+use tidegate_decode::payload::{self, Decoders, MessageContext};
+use tidegate_decode::permits::{DecodePermits, off_runtime};
+use tidegate_identity::{Authenticator, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Authority as _, EventId, StoreFailure};
 use tidegate_mqtt::packet::{Properties, QoS, ReasonCode, Version};
@@ -292,7 +292,7 @@ impl MessageOrigin {
         let claimed = std::mem::replace(subject, if is_usable { prefixed } else { self.device.clone() });
         if let Some((authenticator, identity)) = authenticator.zip(identity) {
             let text = format!("{claimed}; used the subject {subject} instead");
-            authenticator.record_denied_action(identity, &identity::DeniedAction::Subject(&text));
+            authenticator.record_denied_action(identity, &tidegate_identity::DeniedAction::Subject(&text));
         }
         Some(claimed)
     }
@@ -314,7 +314,7 @@ impl MessageOrigin {
             SubjectRule::Authorize(_, identity, _) if identity.may_speak_for(event.key()) => {}
             SubjectRule::Authorize(gate, identity, Version::V5) if qos != QoS::AtMostOnce => {
                 let subject = event.key();
-                gate.record_denied_action(identity, &identity::DeniedAction::Subject(subject));
+                gate.record_denied_action(identity, &tidegate_identity::DeniedAction::Subject(subject));
                 let text = format!(
                     "{:?} may not send events of subject {subject:?}; omit the subject to use the topic's, \
                      {topic_subject:?}",
@@ -324,7 +324,7 @@ impl MessageOrigin {
             }
             SubjectRule::Authorize(gate, identity, _) => {
                 let text = format!("{}; used the topic's subject {topic_subject} instead", event.key());
-                gate.record_denied_action(identity, &identity::DeniedAction::Subject(&text));
+                gate.record_denied_action(identity, &tidegate_identity::DeniedAction::Subject(&text));
                 event.subject = Some(topic_subject);
             }
         }

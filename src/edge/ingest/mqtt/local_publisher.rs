@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::shared_broker::SharedBroker;
+use tidegate_commands::{TopicOwner, Topics};
 use tidegate_common::event::Event;
 use tidegate_common::event::topic::is_reserved;
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Client, Counts, Source};
 use tidegate_mqtt::packet::{Properties, QoS};

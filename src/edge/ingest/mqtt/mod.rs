@@ -24,16 +24,16 @@ mod websocket;
 
 use std::sync::Arc;
 
-use crate::ingest::http::Settings;
-use crate::ingest::http::memory_budget::MemoryBudget;
-use crate::ingest::identity::Authenticator;
+use crate::ingest::http_settings::Settings;
+use crate::ingest::memory_budget::MemoryBudget;
+use tidegate_commands::Commands;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
-use tidegate_downlink::commands::Commands;
+use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::Outbox;
 
 pub use listener::Listener;

@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::session_store::SessionStore;
 use super::signal::Signal;
-use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
-use crate::ingest::identity::Authenticator;
+use crate::ingest::memory_budget::{MemoryBudget, MemoryReservation};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
+use tidegate_identity::Authenticator;
 use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
 use tidegate_mqtt::broker::{
     Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Notice, PLAUSIBLE_DOWNTIME_MAX_MS,

@@ -13,9 +13,9 @@ use hyper::{Response, StatusCode};
 use super::device::no_store;
 use super::{ServerState, long_poll, parse_wait, query, read_small_body, with_commit_timeout};
 use crate::ingest::http::problem::{self, FullResponse};
-use crate::ingest::identity::Identity;
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use tidegate_downlink::commands::command::{Config, check_content_type};
+use tidegate_commands::command::{Config, check_content_type};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_identity::Identity;
 
 /// Content type reported for a configuration that was stored without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";

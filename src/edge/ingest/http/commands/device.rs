@@ -10,10 +10,10 @@ use hyper::{Response, StatusCode};
 use super::stream::{self, LAST_EVENT_ID};
 use super::{ServerState, json, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
 use crate::ingest::http::problem::{self, FullResponse, HttpResponse};
-use crate::ingest::identity::Identity;
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use tidegate_downlink::commands::result::{ANSWER_BYTES_MAX, parse};
-use tidegate_downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
+use tidegate_commands::result::{ANSWER_BYTES_MAX, parse};
+use tidegate_commands::{AnswerResult, CommandError, CommandState, Transport};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_identity::Identity;
 
 /// Maximum payload bytes in one poll response. At least one command is always returned, and the next poll gets the
 /// rest.

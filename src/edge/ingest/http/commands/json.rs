@@ -9,15 +9,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::ingest::decode::{BASE64, is_json, json_data, json_text};
 use crate::ingest::http::problem::to_json;
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
+use tidegate_commands::{CommandState, Request};
 use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
-use tidegate_downlink::commands::command::{
-    Command, FinishedCommand, Millis, check_content_type, check_id, check_name,
-};
-use tidegate_downlink::commands::{CommandState, Request};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::request::{BASE64, is_json, json_data, json_text};
 
 /// Request body with which an operator sends a command.
 #[derive(Deserialize)]

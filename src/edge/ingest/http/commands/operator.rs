@@ -7,11 +7,11 @@ use hyper::http::request::Parts;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, json, query, read_small_body, with_commit_timeout};
-use crate::ingest::decode::essence;
 use crate::ingest::http::problem::{self, FullResponse};
-use crate::ingest::identity::Identity;
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use tidegate_downlink::commands::{AddResult, CommandError, CommandState};
+use tidegate_commands::{AddResult, CommandError, CommandState};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::request::essence;
+use tidegate_identity::Identity;
 
 /// Bytes added to the request size limit to allow for a command's JSON fields other than its payload.
 const ENVELOPE_BYTES: u64 = 16 << 10;

@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 use super::device::no_store;
 use super::{ListenerPermit, ServerState, json, with_commit_timeout};
 use crate::ingest::http::problem::HttpResponse;
-use crate::ingest::identity::Identity;
-use crate::ingest::rejection::Rejection;
-use tidegate_downlink::commands::{Commands, DeviceWatcher, Transport};
+use tidegate_commands::{Commands, DeviceWatcher, Transport};
+use tidegate_decode::rejection::Rejection;
+use tidegate_identity::Identity;
 
 /// Header in which a reconnecting client names the last command that it received.
 pub const LAST_EVENT_ID: &str = "last-event-id";

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::{DaprCall, DaprError, no_content};
 use crate::ingest::http::problem::{self, FullResponse};
 use crate::ingest::http::{ServerState, admin};
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 /// Default component names, taken from Dapr's examples.
 const PUBSUB: &str = "pubsub";

@@ -27,11 +27,11 @@ use super::ServerState;
 use super::body::{Bounds, read_body};
 use super::client::ClientAuth;
 use super::inflate::Encoding;
-use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse, HttpResponse};
-use crate::ingest::identity::Identity;
-use crate::ingest::rejection::{Rejection, RejectionKind};
-use crate::ingest::url;
+use crate::ingest::memory_budget::MemoryReservation;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::url;
+use tidegate_identity::Identity;
 
 /// Common prefix of Dapr's paths: `/v1.0/`, `/v1.0-alpha1/` and `/v1.0-beta1/`.
 const PREFIX: &str = "/v1.0";

@@ -7,18 +7,18 @@ use hyper::header::CONTENT_TYPE;
 use serde::Serialize;
 
 use super::{DaprCall, DaprError, is_known, no_content};
-use crate::ingest::dapr::envelope;
-use crate::ingest::dapr::metadata::Metadata;
-use crate::ingest::dapr::requests::{Entry, entries};
-use crate::ingest::decode::{Decoded, ItemPositions};
 use crate::ingest::http::events::{RequestTrace, submit_events};
-use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem::FullResponse;
 use crate::ingest::http::timer::ConnectionTimer;
-use crate::ingest::mapping::Sender;
-use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::memory_budget::MemoryReservation;
 use crate::ingest::trace;
 use tidegate_common::event::{Event, Timestamp};
+use tidegate_decode::dapr::envelope;
+use tidegate_decode::dapr::metadata::Metadata;
+use tidegate_decode::dapr::requests::{Entry, entries};
+use tidegate_decode::mapping::Sender;
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::request::{Decoded, ItemPositions};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct FailedEntry {

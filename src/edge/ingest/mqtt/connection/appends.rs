@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use tokio::time::Instant;
 
 use crate::ingest::busy_retry::BUSY_RETRY;
-use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::event_forwarder::{BUSY_MAX, ForwardError};
 use crate::ingest::scoring::Scoring;
 use tidegate_common::event::Event;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use super::Connection;
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
-use tidegate_downlink::commands::{CommandError, Commands, EventStoreError, result};
+use tidegate_commands::{CommandError, Commands, EventStoreError, result};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{PacketId, QoS};
 

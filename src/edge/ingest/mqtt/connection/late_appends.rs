@@ -48,12 +48,12 @@ mod tests {
 
     use super::super::appends::AppendBatch;
     use super::*;
-    use crate::ingest::http::memory_budget::MemoryBudget;
-    use crate::ingest::identity::Authenticator;
+    use crate::ingest::memory_budget::MemoryBudget;
     use crate::ingest::mqtt::shared_broker::SharedBroker;
     use tidegate_common::event::testing::sample;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::clock::Clock;
+    use tidegate_identity::Authenticator;
     use tidegate_mqtt::broker::PublishOutcome;
     use tidegate_mqtt::packet::{Connect, Publish, QoS};
     use tidegate_mqtt::testing::{anonymous, connect};

@@ -18,8 +18,7 @@ use super::command_results::InFlightResults;
 use super::final_read::FINAL_READ_MAX;
 use super::output::Output;
 use super::{Connection, TIMER_IDLE, closing, reading, replies};
-use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::identity::{ConnectionGuard, Denied, Identity, PresentedCredentials, log_cross_site};
+use crate::ingest::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::MqttServerState;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::{Transport, TransportKind};
@@ -28,6 +27,7 @@ use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_common::security::cross_site::{CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle;
+use tidegate_identity::{ConnectionGuard, Denied, Identity, PresentedCredentials, log_cross_site};
 use tidegate_mqtt::broker::ClientIdentity;
 use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, ReasonCode, Version, encode};
 
@@ -178,7 +178,7 @@ fn start(connection: &mut Connection, effects: ConnectionEffects) {
 /// Returns the hash of an anonymous client's user name, or an empty text.
 fn anonymous_user_hash(connect: &Connect, identity: &Identity) -> String {
     let user_name = connect.user_name.as_deref().filter(|name| !name.is_empty() && identity.name().is_empty());
-    user_name.map(crate::ingest::mapping::user_hash).unwrap_or_default()
+    user_name.map(tidegate_decode::mapping::user_hash).unwrap_or_default()
 }
 
 /// Replaces a client ID that is the device's token with the device's name, because client IDs appear in logs and

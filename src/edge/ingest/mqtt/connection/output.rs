@@ -10,7 +10,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
+use crate::ingest::memory_budget::{MemoryBudget, MemoryReservation};
 use crate::ingest::mqtt::metrics::{MqttMetrics, PacketCounts};
 use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{EncodeError, Packet, Version, encode_up_to};

@@ -15,15 +15,15 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::appends::AppendBatch;
-use crate::ingest::decode_permits::INLINE_COST_MAX;
-use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::identity::{self, QuotaExceeded};
+use crate::ingest::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, ForwardingRules, MessageEvents};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::Transport;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
+use tidegate_decode::permits::INLINE_COST_MAX;
+use tidegate_identity::QuotaExceeded;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{EventId, PublishOutcome, StoreFailure};
 use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, ReasonCode, Version};
@@ -380,7 +380,9 @@ impl Connection {
             new
         });
         for wait in over_quota {
-            self.shared.authenticator.record_denied_action(&self.identity, &identity::DeniedAction::Quota(wait));
+            self.shared
+                .authenticator
+                .record_denied_action(&self.identity, &tidegate_identity::DeniedAction::Quota(wait));
         }
         for (topic, qos, id, why) in &oversized {
             self.count_rejected(topic, *qos, *id, why);

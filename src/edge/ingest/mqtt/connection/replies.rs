@@ -2,10 +2,10 @@
 
 use super::Connection;
 use super::appends::AppendOutcome;
-use crate::ingest::identity::{Authenticator, DeniedAction, Identity};
 use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
+use tidegate_identity::{Authenticator, DeniedAction, Identity};
 use tidegate_mqtt::broker::{DeniedOperation, RefusedPublish, StoreFailure};
 use tidegate_mqtt::packet::{Packet, PacketId, QoS, ReasonCode, Version};
 

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::SharedBroker;
-use tidegate_downlink::commands::{Publisher, Retained};
+use tidegate_commands::{Publisher, Retained};
 use tidegate_mqtt::broker::BrokerEffects;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{Properties, QoS};

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::ingest::identity::Authenticator;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::session_store::SessionStore;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
+use tidegate_identity::Authenticator;
 use tidegate_mqtt::broker::Broker;
 use tidegate_mqtt::limits::limits;
 use tidegate_storage::journal::{JournalMetricsFamily, OpenError, Settings};

@@ -10,13 +10,13 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::SharedBroker;
-use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::memory_budget::MemoryReservation;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
 use crate::ingest::mqtt::sys_topics::{self, SysTopics};
-use crate::ingest::payload::DECODED_BYTES_MAX;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_decode::payload::DECODED_BYTES_MAX;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{CompactionCursor, LastWill, Source};
 use tidegate_mqtt::packet::QoS;

@@ -6,7 +6,7 @@ use futures_util::task::noop_waker;
 use tokio::time::advance;
 
 use super::*;
-use crate::ingest::http::memory_budget::MemoryBudget;
+use crate::ingest::memory_budget::MemoryBudget;
 use crate::ingest::mqtt::event_forwarder::ForwardErrorKind;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;

@@ -1,0 +1,83 @@
+//! Keeps senders from setting the attributes that only the gateway sets, on every protocol. [pure]
+//!
+//! Such an attribute is renamed, so that its event is still stored and no value is lost.
+
+use tidegate_common::event::time::SENT_TIME;
+use tidegate_common::event::{RESERVED_NAMES, content, trace};
+
+/// Name of the extension attribute that holds the MQTT topic of the original message.
+pub const TOPIC_EXTENSION: &str = "mqtttopic";
+
+/// Name of the extension attribute that says why a payload was not decoded, or not completely.
+pub const ERROR_EXTENSION: &str = "decodeerror";
+
+/// Attributes that only the gateway sets.
+const GATEWAY_ATTRIBUTES: [&str; 17] = [
+    TOPIC_EXTENSION,
+    content::RESPONSE_TOPIC,
+    content::CORRELATION_DATA,
+    content::CORRELATION_BASE64,
+    content::OMITTED,
+    content::MODEL,
+    content::SCORE,
+    content::SHADOW_MODEL,
+    content::SHADOW_SCORE,
+    content::RETAINED,
+    SENT_TIME,
+    ERROR_EXTENSION,
+    "tglane",
+    "tgdata",
+    "commandid",
+    "commandname",
+    "commandstatus",
+];
+
+/// Attributes with a defined meaning. A CloudEvent may set them, but a property with the same name may mean anything.
+const DEFINED_ATTRIBUTES: [&str; 3] = [trace::TRACEPARENT, trace::TRACESTATE, content::EXPIRATION];
+
+/// Maximum number of letters and digits taken from an MQTT property name for a CloudEvent attribute name.
+///
+/// This leaves room for [`USER_PREFIX`] and a number.
+const NAME_CHARS_MAX: usize = 56;
+
+/// Prefix for a name that is reserved or has no letters and digits.
+const USER_PREFIX: &str = "user";
+
+/// Renames those of a sender's extension attributes that only the gateway may set.
+pub fn rename_gateway_attributes(extensions: &mut [(String, String)]) {
+    for at in 0..extensions.len() {
+        if GATEWAY_ATTRIBUTES.contains(&extensions[at].0.as_str()) {
+            let name = free_name(extensions, &extensions[at].0);
+            extensions[at].0 = name;
+        }
+    }
+}
+
+/// Returns a valid attribute name for a property, which is not reserved and not yet in `extensions`.
+pub fn free_name(extensions: &[(String, String)], property: &str) -> String {
+    let letters = property.chars().filter(char::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
+    let mut stem: String = letters.map(|c| c.to_ascii_lowercase()).collect();
+    let mut reserved = RESERVED_NAMES.iter().chain(&GATEWAY_ATTRIBUTES).chain(&DEFINED_ATTRIBUTES);
+    if stem.is_empty() || reserved.any(|name| *name == stem) {
+        stem.insert_str(0, USER_PREFIX);
+    }
+    let (mut name, mut number) = (stem.clone(), 1);
+    while GATEWAY_ATTRIBUTES.contains(&name.as_str()) || extensions.iter().any(|(taken, _)| *taken == name) {
+        number += 1;
+        name = format!("{stem}{number}");
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cloudevent_cannot_set_an_attribute_of_the_gateway() {
+        let pairs = |first: &str| [(first, "1"), ("usertgscore", "2")].map(|(a, b)| (a.to_owned(), b.to_owned()));
+        let mut extensions = pairs("tgscore");
+        rename_gateway_attributes(&mut extensions);
+        assert_eq!(extensions, pairs("usertgscore2"));
+    }
+}

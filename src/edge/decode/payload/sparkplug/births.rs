@@ -1,0 +1,244 @@
+//! Remembers the names, aliases and data types that birth messages define, within a memory limit. [pure]
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::proto::{self, METRICS, Metric, Scalar};
+use crate::payload::json::Result;
+
+/// Memory limit in bytes for cached Sparkplug birth messages. Fits about 170,000 metrics with 30-byte names.
+pub const BYTES_MAX: usize = 16 << 20;
+
+/// Memory overhead of one Sparkplug metric definition in bytes, excluding its name.
+const METRIC_BYTES: usize = 64;
+
+/// Memory overhead of one Sparkplug birth message in bytes, excluding its metrics and device name.
+const BIRTH_BYTES: usize = 192;
+
+/// Fixed number of bytes that each Sparkplug edge node counts toward [`BYTES_MAX`]. Covers a maximum-length key and
+/// owner name, and the node's file.
+const NODE_BYTES: usize = 4096;
+
+/// Separates the name of a template from the name of its member.
+pub const MEMBER_SEPARATOR: char = '\0';
+
+/// A metric as a birth message defines it.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// The metric's name. For a member of a template, the template's path and [`MEMBER_SEPARATOR`] come first.
+    pub path: String,
+    pub alias: Option<u64>,
+    pub datatype: u32,
+}
+
+/// The metrics of one edge node or device.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Birth {
+    /// Sorted by path.
+    definitions: Vec<Definition>,
+    /// The index in `definitions` of each alias, sorted by alias.
+    aliases: Vec<(u64, usize)>,
+    bytes: usize,
+}
+
+impl Birth {
+    pub fn new(mut definitions: Vec<Definition>) -> Self {
+        definitions.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        definitions.shrink_to_fit();
+        let mut all: Vec<_> = definitions.iter().enumerate().filter_map(|(at, d)| Some((d.alias?, at))).collect();
+        all.sort_unstable();
+        // An alias that several metrics share names none of them.
+        let is_unique = |same: &&[(u64, usize)]| same.iter().all(|(_, at)| definitions[*at] == definitions[same[0].1]);
+        let aliases = all.chunk_by(|a, b| a.0 == b.0).filter(is_unique).map(|same| same[0]).collect();
+        let bytes = BIRTH_BYTES + definitions.iter().map(|d| d.path.len() + METRIC_BYTES).sum::<usize>();
+        Self { definitions, aliases, bytes }
+    }
+
+    /// Reads the payload of an NBIRTH or DBIRTH, whose metrics may take up to `bytes_max` bytes of memory.
+    pub fn read(payload: &Bytes, bytes_max: usize) -> Result<Self> {
+        let (mut definitions, mut bytes_left) = (Vec::new(), bytes_max);
+        collect(payload, "", 0, &mut definitions, &mut bytes_left)?;
+        Ok(Self::new(definitions))
+    }
+
+    pub fn definitions(&self) -> &[Definition] {
+        &self.definitions
+    }
+
+    pub fn by_path(&self, path: &str) -> Option<&Definition> {
+        self.definitions.get(self.definitions.binary_search_by(|d| d.path.as_str().cmp(path)).ok()?)
+    }
+
+    pub fn by_alias(&self, alias: u64) -> Option<&Definition> {
+        let at = self.aliases.binary_search_by_key(&alias, |(alias, _)| *alias).ok()?;
+        self.definitions.get(self.aliases[at].1)
+    }
+}
+
+fn collect(message: &Bytes, prefix: &str, depth: usize, all: &mut Vec<Definition>, bytes_left: &mut usize) -> Result {
+    for metric in proto::list(message, METRICS) {
+        let metric: Metric = proto::decode(&metric?)?;
+        if metric.name.is_empty() {
+            continue;
+        }
+        let path = [prefix, &metric.name].concat();
+        *bytes_left = bytes_left
+            .checked_sub(path.len() + METRIC_BYTES)
+            .ok_or("the metric names take too much memory; define fewer metrics in one birth")?;
+        if let Some(template) = &metric.template_value {
+            collect(template, &format!("{path}{MEMBER_SEPARATOR}"), proto::deeper(depth)?, all, bytes_left)?;
+        }
+        all.push(Definition { path, alias: metric.alias, datatype: metric.datatype });
+    }
+    Ok(())
+}
+
+/// Returns the metric `bdSeq`, which pairs an NDEATH with the NBIRTH of the same MQTT session.
+pub fn session_number(payload: &Bytes) -> Option<u64> {
+    let mut metrics = proto::list(payload, METRICS).map_while(|metric| proto::decode::<Metric>(&metric.ok()?).ok());
+    match metrics.find(|metric| metric.name == "bdSeq")?.scalar()? {
+        Scalar::Integer(number) => Some(number),
+        _ => None,
+    }
+}
+
+/// The cached Sparkplug birth messages of an edge node and its devices.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Node {
+    /// The sender to which the memory is charged.
+    pub owner: String,
+    /// The `bdSeq` number of the node's NBIRTH message, which identifies its MQTT session.
+    pub session: Option<u64>,
+    /// Sparkplug birth messages by device name. The edge node's own message is stored under the empty string.
+    births: BTreeMap<String, Arc<Birth>>,
+    births_bytes: usize,
+}
+
+impl Node {
+    pub fn births(&self) -> impl Iterator<Item = (&str, &Birth)> {
+        self.births.iter().map(|(device, birth)| (device.as_str(), &**birth))
+    }
+
+    pub fn set(&mut self, device: &str, birth: Option<Arc<Birth>>) {
+        let bytes = |birth: Option<&Arc<Birth>>| birth.map_or(0, |birth| device.len() + birth.bytes);
+        self.births_bytes = self.births_bytes + bytes(birth.as_ref()) - bytes(self.births.remove(device).as_ref());
+        self.births.extend(birth.map(|birth| (device.to_owned(), birth)));
+    }
+
+    fn bytes(&self) -> usize {
+        if self.births.is_empty() { 0 } else { NODE_BYTES + self.births_bytes }
+    }
+}
+
+/// Cache of Sparkplug birth messages by edge node.
+///
+/// When it is full, it evicts the least recently used node of the sender that uses the most memory.
+#[derive(Debug, Default)]
+pub struct Births {
+    nodes: HashMap<String, (Arc<Node>, u64)>,
+    uses: u64,
+    bytes: usize,
+}
+
+impl Births {
+    pub fn get(&mut self, key: &str, device: &str) -> Option<Arc<Birth>> {
+        let (node, used) = self.nodes.get_mut(key)?;
+        self.uses += 1;
+        *used = self.uses;
+        node.births.get(device).cloned()
+    }
+
+    /// Looks up the Sparkplug birth message of `device` in the most recently used node whose key starts with `prefix`.
+    pub fn last_used(&self, prefix: &str, device: &str) -> Option<Arc<Birth>> {
+        let nodes = self.nodes.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry);
+        nodes.max_by_key(|(_, used)| *used)?.0.births.get(device).cloned()
+    }
+
+    /// Applies `change` to the edge node `key`, creating it if needed. A node left without Sparkplug birth messages is
+    /// removed.
+    pub fn change(&mut self, key: &str, change: impl FnOnce(&mut Node)) {
+        let mut node = self.remove(key).unwrap_or_default();
+        change(Arc::make_mut(&mut node));
+        if !node.births.is_empty() {
+            self.uses += 1;
+            self.bytes += node.bytes();
+            self.nodes.insert(key.to_owned(), (node, self.uses));
+        }
+        if self.bytes > BYTES_MAX {
+            self.evict();
+        }
+    }
+
+    pub fn snapshot(&self) -> HashMap<String, Arc<Node>> {
+        self.nodes.iter().map(|(key, (node, _))| (key.clone(), node.clone())).collect()
+    }
+
+    fn remove(&mut self, key: &str) -> Option<Arc<Node>> {
+        let (node, _) = self.nodes.remove(key)?;
+        self.bytes -= node.bytes();
+        Some(node)
+    }
+
+    /// Evicts cached Sparkplug birth messages to free 1/16 of the memory. Evicting in bulk avoids a search for every
+    /// new message.
+    fn evict(&mut self) {
+        let mut by_age: Vec<_> = self.nodes.iter().map(|(key, (node, used))| (*used, key, node)).collect();
+        by_age.sort_unstable_by_key(|(used, ..)| std::cmp::Reverse(*used));
+        let mut owners: HashMap<&str, (usize, Vec<_>)> = HashMap::new();
+        for (_, key, node) in by_age {
+            let (bytes, nodes) = owners.entry(&node.owner).or_default();
+            *bytes += node.bytes();
+            nodes.push((key, node.bytes()));
+        }
+        let (mut total, mut evicted) = (self.bytes, Vec::new());
+        while total > BYTES_MAX - BYTES_MAX / 16
+            && let Some((bytes, nodes)) = owners.values_mut().max_by_key(|(bytes, _)| *bytes)
+            && let Some((key, freed)) = nodes.pop()
+        {
+            *bytes -= freed;
+            total -= freed;
+            evicted.push(key.clone());
+        }
+        for key in evicted {
+            self.remove(&key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn defined(path: &str, alias: u64) -> Definition {
+        Definition { path: path.to_owned(), alias: Some(alias), datatype: 3 }
+    }
+
+    #[test]
+    fn an_alias_that_two_metrics_share_names_neither() {
+        let birth = Birth::new(vec![defined("b", 1), defined("a", 1), defined("c", 2), defined("c", 2)]);
+        assert_eq!((birth.by_alias(1), birth.by_alias(2)), (None, Some(&defined("c", 2))));
+        assert_eq!(birth.by_path("b"), Some(&defined("b", 1)));
+    }
+
+    #[test]
+    fn a_flood_of_births_evicts_only_the_silent_nodes_of_its_sender() {
+        let (mut births, birth) = (Births::default(), Arc::new(Birth::new(vec![defined("a", 1)])));
+        let add = |births: &mut Births, key: &str, owner: &str| {
+            births.change(key, |node| {
+                node.owner = owner.to_owned();
+                node.set("", Some(birth.clone()));
+            });
+        };
+        add(&mut births, "quiet", "neighbor");
+        for n in 0..10_000 {
+            add(&mut births, &n.to_string(), "flooder");
+            assert!(births.get("0", "").is_some() && births.bytes <= BYTES_MAX);
+        }
+        assert!(births.get("quiet", "").is_some() && births.get("1", "").is_none());
+        births.snapshot().keys().for_each(|key| births.change(key, |node| node.set("", None)));
+        assert_eq!((births.bytes, births.nodes.len()), (0, 0));
+    }
+}

@@ -1,0 +1,214 @@
+//! Decodes Sparkplug B, in which a birth message defines the names and data types of the metrics in later messages.
+//!
+//! | message | effect on the known births |
+//! |---|---|
+//! | NBIRTH | replaces the node's birth, and removes those of its devices |
+//! | DBIRTH, DDEATH | replaces or removes the device's birth |
+//! | NDEATH with the `bdSeq` of the NBIRTH | removes the node, because its next session may use other aliases |
+//! | NDATA or DDATA that needs an unknown birth | none, but a local node is asked to repeat its births |
+
+mod births;
+mod proto;
+mod render;
+mod saved;
+mod topic;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::json::Result;
+use super::{MessageContext, error_extension, set_extension, with_json};
+use births::{Birth, Births, Node};
+use saved::SavedBirths;
+use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::fair_share::FairShare;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::packet::QoS;
+use topic::Topic;
+
+pub use render::may_be_compressed;
+
+/// Subdirectory of the data directory in which Sparkplug birth messages are saved.
+const DIR: &str = "sparkplug";
+
+/// Maximum average rate of saving Sparkplug birth messages, in bytes per second. Limits flash wear when a node keeps
+/// reconnecting.
+const SAVE_BYTES_PER_S: usize = 64 << 10;
+
+/// Minimum interval between Sparkplug rebirth requests to one edge node, in milliseconds. Birth messages can be large.
+const REBIRTH_INTERVAL_MS: u64 = 30_000;
+
+/// Maximum number of edge nodes that are asked for a rebirth within [`REBIRTH_INTERVAL_MS`].
+const REBIRTHS_MAX: usize = 1024;
+
+/// Keeps one sender from causing more than three quarters of [`REBIRTHS_MAX`].
+const REBIRTH_SHARE: FairShare = FairShare(3);
+
+const LACKS_BIRTH: &str =
+    "no known birth message defines the name or data type of a metric; make the edge node send its births again";
+
+#[derive(Default)]
+pub struct Sparkplug {
+    births: Mutex<Births>,
+    changed: Notify,
+    saved: Mutex<Option<SavedBirths>>,
+    save_errors: LogThrottle,
+    /// The time of the last rebirth request, in Unix milliseconds, and the sender that caused it, by command topic.
+    rebirths: Mutex<HashMap<String, (i64, String)>>,
+    publish: OnceLock<Box<dyn Fn(AppMessage) + Send + Sync>>,
+}
+
+impl Sparkplug {
+    /// Loads saved Sparkplug birth messages with blocking I/O, and starts the task that saves changes.
+    ///
+    /// Rebirth requests are published by calling `publish`, which must not block.
+    pub fn start(
+        self: &Arc<Self>,
+        tasks: &Tasks,
+        data_dir: &Path,
+        publish: impl Fn(AppMessage) + Send + Sync + 'static,
+    ) {
+        let saved = SavedBirths::load(data_dir.join(DIR), &mut lock(&self.births));
+        *lock(&self.saved) = Some(saved);
+        let _ = self.publish.set(Box::new(publish));
+        let (this, stopping) = (self.clone(), tasks.stopping().clone());
+        tasks.spawn_contained("sparkplug births", async move {
+            let saving = async {
+                loop {
+                    this.changed.notified().await;
+                    let seconds = 1 + this.save().await / SAVE_BYTES_PER_S;
+                    tokio::time::sleep(Duration::from_secs(seconds as u64)).await;
+                }
+            };
+            tokio::select! {
+                () = saving => {}
+                () = stopping.cancelled() => {}
+            }
+        });
+    }
+
+    /// Saves changed Sparkplug birth messages to disk, and returns the number of bytes written. Call it once more at
+    /// shutdown, after the last message is decoded.
+    pub async fn save(self: &Arc<Self>) -> usize {
+        let this = self.clone();
+        let save = move || {
+            let mut saved = lock(&this.saved);
+            let nodes = lock(&this.births).snapshot();
+            saved.as_mut().map_or(Ok(0), |saved| saved.save(nodes)).unwrap_or_else(|reason| {
+                if this.save_errors.should_log(&reason.to_string()) {
+                    tracing::warn!(%reason, "cannot save Sparkplug birth messages to disk; retrying every second");
+                }
+                this.changed.notify_one();
+                0
+            })
+        };
+        tokio::task::spawn_blocking(save).await.unwrap_or(0)
+    }
+
+    /// Converts the event of a Sparkplug message into one whose data is JSON of at most `bytes_max` bytes.
+    pub(super) fn decode(&self, raw: &Event, context: &MessageContext<'_>, bytes_max: usize) -> Result<Event> {
+        if topic::is_host_state(&context.message.topic) {
+            return Ok(raw.clone());
+        }
+        let topic = Topic::parse(&context.message.topic);
+        let payload = render::inflate(&raw.data, bytes_max);
+        let birth = topic.map(|topic| self.birth_for(topic, &payload, context, bytes_max)).transpose()?;
+        let rendered = render::render(&payload?, topic, &birth.unwrap_or_default(), bytes_max)?;
+        let message = topic.map(|topic| topic.message);
+        // An NDEATH is a will, so its timestamp is the time at which the node connected.
+        let time_ms = rendered.time_ms.filter(|ms| *ms != 0 && message != Some("NDEATH"));
+        let time = time_ms.and_then(|ms| Timestamp::event_time(i64::try_from(ms).ok()?, 1_000_000));
+        let mut event = with_json(raw, rendered.json, time);
+        if rendered.lacks_birth {
+            set_extension(&mut event, error_extension(LACKS_BIRTH), context);
+            if let Some(topic) = topic.filter(|_| matches!(message, Some("NDATA" | "DDATA")) && !context.is_bridged) {
+                self.request_rebirth(topic.node_commands(), context.sender, context.now.unix_ms());
+            }
+        }
+        Ok(event)
+    }
+
+    /// Updates the cache of Sparkplug birth messages, and returns the one that defines this message's metrics.
+    fn birth_for(
+        &self,
+        topic: Topic<'_>,
+        payload: &Result<Bytes>,
+        context: &MessageContext<'_>,
+        bytes_max: usize,
+    ) -> Result<Arc<Birth>> {
+        // Each device and bridge has its own births, so that none can rename or remove the metrics of another.
+        let any_sender =
+            format!("{}\0{}\0", topic.node_commands(), if context.is_bridged { "bridge" } else { "local" });
+        let key = [any_sender.as_str(), context.sender].concat();
+        // Retained messages come in any order, so they say nothing about other messages.
+        let is_live = !context.message.retain;
+        let session = || payload.as_ref().ok().and_then(births::session_number);
+        if matches!(topic.message, "NBIRTH" | "DBIRTH") {
+            let birth = payload.clone().and_then(|payload| Birth::read(&payload, bytes_max)).map(Arc::new);
+            let session = topic.device.is_empty().then(session);
+            self.change(&key, |node| {
+                if let Some(session) = session {
+                    if is_live {
+                        *node = Node::default();
+                    }
+                    node.session = session;
+                }
+                context.sender.clone_into(&mut node.owner);
+                // Even a birth that cannot be read makes the previous one invalid.
+                node.set(topic.device, birth.clone().ok());
+            });
+            return birth;
+        }
+        let birth = match topic.message {
+            // A command comes from a host application, and uses the aliases of the node that receives it.
+            "NCMD" | "DCMD" if !context.is_bridged => lock(&self.births).last_used(&any_sender, topic.device),
+            _ => lock(&self.births).get(&key, topic.device),
+        };
+        match topic.message {
+            "DDEATH" if is_live => self.change(&key, |node| node.set(topic.device, None)),
+            "NDEATH" if is_live => {
+                let ended = session();
+                self.change(&key, |node| {
+                    if node.session.is_none() || node.session == ended {
+                        *node = Node::default();
+                    }
+                });
+            }
+            _ => {}
+        }
+        Ok(birth.unwrap_or_default())
+    }
+
+    fn change(&self, key: &str, change: impl FnOnce(&mut Node)) {
+        lock(&self.births).change(key, change);
+        self.changed.notify_one();
+    }
+
+    fn request_rebirth(&self, topic: String, sender: &str, now_ms: i64) {
+        let mut asked = lock(&self.rebirths);
+        let is_recent = |at_ms: &i64| now_ms.abs_diff(*at_ms) < REBIRTH_INTERVAL_MS;
+        if asked.get(&topic).is_some_and(|(at_ms, _)| is_recent(at_ms)) {
+            return;
+        }
+        asked.retain(|_, (at_ms, _)| is_recent(at_ms));
+        let held = asked.values().filter(|(_, cause)| cause == sender).count();
+        let has_share = REBIRTH_SHARE.allows(held as u64 + 1, REBIRTHS_MAX.saturating_sub(asked.len()) as u64);
+        let Some(publish) = self.publish.get().filter(|_| has_share) else { return };
+        let command = proto::rebirth_command(u64::try_from(now_ms).unwrap_or(0));
+        let message = AppMessage::new(topic.as_str().into(), QoS::AtMostOnce, false, command);
+        asked.insert(topic, (now_ms, sender.to_owned()));
+        drop(asked);
+        publish(message);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

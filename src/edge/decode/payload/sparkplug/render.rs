@@ -1,0 +1,293 @@
+//! Writes a Sparkplug B payload as JSON, with the names and data types of its birth message. [pure]
+
+use std::io::Read;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use flate2::read::{GzDecoder, ZlibDecoder};
+
+use super::births::{Birth, MEMBER_SEPARATOR};
+use super::proto::{
+    self, DataSet, DataSetValue, MetaData, Metric, Parameter, Payload, PropertyValue, Scalar, Template,
+};
+use super::topic::Topic;
+use crate::payload::json::{JsonWriter, Result, too_large};
+
+/// The `uuid` with which Eclipse Tahu and Ignition mark a payload whose `body` is another, compressed payload.
+const COMPRESSED: &str = "SPBV1.0_COMPRESSED";
+
+/// Maximum length of the path of a template, in bytes. The path is copied for each member.
+const PATH_BYTES_MAX: usize = 4096;
+
+pub struct Rendered {
+    pub json: Vec<u8>,
+    /// The payload's time, or else that of its newest metric, in milliseconds since the Unix epoch.
+    pub time_ms: Option<u64>,
+    /// Whether a metric has no name, or a value that cannot be read without its data type.
+    pub lacks_birth: bool,
+}
+
+/// Returns `true` for every compressed payload, and for hardly any other. It is much faster than parsing.
+pub fn may_be_compressed(payload: &[u8]) -> bool {
+    memchr::memmem::find(payload, COMPRESSED.as_bytes()).is_some()
+}
+
+/// Decompresses a Sparkplug payload. An uncompressed payload is returned unchanged.
+pub fn inflate(payload: &Bytes, bytes_max: usize) -> Result<Bytes> {
+    let outer: Payload = proto::decode(payload)?;
+    let Some(body) = outer.body.as_deref().filter(|_| outer.uuid.as_deref() == Some(COMPRESSED)) else {
+        return Ok(payload.clone());
+    };
+    let decoder: Box<dyn Read + '_> =
+        if body.starts_with(&[0x1f, 0x8b]) { Box::new(GzDecoder::new(body)) } else { Box::new(ZlibDecoder::new(body)) };
+    let mut inner = Vec::new();
+    decoder.take(bytes_max as u64 + 1).read_to_end(&mut inner).map_err(proto::invalid)?;
+    if inner.len() > bytes_max { Err(too_large(bytes_max)) } else { Ok(inner.into()) }
+}
+
+/// Converts a payload that is not compressed into at most `bytes_max` bytes of JSON.
+pub fn render(message: &Bytes, topic: Option<Topic<'_>>, birth: &Birth, bytes_max: usize) -> Result<Rendered> {
+    let json = JsonWriter::new(bytes_max);
+    let mut out = Renderer { json, birth, newest_ms: None, lacks_birth: false, has_extension: false };
+    let payload: Payload = out.decode(message, 5)?;
+    let is_empty = payload.timestamp.is_none() && payload.seq.is_none() && payload.body.is_none();
+    if is_empty && proto::list(message, proto::METRICS).next().is_none() {
+        // Many short texts are valid Protocol Buffers with unknown fields.
+        return Err(proto::invalid("it has no timestamp, sequence number or metric"));
+    }
+    out.json.open(b'{')?;
+    if let Some(topic) = topic {
+        out.json.key("message")?.value(topic.message)?;
+        out.json.key("group")?.value(topic.group())?;
+        out.json.key("node")?.value(topic.node)?;
+        out.json.optional("device", Some(topic.device).filter(|device| !device.is_empty()))?;
+    }
+    out.json.optional("timestamp", payload.timestamp)?;
+    out.json.optional("seq", payload.seq)?;
+    out.json.optional("uuid", payload.uuid.as_deref())?;
+    out.json.optional("body", payload.body.as_ref().map(|body| STANDARD.encode(body)))?;
+    out.metrics(message, "", 0)?;
+    out.json.optional("payload_base64", out.has_extension.then(|| STANDARD.encode(message)))?;
+    out.json.close(b'}')?;
+    let time_ms = payload.timestamp.filter(|ms| *ms != 0).or(out.newest_ms);
+    Ok(Rendered { json: out.json.finish(), time_ms, lacks_birth: out.lacks_birth })
+}
+
+struct Renderer<'a> {
+    json: JsonWriter,
+    birth: &'a Birth,
+    newest_ms: Option<u64>,
+    lacks_birth: bool,
+    /// Whether the payload has a vendor's own fields, which the JSON cannot show.
+    has_extension: bool,
+}
+
+impl Renderer<'_> {
+    /// Decodes a message whose highest standard field number is `last`.
+    fn decode<M: prost::Message + Default>(&mut self, message: &Bytes, last: u32) -> Result<M> {
+        self.has_extension |= proto::has_extension(message, last);
+        proto::decode(message)
+    }
+
+    /// Writes the repeated Protobuf field `number` as a JSON array.
+    fn array(&mut self, message: &Bytes, number: u32, write: &mut dyn FnMut(&mut Self, &Bytes) -> Result) -> Result {
+        self.json.open(b'[')?;
+        proto::list(message, number).try_for_each(|element| write(self, &element?))?;
+        self.json.close(b']')
+    }
+
+    /// Writes the metrics of a payload, or of the template whose members' paths start with `prefix`.
+    fn metrics(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
+        self.json.key("metrics")?;
+        self.array(message, proto::METRICS, &mut |out, metric| out.metric(metric, prefix, depth))
+    }
+
+    fn metric(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
+        let (metric, birth): (Metric, _) = (self.decode(message, 18)?, self.birth);
+        let (name, defined) = if metric.name.is_empty() {
+            let defined = metric.alias.and_then(|alias| birth.by_alias(alias));
+            defined.and_then(|d| Some((d.path.strip_prefix(prefix)?, d))).unzip()
+        } else {
+            (Some(metric.name.as_str()), birth.by_path(&[prefix, &metric.name].concat()))
+        };
+        let datatype = if metric.datatype == 0 { defined.map_or(0, |d| d.datatype) } else { metric.datatype };
+        self.lacks_birth |= name.is_none();
+        self.newest_ms = self.newest_ms.max(metric.timestamp);
+        self.json.open(b'{')?;
+        self.json.optional("name", name)?;
+        self.json.optional("alias", metric.alias)?;
+        self.json.optional("timestamp", metric.timestamp)?;
+        self.json.optional("type", proto::type_name(datatype))?;
+        if metric.is_null {
+            self.json.key("value")?.value(())?;
+        } else if let Some(template) = &metric.template_value {
+            let prefix = format!("{prefix}{}{MEMBER_SEPARATOR}", name.unwrap_or_default());
+            self.template(template, &prefix, proto::deeper(depth)?)?;
+        } else if let Some(dataset) = &metric.dataset_value {
+            self.dataset(dataset)?;
+        } else if !plain_value(&mut self.json, &metric, datatype)? {
+            self.lacks_birth |= datatype == 0 && defined.is_none();
+        }
+        self.json.optional("is_historical", metric.is_historical.then_some(true))?;
+        self.json.optional("is_transient", metric.is_transient.then_some(true))?;
+        if let Some(properties) = &metric.properties {
+            self.json.key("properties")?;
+            self.properties(properties, depth)?;
+        }
+        if let Some(metadata) = &metric.metadata {
+            self.metadata(metadata)?;
+        }
+        self.json.close(b'}')
+    }
+
+    fn template(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
+        if prefix.len() > PATH_BYTES_MAX {
+            return Err(format!("the name of a template exceeds the limit of {PATH_BYTES_MAX} bytes; shorten it"));
+        }
+        let template: Template = self.decode(message, 5)?;
+        self.json.key("value")?.open(b'{')?;
+        self.json.optional("template_ref", template.template_ref.as_deref())?;
+        self.json.optional("version", template.version.as_deref())?;
+        self.json.optional("is_definition", template.is_definition)?;
+        self.json.key("parameters")?;
+        self.array(message, proto::PARAMETERS, &mut |out, parameter| {
+            let parameter: Parameter = out.decode(parameter, 8)?;
+            out.json.open(b'{')?;
+            out.json.key("name")?.value(parameter.name.as_str())?;
+            out.json.optional("type", proto::type_name(parameter.datatype))?;
+            scalar(out.json.key("value")?, parameter.scalar(), parameter.datatype)?;
+            out.json.close(b'}')
+        })?;
+        self.metrics(message, prefix, depth)?;
+        self.json.close(b'}')
+    }
+
+    fn dataset(&mut self, message: &Bytes) -> Result {
+        let DataSet { types } = self.decode(message, 4)?;
+        self.json.key("value")?.open(b'{')?;
+        self.json.key("columns")?;
+        self.array(message, proto::COLUMNS, &mut |out, column| out.json.value(text(column)?))?;
+        self.json.key("types")?.open(b'[')?;
+        types.iter().try_for_each(|datatype| self.json.value(proto::type_name(*datatype)))?;
+        self.json.close(b']')?;
+        self.json.key("rows")?;
+        self.array(message, proto::ROWS, &mut |out, row| {
+            let mut types = types.iter().copied();
+            out.has_extension |= proto::has_extension(row, 1);
+            out.array(row, proto::ELEMENTS, &mut |out, element| {
+                let element: DataSetValue = out.decode(element, 6)?;
+                scalar(&mut out.json, element.scalar(), types.next().unwrap_or(0))
+            })
+        })?;
+        self.json.close(b'}')
+    }
+
+    fn properties(&mut self, message: &Bytes, depth: usize) -> Result {
+        let (depth, mut keys) = (proto::deeper(depth)?, proto::list(message, proto::PROPERTY_KEYS));
+        self.has_extension |= proto::has_extension(message, 2);
+        self.json.open(b'{')?;
+        for value in proto::list(message, proto::PROPERTY_VALUES) {
+            let value: PropertyValue = self.decode(&value?, 10)?;
+            self.json.key(text(&keys.next().ok_or_else(|| proto::invalid("a property has no name"))??)?)?;
+            match (&value.set_value, &value.sets_value) {
+                (Some(set), _) => self.properties(set, depth)?,
+                (_, Some(sets)) => {
+                    self.array(sets, proto::PROPERTY_SETS, &mut |out, set| out.properties(set, depth))?
+                }
+                _ => scalar(&mut self.json, value.scalar().filter(|_| !value.is_null), value.datatype)?,
+            }
+        }
+        keys.try_for_each(|key| self.json.key(text(&key?)?)?.value(()))?;
+        self.json.close(b'}')
+    }
+
+    fn metadata(&mut self, message: &Bytes) -> Result {
+        let about: MetaData = self.decode(message, 8)?;
+        self.json.key("metadata")?.open(b'{')?;
+        self.json.optional("is_multi_part", about.is_multi_part)?;
+        self.json.optional("size", about.size)?;
+        self.json.optional("seq", about.seq)?;
+        for (key, value) in [
+            ("content_type", &about.content_type),
+            ("file_name", &about.file_name),
+            ("file_type", &about.file_type),
+            ("md5", &about.md5),
+            ("description", &about.description),
+        ] {
+            self.json.optional(key, value.as_deref())?;
+        }
+        self.json.close(b'}')
+    }
+}
+
+/// Writes a value that is neither a template nor a dataset. Returns `false` if the data type does not tell how to read
+/// it, in which case the key is `raw` instead of `value`.
+fn plain_value(json: &mut JsonWriter, metric: &Metric, datatype: u32) -> Result<bool> {
+    let name = proto::type_name(datatype);
+    let Some(bytes) = &metric.bytes_value else {
+        let is_readable = name.is_some() || !matches!(metric.scalar(), Some(Scalar::Integer(_)));
+        scalar(json.key(if is_readable { "value" } else { "raw" })?, metric.scalar(), datatype)?;
+        return Ok(is_readable);
+    };
+    if let Some(elements) = name.and_then(|name| unpack(bytes, name.strip_suffix("Array")?)) {
+        // The array types from Int8Array (22) on are in the order of their element types, from Int8 (1) on.
+        let element_type = datatype - 21;
+        json.key("value")?.open(b'[')?;
+        for element in elements {
+            scalar(json, Some(element), element_type)?;
+        }
+        return json.close(b']').map(|()| true);
+    }
+    let is_readable = matches!(name, Some("Bytes" | "File"));
+    json.key(if is_readable { "value" } else { "raw" })?.value(STANDARD.encode(bytes))?;
+    Ok(is_readable)
+}
+
+/// Returns the elements of a packed little-endian array (Sparkplug 3.0 §6.4.17), or `None` if it is malformed.
+fn unpack<'a>(bytes: &'a [u8], element_type: &str) -> Option<Box<dyn Iterator<Item = Scalar<'a>> + 'a>> {
+    let (width, convert): (usize, fn(u64) -> Scalar<'a>) = match element_type {
+        "Boolean" => {
+            let (count, bits) = bytes.split_first_chunk::<4>()?;
+            let count = Some(u32::from_le_bytes(*count) as usize).filter(|count| count.div_ceil(8) <= bits.len())?;
+            return Some(Box::new((0..count).map(move |at| Scalar::Boolean(bits[at / 8] & (0x80 >> (at % 8)) != 0))));
+        }
+        "String" => return Some(Box::new(text(bytes).ok()?.split_terminator('\0').map(Scalar::Text))),
+        "Float" => (4, |bits| Scalar::Float(f32::from_bits(bits as u32))),
+        "Double" => (8, |bits| Scalar::Double(f64::from_bits(bits))),
+        "Int8" | "UInt8" => (1, Scalar::Integer),
+        "Int16" | "UInt16" => (2, Scalar::Integer),
+        "Int32" | "UInt32" => (4, Scalar::Integer),
+        _ => (8, Scalar::Integer),
+    };
+    let chunks = Some(bytes.chunks_exact(width)).filter(|chunks| chunks.remainder().is_empty())?;
+    Some(Box::new(chunks.map(move |chunk| convert(chunk.iter().rfold(0, |n, byte| (n << 8) | u64::from(*byte))))))
+}
+
+/// Writes a simple value, or null. JSON has no NaN and no infinity, so these become strings.
+fn scalar(json: &mut JsonWriter, value: Option<Scalar<'_>>, datatype: u32) -> Result {
+    match value {
+        None => json.value(()),
+        Some(Scalar::Integer(bits)) if (1..=4).contains(&datatype) => json.value(signed(bits, 4 << datatype)),
+        Some(Scalar::Integer(number)) => json.value(number),
+        Some(Scalar::Float(number)) if number.is_finite() => json.value(number),
+        Some(Scalar::Float(number)) => scalar(json, Some(Scalar::Double(number.into())), datatype),
+        Some(Scalar::Double(number)) if number.is_finite() => json.value(number),
+        Some(Scalar::Double(number)) if number.is_nan() => json.value("NaN"),
+        Some(Scalar::Double(number)) => json.value(if number > 0.0 { "Infinity" } else { "-Infinity" }),
+        Some(Scalar::Boolean(flag)) => json.value(flag),
+        Some(Scalar::Text(text)) => json.value(text),
+    }
+}
+
+/// Reads the two's complement of an integer of `width` bits. Some libraries extend the sign to 32 or 64 bits, and
+/// others do not.
+fn signed(bits: u64, width: u32) -> i64 {
+    let needed = u64::BITS - bits.leading_zeros();
+    let unused = [width, 32].into_iter().find(|width| needed <= *width).map_or(0, |width| u64::BITS - width);
+    ((bits << unused) as i64) >> unused
+}
+
+fn text(bytes: &[u8]) -> Result<&str> {
+    std::str::from_utf8(bytes).map_err(proto::invalid)
+}
