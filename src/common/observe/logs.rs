@@ -56,28 +56,65 @@ fn log_panics() {
     }));
 }
 
-/// Names of this workspace's crates, used to expand module paths in `log.level`.
+/// The names that may follow `tidegate::` in `log.level`, and the log targets that each of them selects.
 ///
-/// For example, `tidegate::outbox` becomes `tidegate_storage::outbox`, so operators need not know the crate.
-const CRATES: [&str; 12] =
-    ["cli", "cloud", "common", "config", "downlink", "edge", "fleet", "models", "mqtt", "pulsar", "storage", "uplink"];
+/// Every crate has a row. A row also lists the code in other crates that an operator knows by the same name.
+const PARTS: [(&str, &[&str]); 17] = [
+    // The embedded broker. The MQTT broker is `mqtt`.
+    ("broker", &["tidegate_broker"]),
+    ("cli", &["tidegate_cli"]),
+    ("cloud", &["tidegate_cloud"]),
+    ("commands", &["tidegate_commands"]),
+    ("common", &["tidegate_common"]),
+    ("config", &["tidegate_config", "tidegate_edge::agents::config"]),
+    ("console", &["tidegate_console"]),
+    ("decode", &["tidegate_decode"]),
+    ("downlink", &["tidegate_downlink"]),
+    (
+        "edge",
+        &[
+            "tidegate_edge",
+            "tidegate_commands",
+            "tidegate_decode",
+            "tidegate_downlink",
+            "tidegate_identity",
+            "tidegate_models",
+            "tidegate_uplink",
+        ],
+    ),
+    ("fleet", &["tidegate_fleet", "tidegate_cloud::fleet"]),
+    ("identity", &["tidegate_identity"]),
+    ("models", &["tidegate_models", "tidegate_edge::agents::models", "tidegate_cloud::fleet::models"]),
+    ("mqtt", &["tidegate_mqtt", "tidegate_edge::ingest::mqtt"]),
+    ("pulsar", &["tidegate_pulsar"]),
+    ("storage", &["tidegate_storage"]),
+    ("uplink", &["tidegate_uplink"]),
+];
 
 /// Parses `log.level` into a filter of targets and levels. `EnvFilter` is avoided because its extra features pull in a
 /// regex engine.
 fn filter(level: &str) -> Result<Targets, String> {
     // `Targets` would treat whitespace as part of a target name.
     let bare: String = level.split_whitespace().collect();
-    let in_crates = |part: &str| match part.strip_prefix("tidegate::") {
-        Some(module) if module.split([':', '=']).next().is_some_and(|first| CRATES.contains(&first)) => {
-            format!("tidegate_{module}")
-        }
-        Some(module) => CRATES.map(|name| format!("tidegate_{name}::{module}")).join(","),
-        None => part.to_owned(),
-    };
-    let targets: Vec<String> = bare.split(',').map(in_crates).collect();
-    targets.join(",").parse().map_err(|e| {
+    // `tidegate::edge` and `tidegate::uplink` share a target. Of two equal targets the last one counts, so the narrower
+    // name must come last.
+    let mut directives: Vec<Vec<String>> = bare.split(',').map(expand).collect();
+    directives.sort_by_key(|targets| std::cmp::Reverse(targets.len()));
+    directives.concat().join(",").parse().map_err(|e| {
         format!("invalid log.level {level:?}: {e}; use a level such as \"info\", or \"info,tidegate::uplink=debug\"")
     })
+}
+
+/// Replaces a directive for `tidegate::NAME` with directives for real log targets, so operators need not know the crates.
+///
+/// A name that is not in [`PARTS`] is a module of any crate: `tidegate::outbox` selects `tidegate_storage::outbox`.
+fn expand(directive: &str) -> Vec<String> {
+    let Some(path) = directive.strip_prefix("tidegate::") else { return vec![directive.to_owned()] };
+    let (name, rest) = path.split_at(path.find([':', '=']).unwrap_or(path.len()));
+    match PARTS.iter().find(|(part, _)| *part == name) {
+        Some((_, targets)) => targets.iter().map(|target| format!("{target}{rest}")).collect(),
+        None => PARTS.iter().map(|(part, _)| format!("tidegate_{part}::{path}")).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -94,5 +131,47 @@ mod tests {
         assert!(!filter.would_enable("tidegate_storage::outbox", &Level::DEBUG));
         let filter = super::filter("info,tidegate::cloud=debug").unwrap();
         assert!(filter.would_enable("tidegate_cloud::store", &Level::DEBUG));
+    }
+
+    fn selects(name: &str, target: &str) -> bool {
+        filter(&format!("info,tidegate::{name}=debug")).unwrap().would_enable(target, &Level::DEBUG)
+    }
+
+    #[test]
+    fn the_embedded_broker_and_the_mqtt_broker_have_separate_log_names() {
+        assert!(selects("broker", "tidegate_broker::connection"));
+        assert!(!selects("mqtt", "tidegate_broker::connection"));
+        for target in ["tidegate_mqtt::broker::session", "tidegate_edge::ingest::mqtt::shared_broker"] {
+            assert!(selects("mqtt", target) && !selects("broker", target), "{target}");
+        }
+    }
+
+    #[test]
+    fn a_module_is_selected_with_or_without_the_name_of_its_crate() {
+        assert!(selects("outbox", "tidegate_storage::outbox::lane"));
+        assert!(selects("storage::outbox", "tidegate_storage::outbox::lane"));
+        assert!(!selects("storage::outbox", "tidegate_storage::journal"));
+        assert!(selects("mqtt::connection", "tidegate_edge::ingest::mqtt::connection"));
+    }
+
+    #[test]
+    fn the_level_of_a_gateway_crate_overrides_the_level_of_edge_in_any_order() {
+        for level in ["tidegate::edge=debug,tidegate::uplink=warn", "tidegate::uplink=warn,tidegate::edge=debug"] {
+            let filter = filter(level).unwrap();
+            assert!(filter.would_enable("tidegate_identity::reload", &Level::DEBUG), "{level}");
+            assert!(!filter.would_enable("tidegate_uplink::lane", &Level::INFO), "{level}");
+        }
+    }
+
+    #[test]
+    fn every_crate_of_the_workspace_is_selected_by_its_name() {
+        let manifest = include_str!("../../../Cargo.toml");
+        let crates =
+            manifest.lines().filter_map(|line| line.strip_prefix("tidegate-")?.split_once(" = { path = \"src/"));
+        let names: Vec<&str> = crates.map(|(name, _)| name).collect();
+        assert!(names.contains(&"broker"), "{names:?}");
+        for name in names {
+            assert!(selects(name, &format!("tidegate_{name}::module")), "add {name:?} to PARTS");
+        }
     }
 }
