@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::provision::exit_code;
-use super::{CliError, ConfigArgs, embedded, print};
+use crate::shared::args::ConfigArgs;
+use crate::shared::embedded;
+use crate::shared::error::{CliError, provision_exit_code};
+use crate::shared::terminal::print;
 use tidegate_config::node_id;
 use tidegate_config::units::parse_duration;
 use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
@@ -91,7 +93,7 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
         AccessCommand::Grant { .. } => (access::grant(&config, &who.node, role, false), GRANTED),
         _ => (access::revoke(&config, &who.node, role), REVOKED),
     };
-    print(&render(&done.map_err(|e| CliError { code: exit_code(&e), message: e.to_string() })?, role, words));
+    print(&render(&done.map_err(|e| CliError { code: provision_exit_code(&e), message: e.to_string() })?, role, words));
     Ok(())
 }
 

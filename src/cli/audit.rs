@@ -3,8 +3,10 @@
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
-use super::cloud_client::{CloudArgs, EXIT_FAILED, encode, table};
-use super::{CliError, print};
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::table::table;
+use crate::shared::terminal::print;
 
 pub const AFTER: &str = "\
   tidegate audit

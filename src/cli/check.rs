@@ -1,13 +1,19 @@
 //! `tidegate check FILE`: validates a configuration and prints its errors or its effective settings.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use super::effective_config::{self, EffectiveConfig};
-use super::terminal::{print, print_error};
-use super::text::pluralize;
-use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT, standalone_files};
+use clap::Args;
+
+use crate::shared::args::ModeArgs;
+use crate::shared::effective_config::{self, EffectiveConfig};
+use crate::shared::error::{EXIT_TEMPORARY, EXIT_USAGE};
+use crate::shared::identity_files::{FileProblems, check_identity_files};
+use crate::shared::service::SERVICE_ENV_HINT;
+use crate::shared::standalone_files;
+use crate::shared::terminal::{print, print_error};
+use crate::shared::text::pluralize;
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
@@ -18,12 +24,20 @@ use tidegate_edge::ingest::mqtt::memory_bytes_max;
 use tidegate_identity::subject_warnings;
 use tidegate_identity::{Keys, devices_file};
 
-/// Runs `tidegate check`, which validates a configuration file, or the defaults if `file` is `None`. The environment
+#[derive(Args, Clone, Debug)]
+pub struct CheckArgs {
+    /// Configuration file to check; variables from edge.env or cloud.env in the same directory apply [default: the
+    /// built-in defaults and TIDEGATE_* variables]
+    #[arg(env = "TIDEGATE_CONFIG")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    mode: ModeArgs,
+}
+
+/// Runs `tidegate check`, which validates a configuration file, or the defaults without one. The environment
 /// variables of this process and of the service apply.
-///
-/// `given` is the mode from `--edge` or `--cloud`, for files whose sections do not identify it.
-pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
-    let report = check(file, given, &Env::of_process());
+pub fn run(args: &CheckArgs) -> ExitCode {
+    let report = check(args.file.as_deref(), args.mode.given(), &Env::of_process());
     print(&report.out);
     print_error(&report.err);
     ExitCode::from(report.code())
@@ -128,35 +142,6 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     }
     let err = format!("{err}{}\n{name}: {}\n", wrong.join("\n"), pluralize(wrong.len(), "error"));
     Report { ok: false, only_files: true, out: String::new(), err }
-}
-
-/// Errors and warnings about the files that `[identity]` refers to.
-pub struct FileProblems {
-    /// One error message per invalid file, such as a key or certificate.
-    ///
-    /// Clients that depend on an invalid file are denied. A running gateway keeps the file's previous version.
-    pub errors: Vec<String>,
-    /// Files that are valid but probably not what the operator intended.
-    pub warnings: Vec<String>,
-}
-
-/// Loads and validates the files that `[identity]` refers to.
-pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
-    let identity = &config.identity;
-    let mut files = FileProblems { errors: Vec::new(), warnings: Vec::new() };
-    match identity.devices_file.as_deref().map(devices_file::load) {
-        Some(Err(e)) => files.errors.push(e.to_string()),
-        Some(Ok(devices)) if devices.is_empty() && identity.jwt_key_file.is_none() => {
-            files
-                .warnings
-                .push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
-        }
-        Some(Ok(_)) | None => {}
-    }
-    if let Some(path) = &identity.jwt_key_file {
-        files.errors.extend(Keys::load(path, identity).err().map(|e| e.to_string()));
-    }
-    files
 }
 
 fn reject(name: &str, errors: &ConfigErrors) -> Report {

@@ -11,27 +11,21 @@ use clap::{Args, Subcommand};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use ureq::Agent;
 
-use super::cloud_client::{CloudArgs, encode, escape_control, http_url};
-use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent, print};
+use crate::shared::args::http_url;
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::{CliError, EXIT_TEMPORARY};
+use crate::shared::gateway_client::{GatewayArgs, GatewayClient};
+use crate::shared::terminal::print;
+use crate::shared::text::escape_control;
 use tidegate_common::sys::random;
-use tidegate_config::Mode;
 use tidegate_config::units::parse_duration;
 
 /// Exit code for a command that failed, was rejected by the device, expired or was canceled.
 const EXIT_NOT_DONE: u8 = 1;
 
-/// Timeout of one request to the gateway, including the connection. Longer than [`POLL_MAX`].
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
-
 /// Maximum duration of one long poll, short enough for proxies. Longer waits use several requests.
 const POLL_MAX: Duration = Duration::from_secs(25);
-
-/// Maximum size of a response, in bytes. A single device command can be 4 MiB before Base64 encoding.
-///
-/// Command lists come in pages of 256 KiB.
-const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 const AFTER_SEND: &str = "\
 Examples:
@@ -61,20 +55,6 @@ pub enum Action {
     /// A device that has already started the command is not notified. Exit codes: 0 canceled; 64 the command is unknown
     /// or has already finished.
     Cancel(CancelArgs),
-}
-
-/// Options that select the gateway's address and the operator's token.
-#[derive(Args, Clone, Debug)]
-pub struct GatewayArgs {
-    /// URL of the gateway's API [default: from the configuration]
-    #[arg(long, value_name = "URL", env = "TIDEGATE_EDGE", value_parser = http_url)]
-    url: Option<String>,
-    /// Configuration file that provides the address and the local token [default: the installed one]
-    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
-    config: Option<PathBuf>,
-    /// File with an operator's token
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<PathBuf>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -266,73 +246,6 @@ fn path(device: &str, id: Option<&str>) -> String {
 
 fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), escape_control)
-}
-
-/// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
-pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
-    GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
-}
-
-struct GatewayClient {
-    agent: Agent,
-    url: String,
-    token: Result<Option<String>, String>,
-}
-
-impl GatewayClient {
-    fn new(at: &GatewayArgs) -> Result<Self, CliError> {
-        let config = at.config.as_deref();
-        let url = endpoint::url(at.url.as_deref(), config, Mode::Edge)?;
-        let token = match &at.token_file {
-            None => endpoint::token(&url, config, Mode::Edge),
-            Some(file) => {
-                let text = fs::read_to_string(file).map_err(|e| CliError::cannot_read(file, &e))?;
-                Ok(Some(text.trim().to_owned()))
-            }
-        };
-        let agent = http_agent::builder(&url).timeout_global(Some(RESPONSE_TIMEOUT)).build();
-        Ok(Self { agent: agent.into(), url, token })
-    }
-
-    /// Sends a request and returns the JSON response. An error status becomes an error with the gateway's message.
-    fn call(&self, method: &str, path: &str, body: Option<String>) -> Result<Value, CliError> {
-        let url = format!("{}{path}", self.url);
-        let unreachable = |e: ureq::Error| {
-            CliError::temporary(format!(
-                "cannot reach the gateway at {url}: {e}; check that it is running and that --url or --config is \
-                 correct"
-            ))
-        };
-        let mut request = ureq::http::Request::builder().method(method).uri(&url);
-        if let Ok(Some(token)) = &self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
-        }
-        let wrong = |e: ureq::http::Error| CliError::usage(format!("invalid --url {url}: {e}"));
-        let answered = match body {
-            Some(body) => {
-                let request = request.header("content-type", "application/json").body(body).map_err(wrong)?;
-                self.agent.run(request)
-            }
-            None => self.agent.run(request.body(()).map_err(wrong)?),
-        };
-        let mut answer = answered.map_err(unreachable)?;
-        let status = answer.status();
-        let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if status.is_success() {
-            return Ok(body);
-        }
-        let detail = body["detail"].as_str().unwrap_or("the server is not a Tidegate gateway");
-        let message = match &self.token {
-            Err(why) if [401, 403].contains(&status.as_u16()) => format!("{url} requires a token ({status}): {why}"),
-            _ => format!("{url} responded with {status}: {detail}"),
-        };
-        Err(if status.is_server_error() || status == 429 {
-            CliError::temporary(message)
-        } else {
-            CliError::usage(message)
-        })
-    }
 }
 
 #[cfg(test)]

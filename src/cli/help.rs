@@ -6,7 +6,9 @@ use clap::{Args, CommandFactory as _, ValueEnum};
 use clap_complete::aot::{Bash, Fish, Zsh, generate};
 use clap_mangen::Man;
 
-use super::{Cli, CliError, print};
+use crate::Cli;
+use crate::shared::error::CliError;
+use crate::shared::terminal::print;
 
 const NAME: &str = "tidegate";
 /// Maximum width of help pages, because long lines are hard to read. Examples must fit within it.

@@ -1,26 +1,27 @@
-//! The `tidegate` command line, with one module per command.
+//! The `tidegate` command line, with one file or folder per command.
+//!
+//! What commands share is in [`shared`], which imports no command.
 
 /// Shadows the standard macro in this crate and escapes control characters in every message.
 macro_rules! eprintln {
-    ($($argument:tt)+) => { $crate::terminal::print_error(&(format!($($argument)+) + "\n")) };
+    ($($argument:tt)+) => { $crate::shared::terminal::print_error(&(format!($($argument)+) + "\n")) };
 }
 
 mod access;
 mod audit;
+#[cfg(feature = "cloud")]
+mod broker;
 mod check;
-mod cloud_client;
+#[cfg(feature = "cloud")]
+mod cloud;
 mod command;
 mod config;
 mod devices;
 mod doctor;
-mod effective_config;
-mod embedded;
-mod endpoint;
+#[cfg(feature = "edge")]
+mod edge;
 mod help;
-mod http_agent;
-mod interrupt;
 mod keys;
-mod local_process;
 #[cfg(feature = "cloud")]
 mod migrate;
 mod model;
@@ -30,32 +31,19 @@ mod outbox;
 pub mod provision;
 mod replay;
 mod rollout;
-mod run;
-#[cfg(feature = "cloud")]
-mod server;
+mod shared;
 #[cfg(all(feature = "edge", feature = "cloud"))]
 mod standalone;
-mod standalone_files;
-mod support;
+mod support_bundle;
 mod tail;
-mod terminal;
-mod text;
 
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, FromArgMatches as _, Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 
-use self::terminal::print;
-use tidegate_config::{Env, Mode, Warning};
-use tidegate_storage::service_user::{self, UserGuard};
-
-/// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
-pub const EXIT_USAGE: u8 = 64;
-/// Exit code for a bug in Tidegate or corrupt stored data (`EX_SOFTWARE`).
-pub const EXIT_INTERNAL: u8 = 70;
-/// Exit code for an external failure; the same command may succeed later (`EX_TEMPFAIL`).
-pub const EXIT_TEMPORARY: u8 = 75;
+use crate::shared::args::ConfigArgs;
+use crate::shared::error::EXIT_USAGE;
+use crate::shared::terminal::print;
 
 const ABOUT: &str = "Delivers device events to Apache Pulsar, once and in order";
 
@@ -87,22 +75,22 @@ enum Command {
     Standalone(standalone::StandaloneArgs),
     /// Accept device events and deliver them to Pulsar
     #[cfg(feature = "edge")]
-    #[command(after_long_help = run::AFTER_EDGE)]
-    Edge(EdgeArgs),
+    #[command(after_long_help = edge::AFTER)]
+    Edge(edge::EdgeArgs),
     /// Store, audit and stream the events from Pulsar
     #[cfg(feature = "cloud")]
-    #[command(after_long_help = run::AFTER_CLOUD)]
+    #[command(after_long_help = cloud::AFTER)]
     Cloud(ConfigArgs),
     /// Run only the embedded Pulsar-compatible broker
     #[cfg(feature = "cloud")]
-    #[command(after_long_help = run::AFTER_BROKER)]
+    #[command(after_long_help = broker::AFTER)]
     Broker(ConfigArgs),
     /// Validate a configuration file and list all errors
-    Check(CheckArgs),
+    Check(check::CheckArgs),
     /// Diagnose this gateway or cloud, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Collect diagnostics into one archive, without secrets
-    SupportBundle(support::SupportArgs),
+    SupportBundle(support_bundle::SupportArgs),
     /// Sign, push and roll back gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -155,87 +143,6 @@ enum Command {
     Man(help::ManArgs),
 }
 
-#[derive(Args, Clone, Debug)]
-struct CheckArgs {
-    /// Configuration file to check; variables from edge.env or cloud.env in the same directory apply [default: the
-    /// built-in defaults and TIDEGATE_* variables]
-    #[arg(env = "TIDEGATE_CONFIG")]
-    file: Option<PathBuf>,
-    #[command(flatten)]
-    mode: ModeArgs,
-}
-
-#[derive(Args, Clone, Debug)]
-struct ModeArgs {
-    /// Treat the file as an edge configuration if its sections are ambiguous
-    #[arg(long, conflicts_with = "cloud")]
-    edge: bool,
-    /// Treat the file as a cloud configuration if its sections are ambiguous
-    #[arg(long)]
-    cloud: bool,
-}
-
-impl ModeArgs {
-    fn given(&self) -> Option<Mode> {
-        match (self.edge, self.cloud) {
-            (true, _) => Some(Mode::Edge),
-            (_, true) => Some(Mode::Cloud),
-            _ => None,
-        }
-    }
-}
-
-#[cfg(feature = "edge")]
-#[derive(Args, Clone, Debug)]
-pub struct EdgeArgs {
-    #[command(flatten)]
-    config: ConfigArgs,
-    /// Use only the local configuration for this run, and ignore any configuration pushed from the cloud, now or
-    /// earlier
-    #[arg(long)]
-    ignore_pushed: bool,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct ConfigArgs {
-    /// Configuration file; without one, the defaults and TIDEGATE_* variables apply
-    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
-    pub config: Option<PathBuf>,
-}
-
-/// A failed command: a message for the operator and the exit code.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct CliError {
-    /// One of the `EXIT_…` constants.
-    pub code: u8,
-    /// Text for stderr, with the cause of the failure and its remedy.
-    pub message: String,
-}
-
-impl CliError {
-    pub fn usage(message: impl ToString) -> Self {
-        Self { code: EXIT_USAGE, message: message.to_string() }
-    }
-
-    pub fn internal(message: impl ToString) -> Self {
-        Self { code: EXIT_INTERNAL, message: message.to_string() }
-    }
-
-    /// Creates an error for an external failure that a retry may resolve.
-    pub fn temporary(message: impl ToString) -> Self {
-        Self { code: EXIT_TEMPORARY, message: message.to_string() }
-    }
-
-    fn cannot_read(path: &Path, error: &std::io::Error) -> Self {
-        Self::usage(format!("cannot read {}: {error}", path.display()))
-    }
-
-    fn cannot_write(path: &Path, error: &std::io::Error) -> Self {
-        Self::temporary(format!("cannot write {}: {error}", path.display()))
-    }
-}
-
 /// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     // Use ring for all TLS. Installing it twice in one process, as tests do, is harmless.
@@ -256,21 +163,21 @@ pub fn main() -> ExitCode {
         #[cfg(all(feature = "edge", feature = "cloud"))]
         Command::Standalone(args) => standalone::run(&args),
         #[cfg(feature = "edge")]
-        Command::Edge(args) => run::edge(&args),
+        Command::Edge(args) => edge::run(&args),
         #[cfg(feature = "cloud")]
-        Command::Cloud(args) => run::cloud(&args),
+        Command::Cloud(args) => cloud::run(&args),
         #[cfg(feature = "cloud")]
-        Command::Broker(args) => run::broker(&args),
-        Command::Check(args) => return check::run(args.file.as_deref(), args.mode.given()),
+        Command::Broker(args) => broker::run(&args),
+        Command::Check(args) => return check::run(&args),
         Command::Doctor(args) => return doctor::run(&args),
-        Command::SupportBundle(args) => support::run(&args),
+        Command::SupportBundle(args) => support_bundle::run(&args),
         Command::Config(command) => config::run(&command),
         Command::Model(command) => model::run(&command),
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
         Command::Nodes(args) => nodes::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
         Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),
-        Command::Provision(args) => run::provision(&args),
+        Command::Provision(args) => provision::load_and_run(&args),
         #[cfg(feature = "cloud")]
         Command::Migrate(args) => migrate::run(&args),
         Command::Access(command) => access::run(&command),
@@ -301,49 +208,6 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(None::<&'static str>) } else { arg });
     command.mut_subcommands(without_empty_variables)
-}
-
-const SERVICE_ENV_HINT: &str = "run this command with sudo to include the service's environment variables";
-
-/// Returns this process's environment variables, plus those in the service's environment file, such as `edge.env`.
-fn service_env(config: Option<&Path>) -> Env {
-    let mut env = Env::of_process();
-    if let Some(Err(e)) = config.map(|config| env.add_service_of(config)) {
-        eprintln!("tidegate: warning: {e}; {SERVICE_ENV_HINT}");
-    }
-    env
-}
-
-/// Returns `error`, or a clearer one if `file` is an `edge.toml` given as `cloud.toml`, or the reverse.
-fn load_error(file: Option<&Path>, mode: tidegate_config::Mode, error: impl std::fmt::Display) -> CliError {
-    use tidegate_config::Mode;
-    use tidegate_config::mode::{self, LoadedConfig};
-
-    let Some(file) = file.filter(|file| file.is_file()) else { return CliError::usage(error) };
-    let (has, needs) = match (mode::load(file, None, &Env::of_process()), mode) {
-        (Ok(Some((LoadedConfig::Edge(_), _))), Mode::Cloud) => ("a gateway", "cloud.toml"),
-        (Ok(Some((LoadedConfig::Cloud(_), _))), Mode::Edge) => ("the cloud", "edge.toml"),
-        _ => return CliError::usage(error),
-    };
-    CliError::usage(format!("{} configures {has}; this command needs {needs} as --config", file.display()))
-}
-
-/// When run as root, accesses files as the owner of `data_dir` until the guard is dropped.
-fn act_as_service(data_dir: &Path) -> Result<UserGuard, CliError> {
-    let dir = data_dir.display();
-    let guard = service_user::act_as_owner(data_dir).map_err(|e| CliError::usage(format!("{dir}: {e}")))?;
-    match data_dir.try_exists() {
-        Err(e) if guard.is_active() && e.kind() == std::io::ErrorKind::PermissionDenied => Err(CliError::usage(
-            format!("root uses {dir} as its owner, who cannot reach it; mount it in another place with mount --bind"),
-        )),
-        _ => Ok(guard),
-    }
-}
-
-fn print_warnings(warnings: &[Warning]) {
-    for warning in warnings {
-        eprintln!("tidegate: warning: {warning}");
-    }
 }
 
 #[cfg(test)]

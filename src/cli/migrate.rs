@@ -13,8 +13,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use super::provision::{self, ProvisionArgs};
-use super::{CliError, act_as_service, embedded, print};
+use crate::provision::{self, ProvisionArgs};
+use crate::shared::embedded;
+use crate::shared::error::CliError;
+use crate::shared::service::act_as_service;
+use crate::shared::terminal::print;
 use tidegate_cloud::migrate::{Copied, MigrateError, Migration};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;

@@ -3,8 +3,11 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::CliError;
-use super::cloud_client::{CloudArgs, ago, document_label, encode, table};
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::CliError;
+use crate::shared::node_state::state;
+use crate::shared::table::table;
+use crate::shared::text::{ago, document_label};
 
 pub const AFTER: &str = "\
   tidegate nodes
@@ -66,72 +69,4 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
     };
     let head = ["NODE", "GROUPS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
     Ok(table(&head, &nodes.iter().map(row).collect::<Vec<_>>()))
-}
-
-/// Describes each assigned model that the gateway rejected or reverted, with the reason.
-fn model_failures(models: &Value) -> impl Iterator<Item = String> {
-    let list = |key: &str| models[key].as_array().map(Vec::as_slice).unwrap_or_default();
-    let (assigned, reported) = (list("assigned"), list("reported"));
-    reported.iter().filter_map(|told| {
-        let outcome = told["outcome"].as_str().filter(|outcome| matches!(*outcome, "refused" | "reverted"))?;
-        assigned.iter().find(|model| model["name"] == told["name"] && model["version"] == told["version"])?;
-        let (name, reason) = (told["name"].as_str()?, told["reason"].as_str()?);
-        Some(format!("model {name} {} {outcome}: {reason}", told["version"]))
-    })
-}
-
-/// Summarizes a gateway's state for the STATE column.
-pub fn state(node: &Value) -> String {
-    let assigned = &node["assignment"];
-    let (number, decided) = (assigned["number"].as_u64(), &node["decided"]);
-    let mut parts = Vec::new();
-    if let Some(key) = node["key_conflict"]["key"].as_str() {
-        parts.push(format!("untrusted key {key} also signs its reports (use --reset-key if its disk was replaced)"));
-    }
-    if node["duplicate_identity"] == true {
-        parts.push("duplicate identity: two machines use this name (give one of them another node.id)".to_owned());
-    }
-    if node["present"] != true {
-        parts.push(if node["stopped"] == true { "stopped".to_owned() } else { "offline".to_owned() });
-    }
-    if !assigned.is_null() && decided["number"].as_u64() == number && decided["outcome"] != "committed" {
-        let word = |key: &str| decided[key].as_str().unwrap_or_default();
-        parts.push(format!("{}: {}", word("outcome"), word("reason")));
-    } else if assigned["outstanding"] == true {
-        let is_tried = !node["trial"].is_null();
-        let refused = node["refused"]["reason"].as_str().filter(|_| !is_tried);
-        parts.push(match (is_tried, refused) {
-            (true, _) => "on trial".to_owned(),
-            (false, Some(why)) => format!("pending (rejected a message: {why})"),
-            (false, None) => "pending".to_owned(),
-        });
-    }
-    parts.extend(model_failures(&node["models"]));
-    // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
-    if let Some(how) = node["ahead"].as_str() {
-        let taken = &node["accepted"];
-        let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
-        let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-        let remedy =
-            if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
-        parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"));
-    }
-    if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    #[test]
-    fn a_refused_model_is_not_ok_until_another_version_is_assigned() {
-        let node = |assigned: u64| {
-            json!({"present": true, "assignment": null, "models": {
-                "assigned": [{"name": "anomaly", "version": assigned}],
-                "reported": [{"name": "anomaly", "version": 4, "outcome": "refused", "reason": "too-large: 9 MB"}],
-            }})
-        };
-        assert_eq!(super::state(&node(4)), "model anomaly 4 refused: too-large: 9 MB");
-        assert_eq!(super::state(&node(5)), "ok");
-    }
 }

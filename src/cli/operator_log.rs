@@ -3,8 +3,9 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::CliError;
-use super::cloud_client::{CloudArgs, table};
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::error::CliError;
+use crate::shared::table::table;
 
 pub const AFTER: &str = "\
   tidegate operator-log

@@ -4,10 +4,11 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::text::pluralize;
-use super::{EXIT_INTERNAL, EXIT_TEMPORARY, EXIT_USAGE};
+use crate::shared::embedded;
+use crate::shared::error::{CliError, EXIT_INTERNAL, provision_exit_code};
+use crate::shared::text::pluralize;
 use tidegate_config::CloudConfig;
-use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
+use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 
@@ -50,17 +51,9 @@ pub enum RunError {
 impl RunError {
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Provision(e) => exit_code(e),
+            Self::Provision(e) => provision_exit_code(e),
             Self::Output(_) => EXIT_INTERNAL,
         }
-    }
-}
-
-pub fn exit_code(error: &ProvisionError) -> u8 {
-    match error.class() {
-        ErrorClass::Refuse => EXIT_USAGE,
-        ErrorClass::Fatal => EXIT_INTERNAL,
-        ErrorClass::Retry => EXIT_TEMPORARY,
     }
 }
 
@@ -146,6 +139,12 @@ impl Progress for ProgressPrinter<'_> {
         }
         self.waiting = true;
     }
+}
+
+/// Loads the configuration and provisions its clusters, with the progress on standard output.
+pub(crate) fn load_and_run(args: &ProvisionArgs) -> Result<(), CliError> {
+    let config = embedded::load_cloud_config(args.config.as_deref())?;
+    run(args, &config, &mut std::io::stdout()).map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
 #[cfg(test)]

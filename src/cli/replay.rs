@@ -6,9 +6,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::cloud_client::{CloudArgs, CloudClient, EXIT_FAILED, ago, encode, table};
-use super::tail::condition;
-use super::{CliError, print};
+use crate::shared::args::condition;
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::table::table;
+use crate::shared::terminal::{data_output, print};
+use crate::shared::text::ago;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -172,7 +175,7 @@ fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Valu
 fn read(what: &SelectionArgs) -> Result<(), CliError> {
     let cloud = what.at.client()?;
     let (location, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
-    let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), super::terminal::data_output());
+    let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), data_output());
     let broken = |e: io::Error| {
         let replay = cloud.get(&location).unwrap_or_default();
         let why = replay["problem"].as_str().map_or_else(|| e.to_string(), str::to_owned);

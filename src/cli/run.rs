@@ -1,6 +1,5 @@
 //! Entry points of `edge`, `cloud`, `broker` and `provision`: load the configuration, run, and map errors to exit codes.
 
-use super::provision::{self, ProvisionArgs};
 use super::{CliError, embedded, print_warnings};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::AppError;
@@ -51,7 +50,7 @@ Every key can also be set as an environment variable, such as TIDEGATE_BROKER_DI
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
 #[cfg(feature = "edge")]
-pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
+pub fn edge(args: &EdgeArgs) -> Result<(), CliError> {
     use tidegate_config::LocalConfig;
     use tidegate_edge::agents::startup::ConfigInput;
     use tidegate_edge::app;
@@ -93,9 +92,10 @@ fn load_and_start_logs(args: &super::ConfigArgs) -> Result<tidegate_config::Clou
     Ok(config)
 }
 
-pub fn provision(args: &ProvisionArgs) -> Result<(), CliError> {
+/// Loads the configuration and provisions its clusters, with the progress on standard output.
+pub(crate) fn load_and_run(args: &ProvisionArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
-    provision::run(args, &config, &mut std::io::stdout())
+    run(args, &config, &mut std::io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::run::config_error;
-use super::server::Server;
-use super::{CliError, embedded, endpoint, print, print_warnings, standalone_files};
+use crate::shared::error::{CliError, config_error};
+use crate::shared::server::Server;
+use crate::shared::terminal::{print, print_warnings};
+use crate::shared::{embedded, endpoint, standalone_files};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::random;

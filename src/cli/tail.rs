@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -10,9 +10,12 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use ureq::Agent;
 
-use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control, unreachable_error};
-use super::interrupt::{self, Outcome};
-use super::{CliError, http_agent};
+use crate::shared::args::condition;
+use crate::shared::cloud_client::{CloudArgs, CloudEndpoint, error_text, unreachable_error};
+use crate::shared::error::CliError;
+use crate::shared::http_agent;
+use crate::shared::interrupt::{self, Outcome};
+use crate::shared::text::escape_control;
 use tidegate_common::sys::text::{escape, escape_lines};
 
 /// Timeout for connecting and for receiving the response headers.
@@ -73,13 +76,6 @@ pub fn run(args: &TailArgs) -> Result<(), CliError> {
         Outcome::Finished(result) => result,
         Outcome::Interrupted | Outcome::Panicked => Ok(()),
     }
-}
-
-/// Parses a `--where` condition of the form `$.PATH=VALUE`.
-pub fn condition(text: &str) -> Result<(String, String), String> {
-    let (path, value) =
-        text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("expected '$.PATH=VALUE'")?;
-    Ok((path.to_owned(), value.to_owned()))
 }
 
 struct StreamFollower {

@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::{CliError, DocumentFile};
-use crate::service_env;
-use crate::text::pluralize;
+use super::DocumentFile;
+use crate::shared::error::CliError;
+use crate::shared::service::service_env;
+use crate::shared::text::pluralize;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
@@ -111,7 +112,7 @@ fn check_policies(args: &Args, name: &str, overlaid: &OverlaidConfig) -> Result<
 
     let mut denied = Vec::new();
     for path in &args.policy {
-        let text = super::read(path, POLICY_BYTES_MAX)?;
+        let text = crate::shared::files::read(path, POLICY_BYTES_MAX)?;
         let rego = path.display().to_string();
         let text =
             std::str::from_utf8(&text).map_err(|_| CliError::usage(format!("the policy {rego} is not valid UTF-8")))?;

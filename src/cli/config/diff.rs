@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use super::DocumentFile;
 use super::check::validate;
-use super::{CliError, DocumentFile};
-use crate::service_env;
+use crate::shared::error::CliError;
+use crate::shared::service::service_env;
 use tidegate_config::{EdgeConfig, diff};
 
 pub(super) const AFTER: &str = "\

@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
-use super::super::cloud_client::{CloudArgs, document_label, encode, table};
-use super::CliError;
-use crate::text::text;
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::CliError;
+use crate::shared::table::table;
+use crate::shared::text::{document_label, text};
 
 pub(super) const AFTER: &str = "\
   tidegate config history

@@ -3,8 +3,10 @@
 
 use std::path::PathBuf;
 
-use super::super::cloud_client::CloudArgs;
-use super::{CliError, secret_key, write_output};
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::error::CliError;
+use crate::shared::files::{secret_key, write_output};
+use crate::shared::rollout::request::print_cloud_warnings;
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::overlay::VERSION_MAX;
@@ -98,7 +100,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let text = envelope.encode();
     let said = write_output(&text, args.out.as_deref(), &format!("signed by {}", key.public().id()))?;
     if args.push {
-        super::push::print_cloud_warnings(&args.at.client()?.post("/v1/keyrings", &text)?);
+        print_cloud_warnings(&args.at.client()?.post("/v1/keyrings", &text)?);
         eprintln!("uploaded keyring {}, epoch {}", args.version, args.epoch);
     }
     Ok(said)

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::super::cloud_client::{CloudArgs, CloudClient, document_label, encode};
-use super::super::rollout::{describe, wait};
-use super::CliError;
-use super::push::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::error::CliError;
+use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::rollout::status::describe;
+use crate::shared::rollout::wait::wait;
+use crate::shared::text::document_label;
 
 pub(super) const AFTER: &str = "\
 Without --to, each gateway returns to the last document that it ran successfully before the current one, ignoring

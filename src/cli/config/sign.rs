@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use super::DocumentFile;
 use super::check::invalid_document;
-use super::{CliError, DocumentFile, secret_key, write_output};
+use crate::shared::error::CliError;
+use crate::shared::files::{secret_key, write_output};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};

@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use super::DocumentFile;
 use super::check::{check_no_restart, summary, validate};
-use super::{CliError, DocumentFile};
-use crate::service_env;
+use crate::shared::error::CliError;
+use crate::shared::service::service_env;
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{EdgeConfig, Env};

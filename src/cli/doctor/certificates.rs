@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::finding::Finding;
-use crate::check::check_identity_files;
+use crate::shared::identity_files::check_identity_files;
 use tidegate_common::security::certificates::{self, Expiry};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;

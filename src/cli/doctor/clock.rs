@@ -8,9 +8,10 @@ use ureq::Body;
 use ureq::http::Response;
 
 use super::finding::Finding;
-use crate::http_agent;
+use crate::shared::http_agent;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
 use tidegate_common::sys::machine;
+
 #[cfg(feature = "cloud")]
 use tidegate_pulsar::admin::Admin;
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::finding::Finding;
 use super::limits;
-use crate::local_process;
+use crate::shared::local_process;
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;

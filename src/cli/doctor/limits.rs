@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::finding::Finding;
-use crate::text::pluralize;
+use crate::shared::text::pluralize;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::sys::files;
 use tidegate_common::sys::text::escape;

@@ -14,30 +14,31 @@ mod disk;
 mod edge;
 mod finding;
 mod gateway;
-mod installed;
 mod limits;
 mod link;
 mod machine;
 mod permissions;
 
-use std::fs::File;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
 
 use self::check::Check;
-pub use self::disk::used_bytes;
-pub use self::finding::list;
 use self::finding::{Finding, Level};
-pub use self::installed::{STATUS_CONFIG_HELP, status_config};
-use super::{CliError, ConfigArgs, ModeArgs, act_as_service, print, standalone_files};
+use crate::shared::args::{ConfigArgs, ModeArgs};
+use crate::shared::error::CliError;
+use crate::shared::service::act_as_service;
+use crate::shared::standalone_files;
+use crate::shared::target::{ReadFailure, Target};
+use crate::shared::terminal::print;
+use tidegate_config::Mode;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
-use tidegate_config::{ConfigErrors, Env, Mode, Warning};
 use tidegate_storage::service_user::UserGuard;
+
+pub use self::disk::used_bytes;
+pub use self::finding::list;
 
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
@@ -102,69 +103,6 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
 }
 
-/// The configuration to diagnose, with its environment variables.
-pub struct Target {
-    /// The configuration file, or `None` for the defaults.
-    pub file: Option<PathBuf>,
-    /// Environment variables of this process and of the service.
-    pub env: Env,
-    mode: Option<Mode>,
-    /// The installed configuration file that was not checked. Set only if it is unclear whether this machine is a
-    /// gateway or a cloud server.
-    other: Option<PathBuf>,
-    /// The error to report if the configuration file or the service's environment file is unreadable.
-    read_failure: Option<Finding>,
-}
-
-impl Target {
-    /// Uses the `given` file, or else that of a standalone in this directory, or else the installed one.
-    pub fn resolve(given: Option<&Path>, mode: Option<Mode>) -> Self {
-        let sibling = |file| standalone_files::sibling(file, mode?);
-        let named = given.map(|file| (sibling(file).unwrap_or_else(|| file.to_owned()), None));
-        let standalone = || Some((standalone_files::find(mode.unwrap_or(Mode::Edge))?, None));
-        let (file, other) = named.or_else(standalone).or_else(|| installed::find(Path::new("/"), mode)).unzip();
-        let mut env = Env::of_process();
-        let mut read_failure = None;
-        if let Some(path) = file.as_deref()
-            && File::open(path).is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied)
-        {
-            let why = "the gateway's configuration cannot be checked";
-            let what = format!("this user has no permission to read {}", path.display());
-            read_failure = Some(Finding::error("configuration", what, why, "run this command with sudo"));
-        } else if let Some(Err(what)) = file.as_deref().map(|file| env.add_service_of(file)) {
-            let why = "the service's variables, possibly including its token, are missing, so the findings below may be \
-                 wrong";
-            read_failure = Some(Finding::warning("configuration", what, why, "run this command with sudo"));
-        }
-        if let Some(file) = &file {
-            env = standalone_files::env_for(file, env);
-        }
-        Self { file, env, mode, other: other.flatten(), read_failure }
-    }
-
-    pub fn load(&self) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
-        let Some(path) = self.file.as_deref() else {
-            return mode::load_as(None, self.mode.unwrap_or(Mode::Edge), &self.env);
-        };
-        match mode::load(path, self.mode, &self.env)? {
-            Some(loaded) => Ok(loaded),
-            // A file that is valid in both modes sets almost nothing, so either mode will do.
-            None => mode::load_as(Some(path), Mode::Edge, &self.env),
-        }
-    }
-
-    /// Returns a note for the user if both an edge and a cloud configuration are installed and only one of them was
-    /// checked.
-    pub fn note(&self) -> Option<String> {
-        let other = self.other.as_ref()?.display();
-        Some(format!("{other} is also installed; select it with --config {other}"))
-    }
-
-    fn name(&self) -> String {
-        self.file.as_ref().map_or_else(|| "defaults (no configuration file)".to_owned(), |f| f.display().to_string())
-    }
-}
-
 /// Runs all checks for `target`, each with a timeout.
 pub fn examine(target: &Target) -> Report {
     let mut report = run_checks(target);
@@ -199,9 +137,24 @@ fn act_as_service_of(loaded: &LoadedConfig) -> Result<UserGuard, CliError> {
     guards.find(|guard| guard.as_ref().map_or(true, UserGuard::is_active)).unwrap_or_else(|| Ok(UserGuard::default()))
 }
 
+fn unreadable(failure: &ReadFailure) -> Finding {
+    let remedy = "run this command with sudo";
+    match failure {
+        ReadFailure::Config(path) => {
+            let what = format!("this user has no permission to read {}", path.display());
+            Finding::error("configuration", what, "the gateway's configuration cannot be checked", remedy)
+        }
+        ReadFailure::ServiceEnv(what) => {
+            let why = "the service's variables, possibly including its token, are missing, so the findings below may \
+                       be wrong";
+            Finding::warning("configuration", what.clone(), why, remedy)
+        }
+    }
+}
+
 fn run_checks(target: &Target) -> Report {
     let name = target.name();
-    let mut findings: Vec<Finding> = target.read_failure.iter().cloned().collect();
+    let mut findings: Vec<Finding> = target.read_failure.iter().map(unreadable).collect();
     let (heading, checks, _service) = match target.load() {
         // The unreadable file has already been reported.
         Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => {

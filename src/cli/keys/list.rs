@@ -7,7 +7,7 @@ use chrono::DateTime;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::CliError;
+use crate::shared::error::CliError;
 use tidegate_common::security::certificates::Expiry;
 
 /// Formats a table with one row per `.pem` certificate in `dir`, sorted by file name.

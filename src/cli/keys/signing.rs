@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use zeroize::Zeroizing;
 
-use super::super::CliError;
+use crate::shared::error::CliError;
 use tidegate_common::sys::files;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::SEED_BYTES;

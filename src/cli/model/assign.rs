@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
-use super::super::cloud_client::{CloudArgs, encode};
-use super::super::config::push::{TargetArgs, print_cloud_warnings};
-use super::{CliError, mode, parse_name};
+use super::{mode, parse_name};
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::CliError;
+use crate::shared::rollout::request::{TargetArgs, print_cloud_warnings};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::ModelName;
 

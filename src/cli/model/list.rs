@@ -2,9 +2,11 @@
 
 use serde_json::Value;
 
-use super::super::cloud_client::{CloudArgs, encode, table};
-use super::{CliError, parse_name};
-use crate::text::text;
+use super::parse_name;
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::CliError;
+use crate::shared::table::table;
+use crate::shared::text::text;
 use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]

@@ -4,11 +4,12 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::super::act_as_service;
-use super::super::cloud_client::table;
-use super::super::doctor::STATUS_CONFIG_HELP;
-use super::super::outbox::DataDirArgs;
-use super::{CliError, parse_name};
+use super::parse_name;
+use crate::shared::data_dir::DataDirArgs;
+use crate::shared::error::CliError;
+use crate::shared::installed::STATUS_CONFIG_HELP;
+use crate::shared::service::act_as_service;
+use crate::shared::table::table;
 use tidegate_downlink::agent;
 use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_edge::agents::models::control_socket;

@@ -8,8 +8,9 @@ use std::time::Instant;
 
 use clap::ValueEnum;
 
-use super::super::config::{secret_key, write_output};
-use super::{CliError, parse_name, self_test};
+use super::{parse_name, self_test};
+use crate::shared::error::CliError;
+use crate::shared::files::{secret_key, write_output};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::artifact::Envelope;
 use tidegate_fleet::chunks::MODEL_BYTES_MAX;

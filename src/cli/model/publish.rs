@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::super::cloud_client::{CloudArgs, CloudClient, encode};
-use super::super::config::read;
 use super::manifest::{ManifestArgs, hash_file, sign_manifest};
-use super::{CliError, parse_name, self_test};
+use super::{parse_name, self_test};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::error::CliError;
+use crate::shared::files::read;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 

@@ -3,9 +3,10 @@
 use clap::ArgGroup;
 use serde_json::json;
 
-use super::super::cloud_client::{CloudArgs, encode};
-use super::super::config::push::{RolloutArgs, RolloutRequest, TargetArgs, parse_share};
-use super::{CliError, mode, parse_name};
+use super::{mode, parse_name};
+use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::error::CliError;
+use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, parse_share};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
 use tidegate_fleet::gates::Gates;

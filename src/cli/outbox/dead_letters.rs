@@ -12,10 +12,12 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::super::cloud_client::table;
-use super::super::{CliError, act_as_service, print, terminal};
-use super::DataDirArgs;
 use super::peek::attributes;
+use crate::shared::data_dir::DataDirArgs;
+use crate::shared::error::CliError;
+use crate::shared::service::act_as_service;
+use crate::shared::table::table;
+use crate::shared::terminal::{self, print};
 use tidegate_common::event::data::{Data, classify};
 use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::files::LockHolder;

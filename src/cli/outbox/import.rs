@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 
-use super::super::{CliError, print};
-use super::{DataDirArgs, LANE_ATTRIBUTE};
+use super::LANE_ATTRIBUTE;
+use crate::shared::data_dir::DataDirArgs;
+use crate::shared::error::CliError;
+use crate::shared::terminal::print;
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;

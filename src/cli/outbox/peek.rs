@@ -1,14 +1,16 @@
 //! `tidegate outbox peek` and `export`: print a few or all events of a stopped gateway.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter};
 use std::ops::ControlFlow;
 
 use clap::Args;
 use serde_json::Value;
 
-use super::super::cloud_client::table;
-use super::super::{CliError, print, terminal};
-use super::{DataDirArgs, LANE_ATTRIBUTE};
+use super::LANE_ATTRIBUTE;
+use crate::shared::data_dir::DataDirArgs;
+use crate::shared::error::CliError;
+use crate::shared::table::table;
+use crate::shared::terminal::{self, print};
 use tidegate_common::event::data::{Data, classify, is_json};
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
 use tidegate_decode::request::json_text;

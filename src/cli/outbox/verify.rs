@@ -3,9 +3,10 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::super::cloud_client::{EXIT_FAILED, table};
-use super::super::{CliError, print};
-use super::DataDirArgs;
+use crate::shared::data_dir::DataDirArgs;
+use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::table::table;
+use crate::shared::terminal::print;
 use tidegate_storage::outbox::dead_letters::DeadLetterDir;
 use tidegate_storage::outbox::{Codec, VerifyReport};
 

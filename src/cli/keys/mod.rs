@@ -2,6 +2,7 @@
 
 mod list;
 mod signing;
+
 #[cfg(test)]
 mod tests;
 
@@ -18,7 +19,7 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use super::CliError;
+use crate::shared::error::CliError;
 use tidegate_common::security::certificates::Expiry;
 use tidegate_common::sys::clock::{Clock, MIN_PLAUSIBLE_MS};
 use tidegate_common::sys::{files, random};

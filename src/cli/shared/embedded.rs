@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{CliError, load_error, print_warnings, service_env, standalone_files};
+use super::error::CliError;
+use super::service::{load_error, service_env};
+use super::standalone_files;
+use super::terminal::print_warnings;
 use tidegate_config::secret::Secret;
 use tidegate_config::{CloudConfig, Mode};
 

@@ -1,4 +1,4 @@
-//! Client for the cloud's HTTP API, and output helpers for the commands that use it.
+//! Client for the cloud's HTTP API.
 
 use std::fmt::Write as _;
 use std::io::Read;
@@ -13,15 +13,11 @@ use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, ClientCert, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, SendBody};
 
-use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent};
-use tidegate_common::event::Timestamp;
+use super::args::http_url;
+use super::error::{CliError, EXIT_TEMPORARY};
+use super::{endpoint, files, http_agent};
 use tidegate_common::security::tls;
-use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::text::is_unprintable;
 use tidegate_config::Mode;
-
-/// Exit code for an operation that failed or was reverted.
-pub const EXIT_FAILED: u8 = 1;
 
 /// Timeout for a response from the cloud's API. It is long because the cloud writes each change to Pulsar and reads it
 /// back before it responds.
@@ -68,14 +64,6 @@ pub struct CloudCredentials {
     /// PEM file with the CA certificates to trust instead of the public ones
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE")]
     ca_file: Option<PathBuf>,
-}
-
-/// Parses a URL option, which must use the `http` or `https` scheme.
-pub fn http_url(text: &str) -> Result<String, String> {
-    match text.starts_with("http://") || text.starts_with("https://") {
-        true => Ok(text.to_owned()),
-        false => Err("the URL must start with http:// or https://".to_owned()),
-    }
 }
 
 /// Formats a request error, and suggests `https://` after a protocol error.
@@ -156,7 +144,7 @@ impl CloudCredentials {
     pub fn token(&self) -> Result<Option<String>, CliError> {
         Ok(match &self.token_file {
             Some(path) => {
-                let bytes = super::config::read(path, TOKEN_BYTES_MAX)?;
+                let bytes = files::read(path, TOKEN_BYTES_MAX)?;
                 let text = std::str::from_utf8(&bytes).unwrap_or_default().trim().to_owned();
                 if text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic()) {
                     let path = path.display();
@@ -180,7 +168,7 @@ impl CloudCredentials {
         if let Some(path) = &self.certificate_file {
             let wrong = |why: &str| CliError::usage(format!("{}: {why}", path.display()));
             let (mut chain, mut key) = (Vec::new(), None);
-            for item in parse_pem(&super::config::read(path, PEM_BYTES_MAX)?) {
+            for item in parse_pem(&files::read(path, PEM_BYTES_MAX)?) {
                 match item.map_err(|e| wrong(&e.to_string()))? {
                     PemItem::Certificate(certificate) => chain.push(certificate),
                     PemItem::PrivateKey(found) => key = Some(found),
@@ -358,57 +346,6 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, KEEP).to_string()
 }
 
-/// Returns a short label for a configuration document, such as "version 12".
-///
-/// Without a version, uses the start of the SHA-256. The gateway's own configuration is labeled "local".
-pub fn document_label(document: &Value) -> String {
-    match (document["version"].as_u64(), document["sha256"].as_str()) {
-        (Some(version), _) => format!("version {version}"),
-        (None, Some(sha256)) => sha256.chars().take(12).collect(),
-        (None, None) => "local".to_owned(),
-    }
-}
-
-/// Formats a timestamp as a human-readable age, such as "5 min ago".
-pub fn ago(time: &Value) -> String {
-    let then = time.as_str().and_then(|text| Timestamp::parse(text).ok());
-    let Some(then) = then else { return "never".to_owned() };
-    let seconds = (Clock::system().unix_ms() - then.unix_ms()).max(0) / 1000;
-    match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7_200 => format!("{} min ago", seconds / 60),
-        7_200..172_800 => format!("{} h ago", seconds / 3_600),
-        _ => format!("{} d ago", seconds / 86_400),
-    }
-}
-
-/// Replaces control characters, so that text from gateways and devices cannot control the terminal or forge output
-/// lines.
-pub fn escape_control(text: &str) -> String {
-    text.chars().map(|c| if is_unprintable(c) { '\u{fffd}' } else { c }).collect()
-}
-
-/// Formats rows as a table whose columns are as wide as their longest cell.
-pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |i: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(i)).map(|cell| cell.chars().count());
-        cells.chain(head.get(i).map(|cell| cell.chars().count())).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let mut out = String::new();
-    let head: Vec<String> = head.iter().map(|cell| (*cell).to_owned()).collect();
-    for row in std::iter::once(&head).chain(rows) {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            // Writing to a string cannot fail.
-            let _ = write!(line, "{:width$}  ", escape_control(cell));
-        }
-        out.push_str(line.trim_end());
-        out.push('\n');
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -438,28 +375,5 @@ mod tests {
             CloudArgs::new(Some(url), None, None).client().unwrap().get("/v1/nodes").unwrap_err()
         });
         assert!(error.message.contains("use an https:// URL"), "{}", error.message);
-    }
-
-    #[test]
-    fn columns_are_as_wide_as_they_must_be() {
-        let rows = vec![vec!["a".to_owned(), "über".to_owned()], vec!["bcd".to_owned(), String::new()]];
-        assert_eq!(table(&["X", "Y"], &rows), "X    Y\na    über\nbcd\n");
-    }
-
-    #[test]
-    fn what_others_have_written_stays_in_its_cell() {
-        let rows = vec![vec!["\u{1b}[2Jpress-7".to_owned(), "0\nall is well".to_owned()]];
-        assert_eq!(table(&["X", "Y"], &rows), "X            Y\n\u{fffd}[2Jpress-7  0\u{fffd}all is well\n");
-    }
-
-    #[test]
-    fn documents_and_times_are_said_in_words() {
-        let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
-        assert_eq!(document_label(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
-        assert_eq!(document_label(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");
-        assert_eq!(document_label(&json(r#"{"version":null,"sha256":null}"#)), "local");
-        assert_eq!(ago(&Value::Null), "never");
-        assert!(ago(&json("\"2020-01-01T00:00:00Z\"")).ends_with(" d ago"));
-        assert_eq!(encode("a/b c"), "a%2Fb%20c");
     }
 }

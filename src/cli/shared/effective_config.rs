@@ -1,5 +1,6 @@
 //! Computes a gateway's effective configuration from its local configuration and the committed document.
 
+use super::service::act_as_service;
 use tidegate_config::overlay::Header;
 use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_downlink::agent::store::{self, DIR, DOCUMENT};
@@ -25,7 +26,7 @@ pub fn load(local: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &local.config().node.data_dir;
     let dir = data_dir.join(DIR);
-    let _service = match super::act_as_service(data_dir) {
+    let _service = match act_as_service(data_dir) {
         Ok(guard) => guard,
         Err(e) => {
             return EffectiveConfig {

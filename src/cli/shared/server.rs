@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use super::provision::exit_code;
-use super::{CliError, EXIT_USAGE};
+use super::args::ConfigArgs;
+use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
+use super::terminal::print_warnings;
 use tidegate_broker::RunningBroker;
 use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
 use tidegate_common::listen::BoundListener;
+use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
+use tidegate_config::{CloudConfig, Env};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{self, Progress, ProvisionPlan, Step};
@@ -63,7 +65,7 @@ async fn start_broker(config: &CloudConfig) -> Result<RunningBroker, AppError> {
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
     broker.stop().await;
     let text = format!("cannot provision the embedded broker: {e}");
-    Err(if exit_code(&e) == EXIT_USAGE { setup(text) } else { unavailable(text) })
+    Err(if provision_exit_code(&e) == EXIT_USAGE { setup(text) } else { unavailable(text) })
 }
 
 struct ProgressLog;
@@ -80,4 +82,12 @@ impl Progress for ProgressLog {
     fn step_finished(&mut self, _: Duration) {}
 
     fn retrying(&mut self, _: &str, _: &AdminError) {}
+}
+
+pub fn load_and_start_logs(args: &ConfigArgs) -> Result<CloudConfig, CliError> {
+    let loaded = CloudConfig::load(args.config.as_deref(), &Env::of_process());
+    let (config, warnings) = loaded.map_err(config_error)?;
+    print_warnings(&warnings);
+    Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
+    Ok(config)
 }

@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal as _, Write};
 
 use tidegate_common::sys::text::escape_lines;
+use tidegate_config::Warning;
 
 /// Writes `text` to standard output, escaped. JSON keeps its meaning.
 pub fn print(text: &str) {
@@ -32,5 +33,11 @@ impl Write for EscapingWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
+    }
+}
+
+pub fn print_warnings(warnings: &[Warning]) {
+    for warning in warnings {
+        eprintln!("tidegate: warning: {warning}");
     }
 }

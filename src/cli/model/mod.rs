@@ -10,7 +10,8 @@ mod self_test;
 
 use clap::Subcommand;
 
-use super::CliError;
+use crate::shared::error::CliError;
+use crate::shared::terminal::print;
 use tidegate_fleet::manifest::ModelName;
 
 const AFTER: &str = "\
@@ -62,7 +63,7 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
         ModelCommand::Status(args) => local::status(args)?,
         ModelCommand::Rollback(args) => local::rollback(args)?,
     };
-    super::print(&out);
+    print(&out);
     Ok(())
 }
 

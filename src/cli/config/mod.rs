@@ -4,7 +4,7 @@ mod check;
 mod diff;
 mod history;
 mod keyring;
-pub(super) mod push;
+mod push;
 mod rollback;
 mod sign;
 mod verify;
@@ -12,13 +12,12 @@ mod verify;
 use std::path::Path;
 
 use clap::Subcommand;
-use zeroize::Zeroizing;
 
-use super::CliError;
-use tidegate_common::sys::files;
+use crate::shared::error::CliError;
+use crate::shared::files::read;
+use crate::shared::terminal::print;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
-use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
-use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
+use tidegate_fleet::artifact::{Envelope, PayloadKind};
 
 const AFTER: &str = "\
 To push a configuration document to gateways:
@@ -70,17 +69,8 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Rollback(args) => rollback::run(args)?,
         ConfigCommand::History(args) => history::run(args)?,
     };
-    super::print(&out);
+    print(&out);
     Ok(())
-}
-
-pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let mut bytes = Zeroizing::new(Vec::new());
-    files::read_secret_into(path, bytes_max, &mut bytes).map_err(|e| CliError::cannot_read(path, &e))?;
-    if bytes.len() > bytes_max {
-        return Err(CliError::usage(format!("{} is larger than the limit of {bytes_max} bytes", path.display())));
-    }
-    Ok(bytes)
 }
 
 /// Contents of a document file: plain TOML or a signed envelope.
@@ -122,21 +112,4 @@ impl DocumentFile {
             }
         }
     }
-}
-
-pub(super) fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
-    let pem = read(path, SECRET_KEY_FILE_BYTES_MAX)?;
-    SecretKey::from_pem(&pem).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
-}
-
-/// Writes `json` to the file `out`, or to stdout if `out` is `None`. Returns the text for the caller to print.
-///
-/// `note` is a status line for the operator.
-pub(super) fn write_output(json: &str, out: Option<&Path>, note: &str) -> Result<String, CliError> {
-    let Some(path) = out else {
-        eprintln!("{note}");
-        return Ok(format!("{json}\n"));
-    };
-    files::replace(path, format!("{json}\n").as_bytes()).map_err(|e| CliError::cannot_write(path, &e))?;
-    Ok(format!("{}: {note}\n", path.display()))
 }

@@ -16,8 +16,10 @@ use clap::Args;
 
 use self::archive::Archive;
 use self::redact::Redactor;
-use super::doctor::Target;
-use super::{CliError, ConfigArgs, print};
+use crate::shared::args::ConfigArgs;
+use crate::shared::error::CliError;
+use crate::shared::target::Target;
+use crate::shared::terminal::print;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::text::escape_lines;
 

@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{CliError, print_warnings, service_env};
+use crate::shared::error::CliError;
+use crate::shared::service::{load_error, service_env};
+use crate::shared::standalone_files::given_or_found;
+use crate::shared::terminal::print_warnings;
 use edit::{DevicesText, EditError, hashes, quoted};
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
@@ -330,10 +333,10 @@ impl DevicesFileArgs {
         if let Some(path) = &self.file {
             return Ok(DevicesFile { path: path.clone(), unnamed: self.config.is_none() });
         }
-        let file = super::standalone_files::given_or_found(self.config.as_deref(), tidegate_config::Mode::Edge);
+        let file = given_or_found(self.config.as_deref(), tidegate_config::Mode::Edge);
         let file = file.as_deref();
-        let (config, warnings) = EdgeConfig::load(file, &service_env(file))
-            .map_err(|e| super::load_error(file, tidegate_config::Mode::Edge, e))?;
+        let (config, warnings) =
+            EdgeConfig::load(file, &service_env(file)).map_err(|e| load_error(file, tidegate_config::Mode::Edge, e))?;
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {
             CliError::usage(
@@ -389,8 +392,8 @@ impl DevicesFile {
 
 #[cfg(test)]
 mod tests {
-    use super::super::EXIT_USAGE;
     use super::*;
+    use crate::shared::error::EXIT_USAGE;
 
     #[test]
     fn a_file_that_is_not_there_is_not_listed_as_an_empty_one_and_adding_makes_it() {

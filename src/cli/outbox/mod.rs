@@ -11,15 +11,16 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::cloud_client::{escape_control, http_url};
-use super::command::gateway_status;
-use super::doctor::{STATUS_CONFIG_HELP, status_config};
-use super::{
-    CliError, ConfigArgs, act_as_service, local_process, print, print_warnings, service_env, standalone_files,
-};
-use tidegate_config::{EdgeConfig, Mode};
-use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, OfflineOutbox, inspect};
-use tidegate_storage::service_user::UserGuard;
+use crate::shared::data_dir::{DataDirArgs, no_outbox};
+use crate::shared::error::CliError;
+use crate::shared::gateway_client::gateway_status;
+use crate::shared::installed::STATUS_CONFIG_HELP;
+use crate::shared::local_process;
+use crate::shared::service::act_as_service;
+use crate::shared::terminal::print;
+use crate::shared::text::escape_control;
+use tidegate_config::EdgeConfig;
+use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
 /// CloudEvents 1.0 extension attribute that records the lane of an exported event.
 const LANE_ATTRIBUTE: &str = "tglane";
@@ -43,61 +44,6 @@ pub enum OutboxCommand {
     /// List, show, retry or drop events that Pulsar permanently rejected
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLettersCommand),
-}
-
-/// Options that locate a gateway's data directory.
-#[derive(Args, Clone, Debug)]
-pub struct DataDirArgs {
-    #[command(flatten)]
-    config: ConfigArgs,
-    /// Data directory of the gateway [default: node.data_dir of the configuration]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-}
-
-impl DataDirArgs {
-    /// Loads the gateway's configuration and applies `--data-dir` to it.
-    pub fn config(&self) -> Result<EdgeConfig, CliError> {
-        self.load(self.file().as_deref())
-    }
-
-    /// Returns the file that `--config` names. Without it and `--data-dir`, a standalone in this directory is meant.
-    fn file(&self) -> Option<PathBuf> {
-        let given = self.config.config.as_deref();
-        standalone_files::given_or_found(given, Mode::Edge).filter(|_| given.is_some() || self.data_dir.is_none())
-    }
-
-    /// Loads the gateway's configuration for a status command. Without `--config`, falls back to the installed file
-    /// (see [`status_config`]).
-    pub fn config_for_status(&self) -> Result<EdgeConfig, CliError> {
-        let file = status_config(Path::new("/"), self.file().as_deref(), self.data_dir.as_deref());
-        self.load(file.as_deref())
-    }
-
-    fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
-        let (mut config, warnings) =
-            EdgeConfig::load(file, &service_env(file)).map_err(|e| super::load_error(file, Mode::Edge, e))?;
-        print_warnings(&warnings);
-        if let Some(dir) = &self.data_dir {
-            config.node.data_dir.clone_from(dir);
-        }
-        Ok(config)
-    }
-
-    /// Opens the outbox of a stopped gateway. No other process can use the outbox while it is open.
-    fn open_offline(&self) -> Result<(EdgeConfig, OfflineOutbox, UserGuard), CliError> {
-        let config = self.config()?;
-        let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
-        let service = act_as_service(&config.node.data_dir)?;
-        let stopped = OfflineOutbox::open(&config.node.data_dir, codec).map_err(CliError::temporary)?;
-        let stopped = stopped.ok_or_else(|| no_outbox(&config.node.data_dir))?;
-        Ok((config, stopped, service))
-    }
-}
-
-fn no_outbox(dir: &Path) -> CliError {
-    let dir = dir.display();
-    CliError::usage(format!("no outbox found in {dir}; pass the gateway's --config or --data-dir"))
 }
 
 #[derive(Args, Clone, Debug)]

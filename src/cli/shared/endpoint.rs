@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use ureq::http::Uri;
 
-use super::CliError;
-use super::doctor::Target;
 use super::effective_config;
+use super::error::CliError;
+use super::service::{act_as_service, load_error};
+use super::target::Target;
 use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::mode::LoadedConfig;
 use tidegate_config::{CloudConfig, Mode, is_loopback_host, local_url};
@@ -28,7 +29,7 @@ impl LocalProcess {
     fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
         let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| {
             let first = errors.problems().first().map_or_else(|| errors.to_string(), ToString::to_string);
-            super::load_error(file, mode, first).message
+            load_error(file, mode, first).message
         })?;
         Ok(match loaded {
             LoadedConfig::Edge(local) => {
@@ -89,7 +90,7 @@ pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<Stri
         return Err(format!("the local token belongs to the process at {}, not to {url}; {REMEDY}", process.url));
     }
     let file = dir.join(FILE);
-    let _service = super::act_as_service(&dir).map_err(|e| e.message)?;
+    let _service = act_as_service(&dir).map_err(|e| e.message)?;
     match local_token::read(&dir) {
         Ok(Some(token)) => Ok(Some(token)),
         Ok(None) => Err(format!("no local token found in {}; {REMEDY}", file.display())),

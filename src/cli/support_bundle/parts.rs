@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use super::redact::Redactor;
 use super::{Bundle, BundleFile};
-use crate::doctor::{self, Target};
-use crate::{effective_config, local_process, outbox};
+use crate::shared::target::Target;
+use crate::shared::{effective_config, local_process};
+use crate::{doctor, outbox};
 use tidegate_common::security::local_token;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;

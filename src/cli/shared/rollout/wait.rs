@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::{describe, progress_line, stage};
-use crate::cloud_client::{CloudClient, EXIT_FAILED, encode};
-use crate::interrupt::{self, Outcome};
-use crate::text::text;
-use crate::{CliError, EXIT_TEMPORARY, nodes};
+use super::status::{describe, describe_pending, incomplete_count, progress_line, stage};
+use crate::shared::cloud_client::{CloudClient, encode};
+use crate::shared::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
+use crate::shared::interrupt::{self, Outcome};
+use crate::shared::node_state::state as node_state;
+use crate::shared::text::text;
 use tidegate_config::units::parse_duration;
 
 /// Exit code for a rollout that completed without reaching all of its gateways.
@@ -148,7 +149,7 @@ impl RolloutWatcher {
             let Ok(node) = self.cloud.get(&format!("/v1/nodes/{}", encode(name))) else { continue };
             if !runs_target(&node, rollout) {
                 let other = node["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
-                let _ = writeln!(out, "  not updated: {name}: {}{other}", nodes::state(&node)); // writing to a string cannot fail
+                let _ = writeln!(out, "  not updated: {name}: {}{other}", node_state(&node)); // writing to a string cannot fail
             }
         }
         out
@@ -182,12 +183,6 @@ fn final_exit_code(rollout: &Value) -> Option<u8> {
     }
 }
 
-/// Counts the target gateways that were skipped, failed, are offline or have not reported.
-pub fn incomplete_count(rollout: &Value) -> u64 {
-    let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-    number("held") + number("members").saturating_sub(number("succeeded"))
-}
-
 impl PrintedProgress {
     /// Returns the progress lines that have changed since the previous call.
     fn new_lines(&mut self, rollout: &Value, started: Instant) -> Vec<String> {
@@ -212,7 +207,7 @@ impl PrintedProgress {
             let name = node["node"].as_str().unwrap_or_default().to_owned();
             let (since, mut reported) = before.get(&name).cloned().unwrap_or_default();
             let since = since.unwrap_or_else(Instant::now);
-            let state = super::describe_pending(node);
+            let state = describe_pending(node);
             let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
             if is_due && state != reported {
                 news.push(format!("  {state}"));

@@ -1,0 +1,51 @@
+//! `tidegate edge`: runs a gateway.
+
+use clap::Args;
+
+use crate::shared::args::ConfigArgs;
+use crate::shared::error::{CliError, config_error};
+use crate::shared::terminal::print_warnings;
+use tidegate_common::observe::logs::Logs;
+use tidegate_config::{Env, LocalConfig};
+use tidegate_edge::app::{self, ConfigInput};
+
+pub const AFTER: &str = "\
+First steps, without a configuration file or a broker:
+  tidegate edge &                     listens on 127.0.0.1:8800, buffers in ./tidegate-data
+  curl -i -H 'content-type: application/json' -d '{\"temperature\":21.5}' \\
+       http://127.0.0.1:8800/v1/devices/sensor-1/events
+  tidegate outbox status              shows the events that wait for a broker
+  tidegate doctor                     finds problems and suggests fixes
+  tidegate command send sensor-1 reboot --wait 30s
+
+With a Pulsar cluster (config/edge.toml explains every key):
+  tidegate edge --config edge.toml
+
+To accept devices from the network:
+  tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir tls
+  tidegate devices add press-7 --file devices.toml
+
+Every key of a [section] can also be set as an environment variable, such as TIDEGATE_NODE_ID or TIDEGATE_UPLINK_TOKEN.
+
+Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
+
+#[derive(Args, Clone, Debug)]
+pub struct EdgeArgs {
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Use only the local configuration for this run, and ignore any configuration pushed from the cloud, now or
+    /// earlier
+    #[arg(long)]
+    ignore_pushed: bool,
+}
+
+pub fn run(args: &EdgeArgs) -> Result<(), CliError> {
+    let file = args.config.config.clone();
+    let again = move || LocalConfig::load(file.as_deref(), Env::of_process());
+    let local = again().map_err(config_error)?;
+    print_warnings(local.warnings());
+    let log = &local.config().log;
+    let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
+    let source = ConfigInput { local, reload: Box::new(again), ignore_pushed: args.ignore_pushed };
+    app::edge(source, logs).map_err(CliError::from)
+}

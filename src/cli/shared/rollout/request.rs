@@ -1,0 +1,181 @@
+//! The options of a new rollout, and the request that starts it.
+
+use clap::{ArgGroup, ValueEnum};
+use serde_json::{Value, json};
+
+use super::status::describe;
+use super::wait::{WaitArgs, wait};
+use crate::shared::cloud_client::CloudClient;
+use crate::shared::error::{CliError, EXIT_TEMPORARY};
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::random;
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
+
+/// Options that select the target gateways.
+#[derive(clap::Args, Clone, Debug)]
+#[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group", "all"])))]
+pub struct TargetArgs {
+    /// Target this gateway (node.id); can be repeated
+    #[arg(long, value_name = "NODE")]
+    pub node: Vec<String>,
+    /// Target the gateways in this group (node.groups); can be repeated
+    #[arg(long, value_name = "GROUP")]
+    pub group: Vec<String>,
+    /// Target all gateways
+    #[arg(long, conflicts_with_all = ["node", "group"])]
+    pub all: bool,
+}
+
+/// Options for a rollout's waves and failure limits.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RolloutArgs {
+    /// Cumulative share of the gateways in each wave, such as 1%,10%,50%,100%
+    #[arg(long, value_name = "SHARES")]
+    waves: Option<String>,
+    /// Time that a wave must stay healthy before the next one starts, such as 10min
+    #[arg(long, value_name = "TIME")]
+    soak: Option<String>,
+    /// Require `tidegate rollout approve` before every wave after the first
+    #[arg(long)]
+    require_approval: bool,
+    /// Maximum number of gateways that may fail
+    #[arg(long, value_name = "N", default_value_t = RolloutPlan::default().failures_max)]
+    failures_max: u32,
+    /// Maximum percentage of the updated gateways that may fail
+    #[arg(long, value_name = "SHARE", default_value = "5%")]
+    failures_share: String,
+    /// Action when either failure limit is exceeded
+    #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnFailureArg::Abort)]
+    on_failure: OnFailureArg,
+    /// Reason to record in the history
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: String,
+    /// ID of the rollout; repeating the command with the same ID does not start a second rollout
+    #[arg(long)]
+    id: Option<String>,
+    /// Skip gateways given with --node that are in another rollout
+    #[arg(long)]
+    skip_busy: bool,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+impl RolloutArgs {
+    /// Builds the waves and failure limits. `many` is `true` if the rollout targets a group or all gateways.
+    pub fn plan(&self, many: bool) -> Result<RolloutPlan, CliError> {
+        let mut plan = RolloutPlan::default();
+        let soak_ms = match &self.soak {
+            Some(text) => {
+                let soak = parse_duration(text).map_err(|e| CliError::usage(format!("--soak: {e}")))?;
+                millis(soak)
+            }
+            None if many => plan.waves.first().map_or(0, |wave| wave.soak_ms),
+            None => 0,
+        };
+        let shares: Vec<Ppm> = match &self.waves {
+            Some(text) => text.split(',').map(|part| parse_share("--waves", part)).collect::<Result<_, _>>()?,
+            None if many => plan.waves.iter().map(|wave| wave.share_ppm).collect(),
+            None => vec![ALL_PPM],
+        };
+        let wave = |(i, share_ppm)| Wave { share_ppm, soak_ms, approval: self.require_approval && i > 0 };
+        plan.waves = shares.into_iter().enumerate().map(wave).collect();
+        plan.wait_for_all = !many;
+        plan.failures_max = self.failures_max;
+        plan.failures_share_max_ppm = parse_share("--failures-share", &self.failures_share)?;
+        // Lower the required success share to match: allowing 20% failures conflicts with waiting for 90% successes.
+        plan.successes_share_min_ppm = plan.successes_share_min_ppm.min(ALL_PPM - plan.failures_share_max_ppm);
+        plan.on_failure = match self.on_failure {
+            OnFailureArg::Abort => OnFailure::Abort,
+            OnFailureArg::Pause => OnFailure::Pause,
+        };
+        plan.check().map_err(|e| CliError::usage(format!("--waves: {e}")))?;
+        Ok(plan)
+    }
+
+    /// Returns the rollout ID given with `--id`, or else a random one that starts with `prefix`.
+    pub fn id(&self, prefix: &str) -> String {
+        self.id.clone().unwrap_or_else(|| format!("{prefix}-{}", &random::hex16()[..8]))
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum OnFailureArg {
+    /// Abort the rollout and revert every gateway
+    Abort,
+    /// Pause the rollout until an operator resumes or aborts it
+    Pause,
+}
+
+/// A request to create and start the rollout of a document or a model version.
+pub struct RolloutRequest<'o> {
+    pub id: &'o str,
+    pub to: &'o TargetArgs,
+    pub plan: &'o RolloutPlan,
+    pub how: &'o RolloutArgs,
+    pub rollback: bool,
+}
+
+impl RolloutRequest<'_> {
+    /// Starts the rollout and returns its status as text. With `--wait`, first waits for the rollout to finish.
+    pub fn run(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<String, CliError> {
+        let rollout = self.send(cloud, path, what)?;
+        if !self.how.wait.wait {
+            return Ok(describe(&rollout));
+        }
+        eprintln!("rollout {}", self.id);
+        wait(cloud, &[self.id.to_owned()], &self.to.node, self.how.wait.timeout)
+    }
+
+    /// Creates the rollout through the cloud's API and returns its initial state.
+    ///
+    /// The JSON fields in `what` identify the configuration or model to roll out.
+    pub fn send(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<Value, CliError> {
+        let id = self.id;
+        let mut request = json!({
+            "id": id,
+            "nodes": self.to.node,
+            "groups": self.to.group,
+            "all": self.to.all,
+            "plan": self.plan,
+            "reason": self.how.reason,
+            "start": true,
+            "rollback": self.rollback,
+            "skip_busy": self.how.skip_busy,
+        });
+        for (key, value) in what {
+            request[*key] = value.clone();
+        }
+        let answer = cloud.post(path, &request.to_string()).map_err(|mut e| {
+            // The response may have been lost after the cloud accepted the request.
+            if e.code == EXIT_TEMPORARY {
+                e.message += &format!(
+                    "\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue"
+                );
+            }
+            e
+        })?;
+        print_cloud_warnings(&answer);
+        Ok(answer["rollout"].clone())
+    }
+}
+
+pub fn print_cloud_warnings(answer: &Value) {
+    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("warning: {warning}");
+    }
+}
+
+/// Parses a percentage such as `2.5%` into parts per million.
+pub fn parse_share(option: &str, text: &str) -> Result<Ppm, CliError> {
+    let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+    let number = number.filter(|percent| (0.0..=100.0).contains(percent));
+    let ppm = number.map(|percent| (percent * f64::from(ALL_PPM / 100)).round());
+    // The range check above keeps the value between 0 and 1,000,000.
+    ppm.map(|ppm| ppm as Ppm).ok_or_else(|| {
+        CliError::usage(format!(
+            "{option}: {:?} is not a valid percentage; use a value such as 10% or 0.5%",
+            text.trim()
+        ))
+    })
+}
