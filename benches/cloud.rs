@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use support::broker::Broker;
 use support::cloud::Cloud;
-use support::edge::{Edge, config};
-use support::gateway::PARTITIONS;
+use support::lane_producer::PARTITIONS;
 use support::postgres::Postgres;
+use support::uplink::{InProcessUplink, config};
 
 const DEVICES: u64 = 50;
 
@@ -68,7 +68,7 @@ fn argument(name: &str, default: u64) -> u64 {
 
 /// Fills the topic through a real uplink, so that batches and properties are realistic.
 async fn fill(broker: &Broker, tenant: &str, events: u64, bytes: u64) {
-    let mut edge = Edge::start(config(&broker.service_url(), tenant));
+    let mut edge = InProcessUplink::start(config(&broker.service_url(), tenant));
     edge.append(events, DEVICES, bytes as usize).await;
     while edge.confirmed() < events {
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use support::broker::Broker;
-use support::edge::{Edge, config, event};
-use support::load::Usage;
 use support::process::Tidegate;
-use support::system;
+use support::resource_usage::Usage;
+use support::setup;
+use support::uplink::{InProcessUplink, config, event};
 
 const BATCH: u64 = 1000;
 const SENDERS: u64 = 4;
@@ -58,7 +58,7 @@ fn main() {
         std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let broker = Broker::pulsar();
-    system::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);
+    setup::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);
     let (mut ours, mut before, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..argument("--pairs", 3) {
         ours.push(drain(&builds::current(), &broker, backlog));
@@ -110,7 +110,7 @@ fn drain(program: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
     fill(&edge.url(), backlog);
     assert_eq!(edge.backlog(), Some(backlog.events));
     edge.terminate(Duration::from_secs(30));
-    let with_uplink = system::edge_toml_in(&dir.join("data"), "bench", broker) + ROOM;
+    let with_uplink = setup::edge_toml_in(&dir.join("data"), "bench", broker) + ROOM;
     let mut edge = Tidegate::start(program, "edge", dir, &with_uplink);
     edge.wait_ready(Duration::from_secs(30));
     let start = Instant::now();
@@ -181,7 +181,7 @@ fn official_latency(client: &str, broker: &Broker, delay: &str) -> f64 {
 /// Returns the mean time from the outbox's acknowledgment to Pulsar's receipt, in ms.
 fn latency(broker: &Broker) -> f64 {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let edge = runtime.block_on(async { Edge::start(config(&broker.service_url(), "tidegate")) });
+    let edge = runtime.block_on(async { InProcessUplink::start(config(&broker.service_url(), "tidegate")) });
     let ended = AtomicBool::new(false);
     let (acknowledged, waiting) = channel();
     std::thread::scope(|scope| {
@@ -221,7 +221,7 @@ fn latency(broker: &Broker) -> f64 {
 }
 
 /// Polls the confirmed count every 0.1 ms and returns the mean time to a receipt, in ms.
-fn receipts(edge: &Edge, acknowledged: &Receiver<(u64, Instant)>, ended: &AtomicBool) -> f64 {
+fn receipts(edge: &InProcessUplink, acknowledged: &Receiver<(u64, Instant)>, ended: &AtomicBool) -> f64 {
     let receipts = edge.uplink.acknowledged("telemetry");
     let (mut waiting, mut times) = (VecDeque::new(), Vec::new());
     while !ended.load(Ordering::Relaxed) {

@@ -16,11 +16,11 @@ mod table;
 #[allow(dead_code)]
 mod support {
     pub mod broker;
-    pub mod load;
     pub mod ports;
     pub mod process;
     pub mod proxy;
-    pub mod system;
+    pub mod resource_usage;
+    pub mod setup;
 }
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

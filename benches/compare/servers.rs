@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use super::builds;
 use super::support::broker::Broker;
-use super::support::load::Usage;
 use super::support::ports::free_port;
 use super::support::process::Tidegate;
-use super::support::system;
+use super::support::resource_usage::Usage;
+use super::support::setup;
 
 /// Startup timeout.
 const READY_MAX: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ impl Kind {
 
 /// Makes the topics: same namespace, same policies, one partition each.
 pub fn provision(dir: &Path, broker: &Broker) {
-    system::provision_lanes(&builds::current(), dir, broker, &["telemetry", "gin"], 1);
+    setup::provision_lanes(&builds::current(), dir, broker, &["telemetry", "gin"], 1);
 }
 
 pub struct Server {
@@ -92,7 +92,7 @@ impl Server {
         if matches!(kind, Kind::Tidegate | Kind::Before) {
             let data = tempfile::tempdir_in(dir).unwrap();
             // Leave space for events that arrive faster than the broker accepts them.
-            let config = system::edge_toml_in(data.path(), "bench", broker) + "\n[outbox]\nmax_bytes = \"8GiB\"\n";
+            let config = setup::edge_toml_in(data.path(), "bench", broker) + "\n[outbox]\nmax_bytes = \"8GiB\"\n";
             let mut edge = Tidegate::start(program, "edge", data.path(), &config);
             edge.wait_ready(READY_MAX);
             edge.wait_for("to reach the broker", READY_MAX, |e| {

@@ -9,7 +9,7 @@ mod readings;
 #[allow(dead_code, clippy::unwrap_used)] // shared with the tests
 mod support {
     pub mod files;
-    pub mod fleet;
+    pub mod http_devices;
     pub mod oracle;
     pub mod ports;
     pub mod process;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use broker::Broker;
 use clap::Parser;
-use support::fleet::{Fleet, Plan, simulated};
+use support::http_devices::{HttpDevices, Plan, simulated};
 use support::oracle::{Verdict, judge};
 use support::process::Tidegate;
 
@@ -112,7 +112,7 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
         data,
         prefix: "device-".into(),
     };
-    let fleet = Fleet::start(plan.clone());
+    let fleet = HttpDevices::start(plan.clone());
     let is_shown = |cloud: &Tidegate| cloud.get("/v1/readings").is_some_and(|page| page["total"].as_u64() > Some(0));
     system.cloud.wait_for("to show the first event", START_MAX, is_shown);
     say(&format!("the first event is in the console {:.2} s after the start", started.elapsed().as_secs_f64()));
@@ -124,8 +124,12 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     print_table(&verdict, &timings, &system);
     if verdict.is_clean() && !options.exit {
         // New names, because devices with the old ones would repeat their event IDs.
-        let _devices =
-            Fleet::start(Plan { events_per_device: u64::MAX, rate: options.devices, prefix: "live-".into(), ..plan });
+        let _devices = HttpDevices::start(Plan {
+            events_per_device: u64::MAX,
+            rate: options.devices,
+            prefix: "live-".into(),
+            ..plan
+        });
         keep(system);
     }
     Ok(verdict)
@@ -167,7 +171,7 @@ fn start(options: &Options) -> Result<System, String> {
 }
 
 /// Shows progress, injects the faults, and waits until all events have arrived.
-fn watch(system: &mut System, fleet: &Fleet, total: u64) -> Result<Timings, String> {
+fn watch(system: &mut System, fleet: &HttpDevices, total: u64) -> Result<Timings, String> {
     let mut progress = Progress::new(total);
     let (mut broker_down, mut edge_killed, mut all_back) = (false, None, None);
     let (mut drained_after, mut asked_at) = (Duration::ZERO, Instant::now());

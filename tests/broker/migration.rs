@@ -13,10 +13,10 @@ use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
-use crate::support::central::key;
 use crate::support::cloud::stored_in;
+use crate::support::fake_cloud::key;
 use crate::support::files::read_events;
-use crate::support::fleet::{Fleet, Ledger, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;
@@ -47,17 +47,17 @@ fn a_server_and_a_standalone_move_to_pulsar_with_every_event_once() {
 /// Any cluster serves as the target here, so this test needs no real Pulsar.
 #[test]
 fn migration_completes_and_lists_the_topics_it_did_not_copy() {
-    let (site, target) = (Site::new(), Broker::start());
-    let mut cloud = site.cloud(EMBEDDED, &SINKS);
+    let (server, target) = (Server::new(), Broker::start());
+    let mut cloud = server.cloud(EMBEDDED, &SINKS);
     let admin = |method: &str, path: &str, body: &str| {
-        let url = format!("http://127.0.0.1:{}/admin/v2/persistent/{path}", site.broker_port);
+        let url = format!("http://127.0.0.1:{}/admin/v2/persistent/{path}", server.broker_port);
         ureq::run(ureq::http::Request::builder().method(method).uri(url).body(body).unwrap()).unwrap();
     };
     admin("PUT", "plant/models/split/partitions", "1");
     admin("PUT", "plant/telemetry/old", "");
     let unread = ["plant/models/a b", "plant/models/split-partition-0", "plant/telemetry/old", "public/default/a?b#c"];
     for name in unread.iter().chain(&["public/default/read", "plant/models/mine"]) {
-        topic::send(&site.embedded_url(), &format!("persistent://{name}"), "", &["one", "two"]);
+        topic::send(&server.embedded_url(), &format!("persistent://{name}"), "", &["one", "two"]);
     }
     admin("PUT", "public/default/read/subscription/app", "\"latest\"");
     admin("PUT", "plant/telemetry/old/subscription/app", "\"earliest\"");
@@ -66,7 +66,7 @@ fn migration_completes_and_lists_the_topics_it_did_not_copy() {
 
     // A repeated command names them again.
     for _ in 0..2 {
-        let out = site.migrate(&target).unwrap();
+        let out = server.migrate(&target).unwrap();
         let named: Vec<_> = out.lines().filter_map(|line| line.strip_prefix("  persistent://")).collect();
         assert_eq!(named, unread.map(|name| format!("{name}: 2 unread")), "{out}");
     }
@@ -74,37 +74,37 @@ fn migration_completes_and_lists_the_topics_it_did_not_copy() {
 }
 
 fn server_moves(pulsar: &Broker) {
-    let site = Site::new();
-    let mut gateway = site.gateway("press-7", &site.embedded_url());
+    let server = Server::new();
+    let mut gateway = server.gateway("press-7", &server.embedded_url());
     let devices = devices(gateway.url());
-    site.fill_the_embedded_broker(&mut gateway, &devices, pulsar);
-    site.refuses_a_target_with_data(pulsar);
+    server.fill_the_embedded_broker(&mut gateway, &devices, pulsar);
+    server.refuses_a_target_with_data(pulsar);
 
-    site.interrupt_a_migration_within_a_model(pulsar);
+    server.interrupt_a_migration_within_a_model(pulsar);
     gateway.kill9();
     gateway.restart();
-    let (code, _, err) = run(binary(), &["cloud", "--config", &site.path("cloud.toml")]);
+    let (code, _, err) = run(binary(), &["cloud", "--config", &server.path("cloud.toml")]);
     assert!(code == 64 && err.contains("tidegate migrate"), "the old broker must not start: {code} {err}");
-    let out = site.migrate(pulsar).unwrap();
+    let out = server.migrate(pulsar).unwrap();
     let pack = out.lines().rfind(|line| line.contains("pack-press-1")).unwrap();
     assert!(pack.contains("by an earlier run") && !pack.contains(": 0 entries"), "{out}");
     assert!(out.contains("tidegate access grant press-7"), "{out}");
     more_events(&devices);
 
     // The printed settings are used as they are.
-    let mut cloud = site.cloud(&printed(&out, &["service", "admin", "clusters"]), &SINKS);
+    let mut cloud = server.cloud(&printed(&out, &["service", "admin", "clusters"]), &SINKS);
     gateway.kill9();
     let settings = fs::read_to_string(gateway.config()).unwrap();
-    let old = format!("pulsar = [\"{}\"]", site.embedded_url());
+    let old = format!("pulsar = [\"{}\"]", server.embedded_url());
     fs::write(gateway.config(), settings.replace(&old, &printed(&out, &["pulsar"]))).unwrap();
     gateway.restart();
     more_events(&devices);
-    site.serves_what_was_pushed_before(&mut cloud, pulsar);
+    server.serves_what_was_pushed_before(&mut cloud, pulsar);
 
     let ledger = devices.stop();
     gateway.wait_drained(PATIENCE);
     for sink in SINKS {
-        let dir = site.dir.path().join(sink);
+        let dir = server.dir.path().join(sink);
         assert_exact(&cloud.url(), sink, &dir.join("telemetry"), &ledger);
         wait_json(&mut cloud, &format!("/v1/audit?sink={sink}"), |audit| audit["totals"]["without_stream"] == 3);
         let foreign: Vec<Value> =
@@ -113,18 +113,18 @@ fn server_moves(pulsar: &Broker) {
     }
     // A repeated command must not touch the checkpoints, which now hold Pulsar's positions.
     cloud.kill9();
-    site.write_cloud_toml(EMBEDDED, &SINKS);
-    let again = site.migrate(pulsar).unwrap();
+    server.write_cloud_toml(EMBEDDED, &SINKS);
+    let again = server.migrate(pulsar).unwrap();
     assert!(again.contains("already complete") && !again.contains("entries"), "{again}");
 }
 
-struct Site {
+struct Server {
     dir: TempDir,
     broker_port: u16,
     http: SocketAddr,
 }
 
-impl Site {
+impl Server {
     fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         for (name, seed) in [("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
@@ -187,7 +187,7 @@ impl Site {
     }
 
     /// Leaves a document, a model, a pending command, and events that one sink or both have not stored.
-    fn fill_the_embedded_broker(&self, gateway: &mut Tidegate, devices: &Fleet, pulsar: &Broker) {
+    fn fill_the_embedded_broker(&self, gateway: &mut Tidegate, devices: &HttpDevices, pulsar: &Broker) {
         let mut cloud = self.cloud(EMBEDDED, &SINKS);
         wait_json(&mut cloud, "/v1/nodes/press-7", |node| node["present"] == true);
         let (document, model, anna) = (self.path("all.toml"), self.path("model"), self.path("anna.key"));
@@ -266,12 +266,12 @@ impl Site {
     }
 }
 
-fn devices(url: String) -> Fleet {
+fn devices(url: String) -> HttpDevices {
     let (data, prefix) = (Arc::new(simulated), DEVICE.to_owned());
-    Fleet::start(Plan { url, devices: 4, events_per_device: u64::MAX, rate: 100, data, prefix })
+    HttpDevices::start(Plan { url, devices: 4, events_per_device: u64::MAX, rate: 100, data, prefix })
 }
 
-fn more_events(devices: &Fleet) {
+fn more_events(devices: &HttpDevices) {
     wait_for_count("events", devices.acknowledged() + 100, || devices.acknowledged());
 }
 

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
-use crate::support::edge::{Edge, config};
-use crate::support::gateway::PARTITIONS;
+use crate::support::lane_producer::PARTITIONS;
 use crate::support::process::{Tidegate, run};
-use crate::support::{eventually, system, topic};
+use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{eventually, setup, topic};
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
 
@@ -43,7 +43,7 @@ fn stored(broker: &Broker) -> Vec<u64> {
 
 /// Runs `tidegate provision --dry-run` for the lane "telemetry", and returns its exit code and output.
 fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
-    let (file, toml) = (dir.join("dry-run.toml"), system::cloud_toml(broker, &["telemetry"], PARTITIONS));
+    let (file, toml) = (dir.join("dry-run.toml"), setup::cloud_toml(broker, &["telemetry"], PARTITIONS));
     std::fs::write(&file, toml.replace("[pulsar]\n", &format!("[pulsar]\ntenant = {tenant:?}\n"))).unwrap();
     let (code, out, err) = run(Path::new(BINARY), &["provision", "--dry-run", "--config", &file.to_string_lossy()]);
     (code, out + &err)
@@ -58,11 +58,11 @@ async fn events_and_the_control_link_follow_a_cluster_migration() {
     let (blue, green) = (Broker::pulsar_with(Options { conf, ..Options::default() }), green.join().unwrap());
     let dir = tempfile::tempdir().unwrap();
     for broker in [&blue, &green] {
-        system::provision(Path::new(BINARY), dir.path(), broker, PARTITIONS);
+        setup::provision(Path::new(BINARY), dir.path(), broker, PARTITIONS);
         broker.create_namespace("restricted/telemetry");
         broker.create_partitioned_topic("restricted/telemetry/telemetry", 2);
     }
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &blue));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &blue));
     let start_cloud = |broker| Cloud::start(broker, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let mut cloud = start_cloud(&blue);
     edge.wait_ready(WITHIN);
@@ -117,7 +117,7 @@ async fn only_an_allowed_successor_gets_events(blue: &Broker, green: &Broker) {
         AddressAllowlist::Only(brokers.iter().map(|broker| Address::parse(&broker.service_url()).unwrap()).collect())
     };
     let mut config = config(&blue.service_url(), "restricted");
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     config.node.data_dir = edge.dir.path().to_owned();
     edge.uplink.configure(&edge.tasks, &config, only(&[blue]), &edge.outbox).await.unwrap();
     let is_refused = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("not found its configuration"));
@@ -148,7 +148,7 @@ async fn a_shorter_keep_alive_interval_frees_the_producer_name_sooner() {
     let broker = Broker::pulsar_with(Options { conf, proxied: true, ..Options::default() });
     broker.create_namespace("silent/telemetry");
     broker.create_partitioned_topic("silent/telemetry/telemetry", 1);
-    let mut edge = Edge::start(config(&broker.service_url(), "silent"));
+    let mut edge = InProcessUplink::start(config(&broker.service_url(), "silent"));
     edge.append(100, 5, 100).await;
     eventually("first events", WITHIN, || edge.confirmed(), |confirmed| *confirmed == 100).await;
     let (begun, before) = (Instant::now(), edge.link().last_error_ms);

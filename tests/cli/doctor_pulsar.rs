@@ -17,7 +17,7 @@ use crate::support::tokens::{authentication, token};
 const WITHIN: Duration = Duration::from_secs(30);
 
 /// A broker with TLS and tokens, and the credentials to reach it.
-struct Site {
+struct SecuredBroker {
     dir: TempDir,
     broker: Broker,
     /// The broker's CA certificate.
@@ -29,7 +29,7 @@ struct Site {
     shown: PathBuf,
 }
 
-impl Site {
+impl SecuredBroker {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
@@ -68,15 +68,15 @@ impl Site {
 
 #[test]
 fn each_piece_of_the_way_to_pulsar_is_named_when_it_is_wrong() {
-    let site = Site::start();
-    nothing_is_provisioned_yet(&site);
-    authority_token_and_rights_are_wrong_in_turn(&site);
-    a_running_gateway_is_not_disturbed(&site);
-    a_stopped_one_is_known_to_the_broker(&site);
+    let secured = SecuredBroker::start();
+    nothing_is_provisioned_yet(&secured);
+    authority_token_and_rights_are_wrong_in_turn(&secured);
+    a_running_gateway_is_not_disturbed(&secured);
+    a_stopped_one_is_known_to_the_broker(&secured);
 }
 
-fn nothing_is_provisioned_yet(site: &Site) {
-    let Site { dir, broker, admin, .. } = site;
+fn nothing_is_provisioned_yet(secured: &SecuredBroker) {
+    let SecuredBroker { dir, broker, admin, .. } = secured;
     let cloud = format!(
         "[pulsar]\nservice = \"{}\"\nadmin = \"{}\"\nclusters = [\"{}\"]\ntoken = \"{admin}\"\n[http]\nlisten = \"127.0.0.1:{}\"\n\
          [[sink]]\nkind = \"files\"\ndir = {:?}\n",
@@ -100,25 +100,29 @@ fn nothing_is_provisioned_yet(site: &Site) {
     broker.set_dedup("tidegate/telemetry", true);
 }
 
-fn authority_token_and_rights_are_wrong_in_turn(site: &Site) {
+fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
     let other = tempfile::tempdir().unwrap();
-    std::fs::copy(&certificates(other.path(), &["localhost"])[2], &site.ca).unwrap();
-    std::fs::write(&site.shown, token("nobody", 3600).replace('.', "x.")).unwrap();
-    site.look().has("pulsar", "error", "add its certificate to uplink.ca_file");
-    std::fs::copy(&site.authority, &site.ca).unwrap();
-    site.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
-    std::fs::write(&site.shown, token("gateway", 3600)).unwrap();
-    site.look().has("topics", "error", "grant the missing permission to the token's role (docs/reference/security.md)");
-    site.broker.admin("POST", "namespaces/tidegate/telemetry/permissions/gateway", r#"["produce"]"#);
-    let found = site.look();
+    std::fs::copy(&certificates(other.path(), &["localhost"])[2], &secured.ca).unwrap();
+    std::fs::write(&secured.shown, token("nobody", 3600).replace('.', "x.")).unwrap();
+    secured.look().has("pulsar", "error", "add its certificate to uplink.ca_file");
+    std::fs::copy(&secured.authority, &secured.ca).unwrap();
+    secured.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
+    std::fs::write(&secured.shown, token("gateway", 3600)).unwrap();
+    secured.look().has(
+        "topics",
+        "error",
+        "grant the missing permission to the token's role (docs/reference/security.md)",
+    );
+    secured.broker.admin("POST", "namespaces/tidegate/telemetry/permissions/gateway", r#"["produce"]"#);
+    let found = secured.look();
     found.is_fine();
     found.has("topics", "ok", "telemetry exists");
 }
 
 /// The gateway's connection stays up while the doctor runs.
-fn a_running_gateway_is_not_disturbed(site: &Site) {
-    let dir = &site.dir;
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &site.node());
+fn a_running_gateway_is_not_disturbed(secured: &SecuredBroker) {
+    let dir = &secured.dir;
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &secured.node());
     edge.wait_ready(WITHIN);
     let url = edge.url();
     let post = || ureq::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
@@ -140,20 +144,20 @@ fn a_running_gateway_is_not_disturbed(site: &Site) {
 }
 
 /// The doctor queries the broker's deduplication state for the gateway.
-fn a_stopped_one_is_known_to_the_broker(site: &Site) {
-    let Site { dir, broker, .. } = site;
-    site.look().has("topics", "ok", "deduplication is on");
+fn a_stopped_one_is_known_to_the_broker(secured: &SecuredBroker) {
+    let SecuredBroker { dir, broker, .. } = secured;
+    secured.look().has("topics", "ok", "deduplication is on");
     let copy = dir.path().join("copy");
-    assert!(Command::new("cp").arg("-a").arg(site.data()).arg(&copy).status().unwrap().success());
-    let twin_node = site.node().replace(site.data().to_str().unwrap(), copy.to_str().unwrap());
+    assert!(Command::new("cp").arg("-a").arg(secured.data()).arg(&copy).status().unwrap().success());
+    let twin_node = secured.node().replace(secured.data().to_str().unwrap(), copy.to_str().unwrap());
     let mut twin = Tidegate::start(Path::new(BINARY), "edge", &dir.path().join("twin"), &twin_node);
     twin.wait_ready(WITHIN);
     twin.wait_for("to be connected", WITHIN, |twin| {
         twin.get("/v1/status").is_some_and(|s| s["lanes"][0]["link"]["state"] == "up")
     });
-    site.look().has("topics", "error", "another process uses this gateway's identity (a copied disk?)");
+    secured.look().has("topics", "error", "another process uses this gateway's identity (a copied disk?)");
     assert_eq!(twin.terminate(WITHIN), Some(0));
     broker.set_dedup("tidegate/telemetry", false);
     broker.unload("tidegate/telemetry/telemetry");
-    site.look().has("topics", "error", "deduplication is off, or the broker has lost this gateway's producer state");
+    secured.look().has("topics", "error", "deduplication is off, or the broker has lost this gateway's producer state");
 }

@@ -8,7 +8,7 @@ use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::files::read_events;
-use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::s3::S3;
 
 const ROUNDS: u64 = 6;
@@ -24,7 +24,7 @@ async fn each_event_is_in_the_bucket_once_across_kill_nine_of_cloud_and_server()
     let keys = format!("rotate_after = \"2s\"\n{}", server.keys());
     let mut cloud = Cloud::start_with(&broker, "bucket", &["telemetry"], dir.path(), &keys);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    let mut gateway = Gateway::connect(&broker, "bucket", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "bucket", "telemetry").await;
     for round in 0..ROUNDS {
         for seq in round * EVENTS + 1..=(round + 1) * EVENTS {
             gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;

@@ -3,11 +3,11 @@
 use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
-use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 
 const NODES: [&str; 3] = ["press-1", "press-2", "oven"];
 
-async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) {
+async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) {
     for seq in seqs {
         for node in NODES {
             gateway.send(&format!("{node}.00ff00ff00ff00ff.telemetry"), seq).await;
@@ -35,7 +35,7 @@ async fn who_waits_tells_the_account_of_who_stores_and_takes_over_without_a_fail
     for cloud in &mut clouds {
         cloud.wait_for("/v1/status", |status| status["ready"] == true);
     }
-    let mut gateway = Gateway::connect(&broker, "clickhouse-pair", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "clickhouse-pair", "telemetry").await;
     send(&mut gateway, 1..501).await;
     for cloud in &mut clouds {
         assert_eq!(cloud.wait_delivered(1500)["totals"]["missing"], 0);
@@ -57,7 +57,7 @@ async fn each_event_is_in_clickhouse_once_across_kill_nine_of_cloud_and_server()
     let sink = database.sink() + "batch = 300\ncommit_after = \"100ms\"\n";
     let mut cloud = Cloud::start_with(&broker, "clickhouse", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    let mut gateway = Gateway::connect(&broker, "clickhouse", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "clickhouse", "telemetry").await;
     for round in 0..6 {
         send(&mut gateway, round * 1000 + 1..round * 1000 + 1001).await;
         let some = 3000 * round + 1000;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
 use crate::support::cloud::{Cloud, files_in};
-use crate::support::gateway::{BATCH, Gateway, PARTITIONS};
-use crate::support::raw::{Checksum, Raw, connect};
+use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
+use crate::support::raw_producer::{Checksum, RawProducer, connect};
 use prost::Message as _;
 use pulsar::message::proto::{CommandSubscribe, CompressionType, MessageMetadata, command_subscribe::SubType};
 use pulsar::producer::Message;
@@ -51,7 +51,7 @@ async fn stalled(broker: &Broker, topic: &str) -> Box<dyn Io> {
     io
 }
 
-async fn send(gateway: &mut Gateway, stream: &str) {
+async fn send(gateway: &mut LaneProducer, stream: &str) {
     for seq in 1..=EVENTS {
         let properties = [("tg_stream", stream.to_owned()), ("tg_seq", seq.to_string())];
         let properties = properties.map(|(k, v)| (k.to_owned(), v)).into_iter().collect();
@@ -66,7 +66,7 @@ async fn takes_over(broker: &Broker, tenant: &str) -> bool {
     let (lane, topic) = (format!("{tenant}/telemetry/telemetry"), format!("persistent://{tenant}/telemetry/telemetry"));
     broker.create_namespace(&format!("{tenant}/telemetry"));
     broker.create_partitioned_topic(&lane, PARTITIONS);
-    let mut gateway = Gateway::connect(broker, tenant, "telemetry").await;
+    let mut gateway = LaneProducer::connect(broker, tenant, "telemetry").await;
     send(&mut gateway, "oven.00ff00ff00ff00ff.telemetry").await;
     let mut before = stalled(broker, &format!("{topic}-partition-0")).await;
     let dir = tempfile::tempdir().unwrap();
@@ -120,7 +120,7 @@ async fn what_the_broker_passes_over_when_a_subscription_changes_hands_is_stored
 
 /// Sends a message with Latin-1 in its metadata, like clients that do not validate strings.
 async fn send_latin_1(broker: &Broker, topic: &str) {
-    let mut producer = Raw::open(broker, topic).await;
+    let mut producer = RawProducer::open(broker, topic).await;
     // Field 14, the encryption algorithm, of 4 bytes.
     let metadata = [&producer.metadata().encode_to_vec()[..], b"\x72\x04caf\xe9"].concat();
     producer.send(Checksum::Right, &metadata, b"1").await;
@@ -132,7 +132,7 @@ async fn a_message_whose_metadata_is_not_utf_8_is_passed_over_alone_and_holds_up
     let broker = Broker::shared();
     broker.create_namespace("latin/telemetry");
     broker.create_partitioned_topic("latin/telemetry/telemetry", PARTITIONS);
-    let mut gateway = Gateway::connect(&broker, "latin", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "latin", "telemetry").await;
     let dir = tempfile::tempdir().unwrap();
     let mut cloud = Cloud::start(&broker, "latin", &["telemetry"], dir.path());
     // All in partition 0.
@@ -155,7 +155,7 @@ async fn a_message_whose_metadata_is_not_utf_8_is_passed_over_alone_and_holds_up
 
 /// Sends a message that brokers store, but cannot parse and therefore skip.
 async fn send_unreadable(broker: &Broker, topic: &str) {
-    let mut producer = Raw::open(broker, topic).await;
+    let mut producer = RawProducer::open(broker, topic).await;
     producer.send(Checksum::Right, b"\xff\xff", b"x").await;
     producer.finish().await;
 }
@@ -168,7 +168,7 @@ async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behi
     broker.create_namespace("last-lane/telemetry");
     broker.create_partitioned_topic("last-lane/telemetry/telemetry", PARTITIONS);
     let topic = "last-lane/telemetry/telemetry-partition-0";
-    let mut gateway = Gateway::connect(&broker, "last-lane", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "last-lane", "telemetry").await;
     let dir = tempfile::tempdir().unwrap();
     for seq in [4, 8] {
         gateway.send("oven.00ff00ff00ff00ff.telemetry", seq).await;
@@ -196,7 +196,7 @@ async fn who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_m
     let broker = Broker::shared();
     broker.create_namespace("own/telemetry");
     broker.create_partitioned_topic("own/telemetry/telemetry", PARTITIONS);
-    let mut gateway = Gateway::connect(&broker, "own", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "own", "telemetry").await;
     let pulsar = format!("service = \"{}\"\nadmin = \"{}\"", broker.service_url(), broker.admin_url());
     let sink = |dir: &Path| files_in(&dir.join("events")) + "separate_dirs = true\n";
     let start = |dir: &Path| Cloud::start_at(&pulsar, "own", &["telemetry"], dir, &sink(dir));
@@ -225,7 +225,7 @@ async fn no_message_that_a_broker_takes_holds_up_a_lane_or_becomes_large() {
     let broker = Broker::shared();
     broker.create_namespace("odd-lane/telemetry");
     broker.create_partitioned_topic("odd-lane/telemetry/telemetry", PARTITIONS);
-    let mut odd = Raw::open(&broker, "persistent://odd-lane/telemetry/telemetry-partition-0").await;
+    let mut odd = RawProducer::open(&broker, "persistent://odd-lane/telemetry/telemetry-partition-0").await;
     let zeros = zstd::bulk::compress(&vec![0; 128 << 20], 1).unwrap();
     for size in [1, 128 << 20] {
         let kind = Some(CompressionType::Zstd as i32);
@@ -241,7 +241,7 @@ async fn no_message_that_a_broker_takes_holds_up_a_lane_or_becomes_large() {
         odd.send(checksum, &metadata, b"1").await;
     }
     odd.finish().await;
-    let mut gateway = Gateway::connect(&broker, "odd-lane", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "odd-lane", "telemetry").await;
     gateway.send("oven.00ff00ff00ff00ff.telemetry", 4).await;
     gateway.flush().await;
     let dir = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::Cloud;
-use crate::support::gateway::{BATCH, Gateway, PARTITIONS};
+use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
@@ -111,7 +111,7 @@ impl Listener {
 }
 
 /// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
-async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
+async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
     for seq in from..to {
         for node in ["press-1", "press-2", "oven"] {
             let stream = format!("{node}.00ff00ff00ff00ff.{lane}");
@@ -145,7 +145,7 @@ async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_
     let mut cloud = Cloud::start_with(&broker, "t", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 
-    let mut gateway = Gateway::connect(&broker, "t", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
     let mut sent = SentEvents::default();
     for round in 0..6 {
         let from = round * 1000 + 1;
@@ -185,7 +185,7 @@ async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_
     broker.kill9();
     broker.restart();
     database.sql("alter table events add constraint no_seventh check (seq < 6000 or seq % 100 <> 7)");
-    let mut gateway = Gateway::connect(&broker, "t", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
     send(&mut gateway, "telemetry", 6001, 7001, &mut sent).await;
     cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > 18_000);
     database.crash();
@@ -216,7 +216,7 @@ fn the_command_names_what_is_missing(cloud: &Cloud) {
 }
 
 /// JSON strings may contain NUL; PostgreSQL strings may not.
-async fn a_value_that_no_table_holds(gateway: &mut Gateway, cloud: &mut Cloud, database: &Postgres) {
+async fn a_value_that_no_table_holds(gateway: &mut LaneProducer, cloud: &mut Cloud, database: &Postgres) {
     let zero = Message { payload: br#"{"a":"\u0000"}"#.to_vec(), ..Message::default() };
     gateway.message(0, zero).await;
     gateway.flush().await;
@@ -247,7 +247,7 @@ async fn thousands_of_refused_rows_in_one_commit_are_kept_aside() {
     let mut cloud = Cloud::start_with(&broker, "refused-rows", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     database.sql("alter table events add constraint nothing check (seq < 0)");
-    let mut gateway = Gateway::connect(&broker, "refused-rows", "telemetry").await;
+    let mut gateway = LaneProducer::connect(&broker, "refused-rows", "telemetry").await;
     for seq in 1..=EVENTS as u64 {
         gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
     }
@@ -294,8 +294,8 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     fs::create_dir(cloud.events.join("bad/state.new")).unwrap();
     let (mut bad, mut good) = (SentEvents::default(), SentEvents::default());
     let listener = Listener::connect(&cloud, "/v1/stream?lane=good&node=oven&device=dev-1&type=reading");
-    send(&mut Gateway::connect(&broker, "t", "bad").await, "bad", 1, 500, &mut bad).await;
-    send(&mut Gateway::connect(&broker, "t", "good").await, "good", 1, 500, &mut good).await;
+    send(&mut LaneProducer::connect(&broker, "t", "bad").await, "bad", 1, 500, &mut bad).await;
+    send(&mut LaneProducer::connect(&broker, "t", "good").await, "good", 1, 500, &mut good).await;
     cloud.wait_for("/v1/audit?lane=good", |audit| audit["totals"]["delivered"] == good.count());
     let status = cloud.wait_for("/v1/status", |s| lane(s, "bad")["problems"]["files"].is_object());
     assert_eq!(lane(&status, "good")["ready"], true);
@@ -318,7 +318,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
 
     // An event from a foreign producer is stored with whatever attributes it has.
     let foreign = Message { payload: b"hello".to_vec(), ..Message::default() };
-    let mut gateway = Gateway::connect(&broker, "t", "good").await;
+    let mut gateway = LaneProducer::connect(&broker, "t", "good").await;
     gateway.message(0, foreign).await;
     gateway.flush().await;
     cloud.wait_for("/v1/audit?lane=good", |audit| audit["totals"]["without_stream"] == 1);
@@ -454,7 +454,7 @@ async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
     let mut cloud = Cloud::start_with_ca(&broker, "t", &["telemetry"], dir.path(), &tls[2]);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     let mut sent = SentEvents::default();
-    send(&mut Gateway::connect(&broker, "t", "telemetry").await, "telemetry", 1, 100, &mut sent).await;
+    send(&mut LaneProducer::connect(&broker, "t", "telemetry").await, "telemetry", 1, 100, &mut sent).await;
     cloud.wait_delivered(sent.count());
     cloud.stop();
 }
@@ -471,7 +471,7 @@ async fn a_new_cluster_is_read_from_its_beginning() {
     for broker in [&old, &new] {
         broker.create_namespace("t/telemetry");
         broker.create_partitioned_topic(TELEMETRY, PARTITIONS);
-        let mut gateway = Gateway::connect(broker, "t", "telemetry").await;
+        let mut gateway = LaneProducer::connect(broker, "t", "telemetry").await;
         for seq in sent + 1..=sent + EVENTS {
             gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
             // A foreign message is identified only by its position.

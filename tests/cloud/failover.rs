@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
 use crate::support::cloud::{Cloud, files_in};
-use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
 use crate::support::random::Random;
-use crate::support::system;
+use crate::support::setup;
 use serde_json::{Value, json};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -116,11 +116,11 @@ fn two_processes_store_each_event_once_whatever_is_killed() {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let (broker, mut database) = (Broker::start(), Postgres::start());
-    system::provision(Path::new(BINARY), dir.path(), &broker, 4);
+    setup::provision(Path::new(BINARY), dir.path(), &broker, 4);
     let cloud =
         |name| Cloud::start_second(&broker, "tidegate", &["telemetry"], &dir.path().join(name), &database.sink());
     let mut pair = Pair([cloud("a"), cloud("b")]);
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &broker));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &broker));
     edge.wait_ready(Duration::from_secs(60));
     pair.storing();
 
@@ -189,7 +189,7 @@ async fn who_cannot_reach_pulsar_lets_another_process_store_and_lanes_can_be_div
     broker.create_namespace("sharing/telemetry");
     for lane in ["telemetry", "alarms"] {
         broker.create_partitioned_topic(&format!("sharing/telemetry/{lane}"), PARTITIONS);
-        let mut gateway = Gateway::connect(&broker, "sharing", lane).await;
+        let mut gateway = LaneProducer::connect(&broker, "sharing", lane).await;
         for seq in 1..=100 {
             gateway.send(&format!("press-1.00ff00ff00ff00ff.{lane}"), seq).await;
         }

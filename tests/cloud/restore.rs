@@ -14,19 +14,19 @@ use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::postgres::Postgres;
-use crate::support::raw::{Checksum, Raw};
+use crate::support::raw_producer::{Checksum, RawProducer};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// A lane with one partition, and a cloud that stores it. Odd events have a stream, and even ones have none.
-struct Site<'b> {
+struct StoredLane<'b> {
     cloud: Cloud,
     broker: &'b Broker,
     topic: String,
     dir: tempfile::TempDir,
 }
 
-impl<'b> Site<'b> {
+impl<'b> StoredLane<'b> {
     fn start(broker: &'b Broker, tenant: &str, more_sinks: &str) -> Self {
         let (topic, dir) = (format!("{tenant}/telemetry/telemetry"), tempfile::tempdir().unwrap());
         broker.create_namespace(&format!("{tenant}/telemetry"));
@@ -36,8 +36,8 @@ impl<'b> Site<'b> {
         Self { cloud, broker, topic, dir }
     }
 
-    async fn producer(&self, partition: u32) -> Raw {
-        Raw::open(self.broker, &format!("persistent://{}-partition-{partition}", self.topic)).await
+    async fn producer(&self, partition: u32) -> RawProducer {
+        RawProducer::open(self.broker, &format!("persistent://{}-partition-{partition}", self.topic)).await
     }
 
     async fn send(&self, events: impl IntoIterator<Item = u64>) {
@@ -117,62 +117,62 @@ fn restore(backup: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_state_deletes_no_event_that_the_broker_has_lost() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "old-state", "");
-    let backup = site.stop_with_old_backup().await;
-    broker.truncate(&site.topic);
-    fs::copy(backup.join("state"), site.lane().join("state")).unwrap();
-    site.assert_files_recover().await;
+    let mut stored_lane = StoredLane::start(&broker, "old-state", "");
+    let backup = stored_lane.stop_with_old_backup().await;
+    broker.truncate(&stored_lane.topic);
+    fs::copy(backup.join("state"), stored_lane.lane().join("state")).unwrap();
+    stored_lane.assert_files_recover().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_state_is_rebuilt_without_an_operator() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "damaged-state", "");
-    site.stop_with_old_backup().await;
-    fs::write(site.lane().join("state"), "nonsense").unwrap();
-    site.assert_files_recover().await;
+    let mut stored_lane = StoredLane::start(&broker, "damaged-state", "");
+    stored_lane.stop_with_old_backup().await;
+    fs::write(stored_lane.lane().join("state"), "nonsense").unwrap();
+    stored_lane.assert_files_recover().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_of_a_zeroed_file_are_stored_again() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "zeroed-file", "");
-    site.stop_with_old_backup().await;
-    fs::write(site.partial(), vec![0; fs::read(site.partial()).unwrap().len()]).unwrap();
-    site.assert_files_recover().await;
+    let mut stored_lane = StoredLane::start(&broker, "zeroed-file", "");
+    stored_lane.stop_with_old_backup().await;
+    fs::write(stored_lane.partial(), vec![0; fs::read(stored_lane.partial()).unwrap().len()]).unwrap();
+    stored_lane.assert_files_recover().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_directory_catches_up_without_a_new_event() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "old-directory", "");
-    let backup = site.stop_with_old_backup().await;
-    restore(&backup, &site.lane());
-    site.assert_files_recover().await;
+    let mut stored_lane = StoredLane::start(&broker, "old-directory", "");
+    let backup = stored_lane.stop_with_old_backup().await;
+    restore(&backup, &stored_lane.lane());
+    stored_lane.assert_files_recover().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sink_loses_no_event_when_restored_while_running() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "overlaid", "");
-    let backup = site.stop_with_old_backup().await;
-    site.cloud.restart();
-    site.wait_stored("files", 250).await;
-    site.cloud.signal("STOP");
-    lay_over(&backup, &site.lane());
-    site.cloud.signal("CONT");
-    site.send(251..=252).await;
-    site.wait_stored("files", 252).await;
-    assert_eq!(site.stop(), (1..=252).collect::<Vec<_>>());
+    let mut stored_lane = StoredLane::start(&broker, "overlaid", "");
+    let backup = stored_lane.stop_with_old_backup().await;
+    stored_lane.cloud.restart();
+    stored_lane.wait_stored("files", 250).await;
+    stored_lane.cloud.signal("STOP");
+    lay_over(&backup, &stored_lane.lane());
+    stored_lane.cloud.signal("CONT");
+    stored_lane.send(251..=252).await;
+    stored_lane.wait_stored("files", 252).await;
+    assert_eq!(stored_lane.stop(), (1..=252).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_between_two_chunks_still_gets_the_whole_message() {
     let broker = Broker::shared();
-    let mut site = Site::start(&broker, "restored-chunks", "");
-    let backup = site.dir.path().join("backup");
+    let mut stored_lane = StoredLane::start(&broker, "restored-chunks", "");
+    let backup = stored_lane.dir.path().join("backup");
     for (index, part) in [b"[1,", b"22]"].into_iter().enumerate() {
-        let mut producer = site.producer(0).await;
+        let mut producer = stored_lane.producer(0).await;
         let chunk = MessageMetadata {
             uuid: Some("camera-1".to_owned()),
             chunk_id: Some(index as i32),
@@ -182,77 +182,82 @@ async fn backup_between_two_chunks_still_gets_the_whole_message() {
         };
         producer.send(Checksum::Right, &chunk.encode_to_vec(), part).await;
         producer.finish().await;
-        site.send([2]).await;
-        site.cloud.wait_for("/v1/audit", |audit| audit["totals"]["without_stream"] == 1 + 2 * index);
-        site.cloud.stop();
+        stored_lane.send([2]).await;
+        stored_lane.cloud.wait_for("/v1/audit", |audit| audit["totals"]["without_stream"] == 1 + 2 * index);
+        stored_lane.cloud.stop();
         if index == 0 {
-            lay_over(&site.lane(), &backup)
+            lay_over(&stored_lane.lane(), &backup)
         } else {
-            restore(&backup, &site.lane())
+            restore(&backup, &stored_lane.lane())
         }
-        site.cloud.restart();
+        stored_lane.cloud.restart();
     }
-    site.cloud.wait_for("/v1/audit", |audit| audit["totals"]["without_stream"] == 3);
-    site.cloud.stop();
-    let data: Vec<_> = site.cloud.stored("telemetry").into_iter().map(|(_, line)| line["data"].clone()).collect();
+    stored_lane.cloud.wait_for("/v1/audit", |audit| audit["totals"]["without_stream"] == 3);
+    stored_lane.cloud.stop();
+    let data: Vec<_> =
+        stored_lane.cloud.stored("telemetry").into_iter().map(|(_, line)| line["data"].clone()).collect();
     assert_eq!(data, [json!(2), json!([1, 22]), json!(2)]);
 }
 
 /// Restores the tables while the cloud's connection stays open: once before new events, and once while the lane is idle.
-async fn assert_tables_recover(site: &mut Site<'_>, sink: &str, sql: impl Fn(&str) -> String, copy: &str) {
+async fn assert_tables_recover(stored_lane: &mut StoredLane<'_>, sink: &str, sql: impl Fn(&str) -> String, copy: &str) {
     let count = format!("select count(*), count(distinct data) from events {}", copy.replace("engine = Log", "final"));
     let count = || sql(&count).replace('\t', "|");
     let restore = |table: &str| format!("truncate table {table}; insert into {table} select * from old_{table}");
-    site.send(1..=50).await;
-    site.wait_stored(sink, 50).await;
+    stored_lane.send(1..=50).await;
+    stored_lane.wait_stored(sink, 50).await;
     for table in ["events", "events_streams"] {
         sql(&format!("create table old_{table} {copy} as select * from {table}"));
     }
-    site.send(51..=250).await;
-    site.wait_stored(sink, 250).await;
+    stored_lane.send(51..=250).await;
+    stored_lane.wait_stored(sink, 250).await;
     for is_idle in [false, true] {
         // ClickHouse cannot restore both tables at once.
-        site.cloud.signal("STOP");
+        stored_lane.cloud.signal("STOP");
         sql(&restore("events"));
         sql(&restore("events_streams"));
-        site.cloud.signal("CONT");
+        stored_lane.cloud.signal("CONT");
         if !is_idle {
-            site.send(251..=252).await;
+            stored_lane.send(251..=252).await;
         }
         eventually("the table to have all events", WITHIN, &count, |rows| rows == "252|252").await;
-        site.wait_stored(sink, 252).await;
+        stored_lane.wait_stored(sink, 252).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_that_is_restored_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), Postgres::start());
-    let mut site = Site::start(&broker, "old-postgres", &database.sink());
-    assert_tables_recover(&mut site, "postgres", |query| database.sql(query), "").await;
+    let mut stored_lane = StoredLane::start(&broker, "old-postgres", &database.sink());
+    assert_tables_recover(&mut stored_lane, "postgres", |query| database.sql(query), "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clickhouse_that_is_restored_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
-    let mut site = Site::start(&broker, "old-clickhouse", &database.sink());
-    assert_tables_recover(&mut site, "clickhouse", |query| database.sql(query), "engine = Log").await;
+    let mut stored_lane = StoredLane::start(&broker, "old-clickhouse", &database.sink());
+    assert_tables_recover(&mut stored_lane, "clickhouse", |query| database.sql(query), "engine = Log").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn table_partitioned_by_time_stores_redelivered_events_once() {
     let (broker, database) = (Broker::shared(), Postgres::start());
-    let mut site = Site::start(&broker, "partitioned", &database.sink());
-    site.send(1..=50).await;
-    site.wait_stored("postgres", 50).await;
-    site.cloud.stop();
+    let mut stored_lane = StoredLane::start(&broker, "partitioned", &database.sink());
+    stored_lane.send(1..=50).await;
+    stored_lane.wait_stored("postgres", 50).await;
+    stored_lane.cloud.stop();
     let mut blocks = include_str!("../../docs/reference/sinks.md").split("```");
     database.sql(blocks.find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("partition by"))).unwrap());
     database.sql("create unique index on events (data, time); delete from events_streams");
-    broker.admin("POST", &format!("persistent/{}/subscription/tidegate-cloud-postgres/resetcursor/0", site.topic), "");
+    broker.admin(
+        "POST",
+        &format!("persistent/{}/subscription/tidegate-cloud-postgres/resetcursor/0", stored_lane.topic),
+        "",
+    );
     // The second 52 is another event, which violates the user's index.
-    site.send([51, 52, 52]).await;
-    site.cloud.restart();
-    site.wait_stored("postgres", 52).await;
+    stored_lane.send([51, 52, 52]).await;
+    stored_lane.cloud.restart();
+    stored_lane.wait_stored("postgres", 52).await;
     assert_eq!(database.sql("select count(*), count(distinct data) from events"), "52|52");
     assert_eq!(database.sql("select convert_from(data, 'UTF8') from events_rejected"), "52");
 }
@@ -260,36 +265,36 @@ async fn table_partitioned_by_time_stores_redelivered_events_once() {
 /// Restores the broker, and lets its topic grow past the sinks' position before the cloud sees it again.
 async fn assert_restored_broker_costs_no_event(is_cloud_running: bool) {
     let (broker, postgres, clickhouse) = (Broker::start(), Postgres::start(), ClickHouse::start());
-    let mut site = Site::start(&broker, "t", &(postgres.sink() + &clickhouse.sink()));
-    let (sinks, backup) = (["files", "postgres", "clickhouse"], site.dir.path().join("backup"));
-    site.send([1]).await;
+    let mut stored_lane = StoredLane::start(&broker, "t", &(postgres.sink() + &clickhouse.sink()));
+    let (sinks, backup) = (["files", "postgres", "clickhouse"], stored_lane.dir.path().join("backup"));
+    stored_lane.send([1]).await;
     broker.stop();
     lay_over(&broker.data_dir(), &backup);
     broker.restart();
-    site.send(2..=20).await;
+    stored_lane.send(2..=20).await;
     for sink in sinks {
-        site.wait_stored(sink, 20).await;
+        stored_lane.wait_stored(sink, 20).await;
     }
     if is_cloud_running {
-        site.cloud.signal("STOP")
+        stored_lane.cloud.signal("STOP")
     } else {
-        site.cloud.stop()
+        stored_lane.cloud.stop()
     }
     broker.stop();
     restore(&backup, &broker.data_dir());
     broker.restart();
     // The gateway sends its lost events again. A restarted cloud leaves it to ClickHouse's key to remove them.
     clickhouse.sql("alter table events_streams delete where stream <> '' settings mutations_sync = 1");
-    site.send((21..=100).chain((3..20).step_by(2))).await;
+    stored_lane.send((21..=100).chain((3..20).step_by(2))).await;
     if is_cloud_running {
-        site.cloud.signal("CONT")
+        stored_lane.cloud.signal("CONT")
     } else {
-        site.cloud.restart()
+        stored_lane.cloud.restart()
     }
     for sink in sinks {
-        site.wait_stored(sink, 100).await;
+        stored_lane.wait_stored(sink, 100).await;
     }
-    assert_eq!(site.stop(), (1..=100).collect::<Vec<_>>());
+    assert_eq!(stored_lane.stop(), (1..=100).collect::<Vec<_>>());
     assert_eq!(postgres.sql("select count(*), count(distinct data) from events"), "100|100");
     assert_eq!(clickhouse.sql("select count(), uniqExact(data) from events final"), "100\t100");
 }
@@ -307,19 +312,19 @@ async fn running_cloud_loses_no_event_when_message_ids_are_reused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn running_cloud_follows_the_partition_count_up_and_down() {
     let broker = Broker::start();
-    let mut site = Site::start(&broker, "t", "");
-    let backup = site.dir.path().join("backup");
+    let mut stored_lane = StoredLane::start(&broker, "t", "");
+    let backup = stored_lane.dir.path().join("backup");
     broker.stop();
     lay_over(&broker.data_dir(), &backup);
     broker.restart();
-    broker.admin("POST", &format!("persistent/{}/partitions", site.topic), "3");
-    site.send_to(2, 1..=10).await;
-    site.wait_stored("files", 10).await;
+    broker.admin("POST", &format!("persistent/{}/partitions", stored_lane.topic), "3");
+    stored_lane.send_to(2, 1..=10).await;
+    stored_lane.wait_stored("files", 10).await;
     broker.stop();
     restore(&backup, &broker.data_dir());
     broker.restart();
-    site.send(11..=12).await;
-    site.wait_stored("files", 12).await;
-    site.cloud.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["partitions"] == 1);
-    assert_eq!(site.stop(), (1..=12).collect::<Vec<_>>());
+    stored_lane.send(11..=12).await;
+    stored_lane.wait_stored("files", 12).await;
+    stored_lane.cloud.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["partitions"] == 1);
+    assert_eq!(stored_lane.stop(), (1..=12).collect::<Vec<_>>());
 }

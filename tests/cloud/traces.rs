@@ -11,7 +11,7 @@ use crate::support::cloud::Cloud;
 use crate::support::collector::{Collector, Span};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
-use crate::support::{eventually, system, topic};
+use crate::support::{eventually, setup, topic};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -27,12 +27,12 @@ const EVENTS: [(&str, &str); 4] = [("header", HTTP), ("own", OWN), ("mqtt", MQTT
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_has_one_trace_from_its_device_to_the_file() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
-    system::provision(Path::new(env!("CARGO_BIN_EXE_tidegate")), dir.path(), &broker, 4);
+    setup::provision(Path::new(env!("CARGO_BIN_EXE_tidegate")), dir.path(), &broker, 4);
     let collector = cfg!(feature = "otlp").then(|| Collector::start(dir.path()));
     let trace = collector.as_ref().map_or_else(String::new, |c| format!("\n[trace]\notlp = \"{}\"\n", c.url()));
     let mut cloud = Cloud::start_with(&broker, "tidegate", &["telemetry"], &dir.path().join("cloud"), &trace);
     let port = free_port();
-    let toml = system::edge_toml(dir.path(), &broker) + &trace + &format!("\n[mqtt]\nlisten = \"127.0.0.1:{port}\"\n");
+    let toml = setup::edge_toml(dir.path(), &broker) + &trace + &format!("\n[mqtt]\nlisten = \"127.0.0.1:{port}\"\n");
     let mut edge = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &toml);
     edge.wait_ready(PATIENCE);
     send(&edge, port);

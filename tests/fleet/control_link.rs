@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::control::{Node, settings};
+use crate::support::control_link::{InProcessLink, settings};
 use crate::support::pulsar_client::{Client, client, send};
-use crate::support::raw::{Checksum, Raw};
+use crate::support::raw_producer::{Checksum, RawProducer};
 use crate::support::{eventually, topic};
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -71,7 +71,7 @@ async fn write(client: &Client, topic: &str, range: std::ops::Range<usize>) {
 async fn the_newest_message_comes_at_once_then_every_newer_and_nothing_older() {
     let (broker, client) = shared().await;
     write(&client, &inbox("newest"), 0..1001).await;
-    let mut node = Node::connected("newest", &broker.service_url(), "link", 1).await;
+    let mut node = InProcessLink::connected("newest", &broker.service_url(), "link", 1).await;
     assert_eq!(node.inbox().await, "1000");
     node.quiet().await;
     for n in 1001..1005 {
@@ -102,11 +102,11 @@ async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_i
     let (broker, client) = shared().await;
     for (name, is_marker) in [("unreadable", false), ("marker", true)] {
         write(&client, &inbox(name), 0..3).await;
-        let mut odd = Raw::open(&broker, &inbox(name)).await;
+        let mut odd = RawProducer::open(&broker, &inbox(name)).await;
         let marker = MessageMetadata { marker_type: Some(10), ..odd.metadata() }.encode_to_vec();
         odd.send(Checksum::Right, if is_marker { &marker[..] } else { &b"\xff\xff"[..] }, b"odd").await;
         odd.finish().await;
-        let mut node = Node::connected(name, &broker.service_url(), "link", 1).await;
+        let mut node = InProcessLink::connected(name, &broker.service_url(), "link", 1).await;
         assert_eq!(node.inbox().await, "2");
         write(&client, &inbox(name), 3..4).await;
         assert_eq!(node.inbox().await, "3");
@@ -117,9 +117,9 @@ async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_i
 #[tokio::test(flavor = "multi_thread")]
 async fn no_message_that_a_broker_takes_keeps_later_ones_away() {
     let (broker, client) = shared().await;
-    let mut node = Node::connected("counts", &broker.service_url(), "link", 1).await;
+    let mut node = InProcessLink::connected("counts", &broker.service_url(), "link", 1).await;
     for topic in [inbox("counts"), commands("counts")] {
-        let mut odd = Raw::open(&broker, &topic).await;
+        let mut odd = RawProducer::open(&broker, &topic).await;
         odd.send_miscounted().await;
         odd.finish().await;
         write(&client, &topic, 7..8).await;
@@ -131,7 +131,7 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_away() {
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_need_not_exist_and_may_be_unloaded() {
     let (broker, client) = shared_in(UNLOADED).await;
-    let mut node = Node::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
+    let mut node = InProcessLink::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
     node.quiet().await;
     write(&client, &inbox_in(UNLOADED, "fresh"), 7..8).await;
     assert_eq!(node.inbox().await, "7");
@@ -176,7 +176,7 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     write(&client, &commands("taker"), 0..40).await;
-    let mut node = Node::connected("taker", &url, "link", 1).await;
+    let mut node = InProcessLink::connected("taker", &url, "link", 1).await;
     let mut held = Vec::new();
     for n in 0..COMMANDS_MAX {
         let (text, taken) = node.command().await;
@@ -209,7 +209,7 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
     eventually("all are acknowledged", Duration::from_secs(30), backlog, |b| *b == Some(0)).await;
     drop(node);
     write(&client, &commands("taker"), 40..41).await;
-    let mut node = Node::connected("taker", &url, "link", 1).await;
+    let mut node = InProcessLink::connected("taker", &url, "link", 1).await;
     assert_eq!(node.command().await.0, "40");
 }
 
@@ -217,15 +217,15 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
 async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
     let (broker, _) = shared().await;
     create_namespace(&broker, "reporting");
-    let node = Node::start("reporter");
+    let node = InProcessLink::start("reporter");
     assert_eq!(
-        node.link.report(&crate::support::control::report("reporter", 0)).await.unwrap_err().to_string(),
+        node.link.report(&crate::support::control_link::report("reporter", 0)).await.unwrap_err().to_string(),
         "no uplink is configured (uplink.pulsar)"
     );
     drop(node);
     // Deduplication would drop the second session's reports if they repeated the first one's name and sequence IDs.
     for life in 0..2 {
-        let node = Node::connected("reporter", &broker.service_url(), "reporting", 1).await;
+        let node = InProcessLink::connected("reporter", &broker.service_url(), "reporting", 1).await;
         let sent = join_all((0..10).map(|n| node.report(life * 10 + n))).await;
         assert_eq!(sent, [0; 10]);
         node.link.set(None, 2);
@@ -244,7 +244,7 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
 async fn what_other_tools_send_is_read_or_refused_in_words() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
-    let mut node = Node::connected("tools", &url, "link", 1).await;
+    let mut node = InProcessLink::connected("tools", &url, "link", 1).await;
     let by_tool = |options: &'static str, messages: Vec<String>| {
         let url = url.clone();
         tokio::task::spawn_blocking(move || {
@@ -287,8 +287,8 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
 async fn two_gateways_of_one_name_both_report_and_read_the_inbox() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
-    let mut first = Node::connected("copied", &url, "link", 1).await;
-    let mut second = Node::connected("copied", &url, "link", 1).await;
+    let mut first = InProcessLink::connected("copied", &url, "link", 1).await;
+    let mut second = InProcessLink::connected("copied", &url, "link", 1).await;
     for seq in 0..3 {
         assert_eq!((first.report(seq).await, second.report(seq).await), (0, 0));
     }
@@ -310,7 +310,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     create_namespace(&broker, "link");
     let url = broker.service_url();
     let client = client(&url).await;
-    let mut node = Node::connected("rough", &url, "link", 1).await;
+    let mut node = InProcessLink::connected("rough", &url, "link", 1).await;
     for n in 0..3 {
         broker.proxy().cut();
         write(&client, &inbox("rough"), n..n + 1).await;
@@ -321,7 +321,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     while node.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
     assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from")));
-    let refused = node.link.report(&crate::support::control::report("rough", 99)).await.unwrap_err();
+    let refused = node.link.report(&crate::support::control_link::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);
     node.until_connected(1).await;
@@ -387,7 +387,7 @@ async fn over_tls_with_a_token_a_broker_that_was_gone_is_found_again() {
     };
     let settings = Settings { connector, ..settings(&broker.tls_url(), "link", "secure") };
     std::fs::write(&token_file, "not.a.token").unwrap();
-    let mut node = Node::start("secure");
+    let mut node = InProcessLink::start("secure");
     node.link.set(Some(settings), 1);
     assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file")));
     let claims = serde_json::json!({ "sub": "gateway", "exp": 4_000_000_000_u64 });
@@ -424,7 +424,7 @@ async fn many_links_in_one_process_all_hear_and_report() {
         write(&client, &inbox_in(MANY, name), 0..2).await;
     }
     let before = resident_kib();
-    let mut nodes: Vec<Node> = names.iter().map(|n| Node::start(n)).collect();
+    let mut nodes: Vec<InProcessLink> = names.iter().map(|n| InProcessLink::start(n)).collect();
     for node in &nodes {
         node.link.set(Some(settings(&broker.service_url(), MANY, &node.name)), 1);
     }

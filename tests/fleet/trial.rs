@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::central::{Central, assignment, document_envelope, in_seconds, key, versioned};
 use crate::support::count::count;
+use crate::support::fake_cloud::{FakeCloud, assignment, document_envelope, in_seconds, key, versioned};
 use crate::support::mqtt::{Client, Options, Reply};
-use crate::support::tried::{Node, Step};
+use crate::support::trial::{Node, Step};
 use tidegate_fleet::artifact::{Command, InboxMessage};
 use tidegate_fleet::report::{Outcome, ReportBody};
 
@@ -21,7 +21,7 @@ const NOWHERE: &str = "[uplink]\npulsar = [\"pulsar://127.0.0.1:9\"]\n";
 
 struct Site {
     broker: Arc<Broker>,
-    central: Central,
+    fake_cloud: FakeCloud,
     node: Node,
 }
 
@@ -29,28 +29,28 @@ impl Site {
     /// Starts a tenant with one gateway whose trial timeout is `confirm`.
     async fn start(tenant: &str, confirm: &str, more: &str) -> Self {
         let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-        let central = Central::start(&broker, tenant, &[tenant]).await;
-        let downlink = central.keys.trusted(confirm);
+        let fake_cloud = FakeCloud::start(&broker, tenant, &[tenant]).await;
+        let downlink = fake_cloud.keys.trusted(confirm);
         let url = broker.service_url();
         let own = format!("{downlink}{more}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n");
         let node = Node::start(Path::new(BINARY), tenant, &own);
-        Self { broker, central, node }
+        Self { broker, fake_cloud, node }
     }
 
     async fn push(&mut self, document: &str) -> u64 {
-        self.central.push(&self.node.name, document).await
+        self.fake_cloud.push(&self.node.name, document).await
     }
 
     /// Waits for the outcome of assignment `number`.
     async fn outcome(&mut self, number: u64) -> (Outcome, String, String) {
         let name = self.node.name.clone();
-        let decided = self.central.wait_report(&name, number, || self.node.alive()).await;
+        let decided = self.fake_cloud.wait_report(&name, number, || self.node.alive()).await;
         (decided.outcome, decided.reason, decided.detail)
     }
 
     async fn refused(&mut self, reason: &str) {
         let name = self.node.name.clone();
-        self.central.wait_refused(&name, reason, || self.node.alive()).await;
+        self.fake_cloud.wait_refused(&name, reason, || self.node.alive()).await;
     }
 
     /// Asserts that every accepted event is in the topic once.
@@ -111,18 +111,18 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
 
     // Return to the local configuration.
     let name = site.node.name.clone();
-    let own = site.central.push_own_file(&name).await;
+    let own = site.fake_cloud.push_own_file(&name).await;
     assert_eq!(site.outcome(own).await.0, Outcome::Committed);
     site.node.power_cut();
     assert_eq!(site.node.status()["committed"]["sha256"], serde_json::Value::Null);
     let accepted = device.stop();
     site.all_arrived(accepted);
-    let committed: Vec<u64> = site.central.reports(&name).iter().map(|report| report.committed.number).collect();
+    let committed: Vec<u64> = site.fake_cloud.reports(&name).iter().map(|report| report.committed.number).collect();
     assert!(committed.contains(&good) && committed.contains(&own), "{committed:?}");
 
     // A graceful shutdown is reported.
     assert_eq!(site.node.process.terminate(SOON), Some(0));
-    let left = || site.central.reports(&name).iter().any(|report| report.what == ReportBody::Leaving);
+    let left = || site.fake_cloud.reports(&name).iter().any(|report| report.what == ReportBody::Leaving);
     crate::support::eventually("a good-bye", SOON, left, |left| *left).await;
 }
 
@@ -153,7 +153,7 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
 
     let text = versioned(document, 9);
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
-    let (central, keys) = (&site.central, &site.central.keys);
+    let (fake_cloud, keys) = (&site.fake_cloud, &site.fake_cloud.keys);
     let signed = document_envelope(&text).signed_by(&keys.artifact);
     let with = |assignment, document| InboxMessage { keyring: None, assignment, document: Some(document) }.encode();
     let mut expired = of(&name, 9);
@@ -171,13 +171,13 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
         ("digest-mismatch", with(ours(of(&name, 9)), document_envelope("x = 1").signed_by(&keys.artifact))),
     ];
     for (reason, message) in messages {
-        central.send(&name, message).await;
-        central.wait_refused(&name, reason, || site.node.alive()).await;
+        fake_cloud.send(&name, message).await;
+        fake_cloud.wait_refused(&name, reason, || site.node.alive()).await;
     }
     // A revoked key is rejected, even for the message that carries the keyring.
-    let mut last = site.central.message(&name, 10, Some(document));
-    last.keyring = Some(site.central.keyring(1, &[&site.central.keys.controller]));
-    site.central.send(&name, last.encode()).await;
+    let mut last = site.fake_cloud.message(&name, 10, Some(document));
+    last.keyring = Some(site.fake_cloud.keyring(1, &[&site.fake_cloud.keys.controller]));
+    site.fake_cloud.send(&name, last.encode()).await;
     site.refused("revoked-key").await;
     let status = site.node.status();
     assert_eq!(
@@ -189,10 +189,10 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
     site.node.process.wait_for("the keyring", SOON, |p| {
         p.get("/v1/status").is_some_and(|status| status["downlink"]["keyring_version"] == 1)
     });
-    let refused = site.central.refused(&name);
+    let refused = site.fake_cloud.refused(&name);
     assert_eq!(refused.iter().filter(|reason| *reason == "number-reused").count(), 1, "{refused:?}");
     assert_eq!(site.node.record().committed.number.n, good);
-    assert!(site.central.reports(&name).iter().all(|report| report.committed.number <= good));
+    assert!(site.fake_cloud.reports(&name).iter().all(|report| report.committed.number <= good));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,11 +261,11 @@ async fn a_command_reaches_its_device_and_its_answer_comes_back() {
     };
     let controller = key(3);
     // Invalid commands are rejected and do not block later ones.
-    site.central.command(&command("forged", 600), &key(9)).await;
-    site.central.command(&command("old", -60), &controller).await;
-    site.central.command(&command("c-1", 600), &controller).await;
+    site.fake_cloud.command(&command("forged", 600), &key(9)).await;
+    site.fake_cloud.command(&command("old", -60), &controller).await;
+    site.fake_cloud.command(&command("c-1", 600), &controller).await;
     // A repeated command is deduplicated.
-    site.central.command(&command("c-1", 600), &controller).await;
+    site.fake_cloud.command(&command("c-1", 600), &controller).await;
     site.refused("unknown-key").await;
     site.refused("expired").await;
     let mut device = Client::connect(site.node.mqtt, Options::new("valve")).await;
@@ -275,7 +275,7 @@ async fn a_command_reaches_its_device_and_its_answer_comes_back() {
     device.answer(0x40, id).await;
     assert!(device.within(Duration::from_millis(500)).await.is_none(), "there is one command");
     device.publish_and_wait("devices/valve/commands/c-1/result", r#"{"status":"done"}"#).await;
-    site.central.event("telemetry", "\"status\":\"done\"").await;
+    site.fake_cloud.event("telemetry", "\"status\":\"done\"").await;
     // It was acknowledged: it does not come again.
     site.node.power_cut();
     assert_eq!(site.node.process.get("/v1/status").unwrap()["commands"]["waiting"], 0);

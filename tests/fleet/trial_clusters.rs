@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::central::{Central, ReportedDecision, assignment, versioned};
 use crate::support::count::count;
 use crate::support::eventually;
+use crate::support::fake_cloud::{FakeCloud, ReportedDecision, assignment, versioned};
 use crate::support::ports::free_ports;
 use crate::support::proxy::Proxy;
-use crate::support::tried::Node;
+use crate::support::trial::Node;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Assignment, InboxMessage, Mode, ModelAssignment, Sha256Digest};
 use tidegate_fleet::report::{ModelOutcome, Outcome};
@@ -23,22 +23,22 @@ const SOON: Duration = Duration::from_secs(90);
 struct Site {
     broker: Arc<Broker>,
     proxy: Proxy,
-    central: Central,
+    fake_cloud: FakeCloud,
     node: Node,
 }
 
 impl Site {
     async fn start(tenant: &str, confirm: &str, more: &str) -> Self {
         let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-        let central = Central::start(&broker, tenant, &[tenant]).await;
-        let trusted = central.keys.trusted(confirm);
+        let fake_cloud = FakeCloud::start(&broker, tenant, &[tenant]).await;
+        let trusted = fake_cloud.keys.trusted(confirm);
         let url = broker.service_url();
         let [port] = free_ports();
         let proxy = Proxy::start(port, url.rsplit_once(':').unwrap().1.parse().unwrap());
         let own =
             format!("{trusted}{more}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\nretry_max = \"500ms\"\n");
         let node = Node::start(Path::new(BINARY), tenant, &own);
-        Self { broker, proxy, central, node }
+        Self { broker, proxy, fake_cloud, node }
     }
 
     /// Returns the proxy's service URL.
@@ -47,13 +47,13 @@ impl Site {
     }
 
     async fn push(&mut self, document: &str) -> u64 {
-        self.central.push(&self.node.name, document).await
+        self.fake_cloud.push(&self.node.name, document).await
     }
 
     /// Assigns a document and turns the model off.
     async fn push_with_model(&mut self, document: &str) -> u64 {
-        let (name, central) = (&self.node.name, &mut self.central);
-        let number = central.next(name);
+        let (name, fake_cloud) = (&self.node.name, &mut self.fake_cloud);
+        let number = fake_cloud.next(name);
         let model = ModelAssignment {
             name: ModelName::parse("anomaly").unwrap(),
             version: 1,
@@ -63,16 +63,16 @@ impl Site {
         let text = versioned(document, number);
         let with_model = Assignment { models: vec![model], ..assignment(name, number, Some(&text)) };
         let message = InboxMessage {
-            assignment: with_model.to_envelope().signed_by(&central.keys.controller),
-            ..central.message(name, number, Some(document))
+            assignment: with_model.to_envelope().signed_by(&fake_cloud.keys.controller),
+            ..fake_cloud.message(name, number, Some(document))
         };
-        central.send(name, message.encode()).await;
+        fake_cloud.send(name, message.encode()).await;
         number
     }
 
     async fn outcome(&mut self, number: u64) -> (Outcome, String, String) {
         let name = self.node.name.clone();
-        let decided = self.central.wait_report(&name, number, || self.node.alive()).await;
+        let decided = self.fake_cloud.wait_report(&name, number, || self.node.alive()).await;
         (decided.outcome, decided.reason, decided.detail)
     }
 
@@ -87,7 +87,7 @@ async fn events_go_to_no_cluster_that_has_not_assigned_them() {
     let mut site = Site::start("places-two", "30s", "").await;
     let other = other.await.unwrap();
     // Like staging next to production, the other cluster would accept everything.
-    let _theirs = Central::start(&other, "places-two", &["places-two"]).await;
+    let _theirs = FakeCloud::start(&other, "places-two", &["places-two"]).await;
     let device = site.node.device();
     let (ours, theirs) = (site.url(), other.service_url());
 
@@ -137,7 +137,7 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
     site.node.power_cut();
 
     // The previous document uses the address of the local configuration.
-    let decisions = || site.central.decisions(&site.node.name, doomed).into_iter().last();
+    let decisions = || site.fake_cloud.decisions(&site.node.name, doomed).into_iter().last();
     let is_taken_back =
         |last: &Option<ReportedDecision>| last.as_ref().is_some_and(|last| last.outcome == Outcome::Fallback);
     let last = eventually("a fallback", SOON, decisions, is_taken_back).await.unwrap();
@@ -190,10 +190,10 @@ async fn files_that_cannot_be_used_at_the_start_are_taken_up_when_they_can_be() 
     std::fs::create_dir(pushed.join("accepted.new")).unwrap();
     let waits = site.push("[http]\nmax_batch = 9\n").await;
     let name = site.node.name.clone();
-    site.central.wait_refused(&name, "not-stored", || site.node.alive()).await;
+    site.fake_cloud.wait_refused(&name, "not-stored", || site.node.alive()).await;
     std::fs::remove_dir(pushed.join("accepted.new")).unwrap();
     assert_eq!(site.outcome(waits).await.0, Outcome::Committed);
-    let told = site.central.refused(&name).iter().filter(|reason| *reason == "not-stored").count();
+    let told = site.fake_cloud.refused(&name).iter().filter(|reason| *reason == "not-stored").count();
     assert_eq!(told, 1);
 }
 
@@ -211,12 +211,12 @@ async fn models_that_cannot_be_stored_keep_no_document_away_and_follow_when_they
     site.node.restart();
     let first = site.push_with_model("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(first).await.0, Outcome::Committed);
-    site.central.wait_refused(&name, "models-not-stored", || site.node.alive()).await;
+    site.fake_cloud.wait_refused(&name, "models-not-stored", || site.node.alive()).await;
     site.node.process.kill9();
     std::fs::remove_file(&models).unwrap();
     std::fs::rename(&away, &models).unwrap();
     site.node.restart();
-    assert_eq!(site.central.wait_model(&name, (first, 1), || site.node.alive()).await, off);
+    assert_eq!(site.fake_cloud.wait_model(&name, (first, 1), || site.node.alive()).await, off);
 
     // Now writes to the directory fail.
     let blocked = models.join("assigned.json.new");
@@ -225,5 +225,5 @@ async fn models_that_cannot_be_stored_keep_no_document_away_and_follow_when_they
     let second = site.push_with_model("[http]\nmax_batch = 8\n").await;
     assert_eq!(site.outcome(second).await.0, Outcome::Committed);
     std::fs::remove_dir(&blocked).unwrap();
-    assert_eq!(site.central.wait_model(&name, (second, 1), || site.node.alive()).await, off);
+    assert_eq!(site.fake_cloud.wait_model(&name, (second, 1), || site.node.alive()).await, off);
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::fleet::{Fleet, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::process::{Tidegate, run};
 use crate::support::wait_for_count;
 
@@ -94,7 +94,7 @@ fn gzip_of_zeros(mib: u32) -> Vec<u8> {
 fn refusals_name_the_reason_and_cost_nobody_else_anything() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
-    let fleet = Fleet::start(Plan {
+    let fleet = HttpDevices::start(Plan {
         url: edge.url(),
         devices: 2,
         events_per_device: u64::MAX,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
-use crate::support::{pulsar_client, system, wait_for_count};
+use crate::support::{pulsar_client, setup, wait_for_count};
 use serde_json::{Value, json};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -84,8 +84,8 @@ fn poll(edge: &Tidegate, device: &str, query: &str) -> Vec<String> {
 async fn a_command_survives_kill_nine_and_its_result_is_at_pulsar_before_it_is_over() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
-    system::provision(Path::new(BINARY), dir.path(), &broker, 1);
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &broker));
+    setup::provision(Path::new(BINARY), dir.path(), &broker, 1);
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &broker));
     edge.wait_ready(SOON);
     for n in 0..20 {
         let sent = send(&edge, "press-7", &json!({ "id": format!("c{n}"), "name": "set", "data": { "n": n } }));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::central::key;
+use crate::support::fake_cloud::key;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
 use crate::support::ports::free_port;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
-use crate::support::central::Central;
+use crate::support::fake_cloud::FakeCloud;
 use crate::support::models::{Version, messages_out, noise};
 use crate::support::pulsar_client::client;
-use crate::support::tried::Node;
+use crate::support::trial::Node;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
@@ -56,14 +56,14 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
     let names: Vec<String> = (0..count).map(|n| format!("gateway-{n}")).collect();
     let refs: Vec<&str> = names.iter().map(String::as_str).collect();
-    let mut central = Central::start(&broker, TENANT, &refs).await;
-    let (trusted, url) = (central.keys.trusted("60s"), broker.service_url());
+    let mut fake_cloud = FakeCloud::start(&broker, TENANT, &refs).await;
+    let (trusted, url) = (fake_cloud.keys.trusted("60s"), broker.service_url());
     let rest = format!("{trusted}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n");
     let begun = Instant::now();
     let mut nodes = tokio::task::spawn_blocking(move || start(&names, &rest)).await.unwrap();
     println!("{count} gateways started in {:.1} s", begun.elapsed().as_secs_f64());
 
-    let model = Version::new(&central.keys.artifact, "anomaly", 1, noise(1, MODEL_BYTES), &[]);
+    let model = Version::new(&fake_cloud.keys.artifact, "anomaly", 1, noise(1, MODEL_BYTES), &[]);
     let client = client(&url).await;
     model.publish(&broker, &client, TENANT).await;
     for node in &nodes {
@@ -76,13 +76,13 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let begun = Instant::now();
     let mut numbers = Vec::new();
     for node in &nodes {
-        numbers.push(central.push_models(&node.name, vec![model.assigned(Mode::Active)]).await);
+        numbers.push(fake_cloud.push_models(&node.name, vec![model.assigned(Mode::Active)]).await);
     }
     let mut first = None;
-    let central = Arc::new(central);
+    let fake_cloud = Arc::new(fake_cloud);
     for (node, number) in nodes.iter_mut().zip(numbers) {
         let name = node.name.clone();
-        let (outcome, reason) = central.wait_model(&name, (number, 1), || node.process.log_tail()).await;
+        let (outcome, reason) = fake_cloud.wait_model(&name, (number, 1), || node.process.log_tail()).await;
         assert_eq!((outcome, reason.as_str()), (ModelOutcome::Active, ""), "{name}");
         first.get_or_insert(begun.elapsed());
     }

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::mqtt::{Client, Options, split};
-use crate::support::mqtt_fleet::{DeviceLedger, Fleet, Ledger, Plan, name, payload, qos};
+use crate::support::mqtt_devices::{DeviceLedger, Ledger, MqttDevices, Plan, name, payload, qos};
 use crate::support::mqtt_subscriber::{ReceivedMessages, Subscriber};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, WitnessedMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,7 +62,7 @@ impl Gateway {
             "[mqtt]\nlisten = \"{mqtt}\"\nmax_queued = 65535\nmax_queued_bytes = \"128MiB\"\nmax_total_bytes = \"512MiB\"\n\
              [[mapping]]\ntopic = \"kept/#\"\nupstream = false\n\n"
         );
-        let config = section + &system::edge_toml(dir, broker);
+        let config = section + &setup::edge_toml(dir, broker);
         let mut process = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
         process.wait_ready(READY);
         Self { process, mqtt }
@@ -99,7 +99,7 @@ async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
-    system::provision(Path::new(BINARY), dir.path(), &broker, 4);
+    setup::provision(Path::new(BINARY), dir.path(), &broker, 4);
     let witness = Witness::start(&broker.service_url(), TOPIC, &dir.path().join("seen.tsv"));
     let mut gateway = Gateway::start(dir.path(), &broker);
     gateway.retain_something().await;
@@ -116,7 +116,7 @@ async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
         refusable: false,
     };
     let received = subscribers.each_ref().map(Subscriber::counter);
-    let fleet = Fleet::start(plan, move |acknowledged| received.iter().any(|got| got() + LAG_MAX < acknowledged));
+    let fleet = MqttDevices::start(plan, move |acknowledged| received.iter().any(|got| got() + LAG_MAX < acknowledged));
     let mut kills = 0;
     for round in 1..=rounds {
         let acknowledged = || fleet.acknowledged();
@@ -340,7 +340,7 @@ async fn a_device_asks_for_a_new_session_until_it_hears_of_one_and_forgets_the_o
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let plan = Plan { address, devices: 1, window: 4, forgetful: 1, rate: 10_000, seed: 1, refusable: false };
-    let _fleet = Fleet::start(plan, |_| false);
+    let _fleet = MqttDevices::start(plan, |_| false);
     let (mut published, mut unheard) = (false, 0);
     for _ in 0..1000 {
         let (mut stream, _) = listener.accept().await.unwrap();

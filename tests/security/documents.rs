@@ -13,9 +13,9 @@ use prost::encoding::{bytes as message, string, uint64};
 use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 
 use crate::support::broker::Broker;
-use crate::support::central::{Central, Keys, versioned};
 use crate::support::eventually;
-use crate::support::tried::Node;
+use crate::support::fake_cloud::{FakeCloud, Keys, versioned};
+use crate::support::trial::Node;
 use tidegate_downlink::trial::slots::Slots;
 use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -101,19 +101,19 @@ fn examples(is_wanted: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
 }
 
 /// Starts a tenant with one gateway of the same name.
-async fn site(name: &str) -> (Arc<Broker>, Central, Node) {
+async fn site(name: &str) -> (Arc<Broker>, FakeCloud, Node) {
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-    let central = Central::start(&broker, name, &[name]).await;
-    let (url, downlink) = (broker.service_url(), central.keys.trusted("80s"));
+    let fake_cloud = FakeCloud::start(&broker, name, &[name]).await;
+    let (url, downlink) = (broker.service_url(), fake_cloud.keys.trusted("80s"));
     let local = format!("[uplink]\npulsar = [\"{url}\"]\ntenant = \"{name}\"\n{downlink}");
     let node = Node::start(Path::new(BINARY), name, &local);
-    (broker, central, node)
+    (broker, fake_cloud, node)
 }
 
-async fn push(central: &mut Central, node: &mut Node, document: &str) -> (Outcome, String) {
+async fn push(fake_cloud: &mut FakeCloud, node: &mut Node, document: &str) -> (Outcome, String) {
     let name = node.name.clone();
-    let number = central.push(&name, document).await;
-    let decided = central.wait_report(&name, number, || node.alive()).await;
+    let number = fake_cloud.push(&name, document).await;
+    let decided = fake_cloud.wait_report(&name, number, || node.alive()).await;
     (decided.outcome, decided.detail)
 }
 
@@ -124,30 +124,30 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pushed_bridge_sends_a_file_only_after_the_local_configuration_allows_it() {
-    let (_broker, mut central, mut node) = site("confined").await;
+    let (_broker, mut fake_cloud, mut node) = site("confined").await;
     let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     for line in [format!("allowed_servers = [\"mqtt://{}\"]", other.address), format!("allowed_files = [{file:?}]")] {
-        let (outcome, detail) = push(&mut central, &mut node, &bridge(&other, &file)).await;
+        let (outcome, detail) = push(&mut fake_cloud, &mut node, &bridge(&other, &file)).await;
         assert_eq!((outcome, other.heard().as_str()), (Outcome::Refused, ""), "{detail}");
         assert!(detail.contains(&line), "{detail}");
         fs::write(node.file(), fs::read_to_string(node.file()).unwrap() + &line + "\n").unwrap();
         node.power_cut();
     }
-    let (outcome, detail) = push(&mut central, &mut node, &bridge(&other, &file)).await;
+    let (outcome, detail) = push(&mut fake_cloud, &mut node, &bridge(&other, &file)).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
     eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_document_that_names_a_forbidden_file_does_not_run() {
-    let (_broker, mut central, mut node) = site("stored").await;
+    let (_broker, mut fake_cloud, mut node) = site("stored").await;
     let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     let document = format!("[uplink]\ntoken_file = {file:?}\n{}", bridge(&other, &file));
     // Store it as committed, as if the local configuration had allowed the file then.
     node.process.kill9();
-    let (text, number) = (versioned(&document, 2), central.next("stored").into());
+    let (text, number) = (versioned(&document, 2), fake_cloud.next("stored").into());
     let (slots, digest) = (Slots::open(&node.pushed()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
     slots.write(Slot::A, number, digest, text.as_bytes()).unwrap();
     let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };

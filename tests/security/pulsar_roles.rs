@@ -11,7 +11,7 @@ use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::process::{Tidegate, run};
 use crate::support::python::python;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::tokens::{authentication, token};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -44,7 +44,7 @@ impl Secured {
 /// Returns whether Pulsar's own client is allowed each operation in `wishes`.
 fn may(broker: &Broker, role: &str, wishes: &[(&str, &str)]) -> Vec<bool> {
     let mut command = Command::new(python());
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/may.py"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/security/pulsar_permissions.py"));
     command.args([&broker.service_url(), &token(role, 3600)]);
     for (action, topic) in wishes {
         command.args([action, &format!("persistent://tidegate/{topic}")[..]]);
@@ -61,7 +61,7 @@ fn start(dir: &Path, node: &str, broker: &Broker) -> Tidegate {
     std::fs::create_dir_all(&dir).unwrap();
     let file = dir.join("token");
     std::fs::write(&file, token(node, 3600)).unwrap();
-    let config = format!("{}token_file = {file:?}\n", system::edge_toml_in(&dir.join("data"), node, broker));
+    let config = format!("{}token_file = {file:?}\n", setup::edge_toml_in(&dir.join("data"), node, broker));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", &dir, &config);
     edge.wait_ready(WITHIN);
     edge
@@ -86,7 +86,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     let secured = Secured::shared();
     let broker = &secured.broker;
     let cloud = dir.path().join("cloud.toml").display().to_string();
-    std::fs::write(&cloud, system::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
+    std::fs::write(&cloud, setup::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
     let tidegate = |words: &[&str]| {
         let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", &cloud]].concat());
         assert_eq!(code, 0, "{words:?}: {out}{err}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::broker::Broker;
-use super::gateway::PARTITIONS;
+use super::lane_producer::PARTITIONS;
 use super::process::Tidegate;
 
 /// Shutdown timeout, longer than the process's own.

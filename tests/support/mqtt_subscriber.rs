@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::mqtt::{Options, Reply, packet, text};
-use super::mqtt_fleet::{name, next, payload, qos};
+use super::mqtt_devices::{name, next, payload, qos};
 
 /// Messages that the subscriber received.
 #[derive(Clone, Debug, Default)]

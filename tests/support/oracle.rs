@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::fleet::Ledger;
+use super::http_devices::Ledger;
 
 /// A delivered event. Arrivals must be listed in order, at least per device.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ pub fn judge(ledger: &Ledger, arrivals: impl IntoIterator<Item = Arrival>) -> Ve
 
 #[cfg(test)]
 mod tests {
-    use super::super::fleet::DeviceLedger;
+    use super::super::http_devices::DeviceLedger;
     use super::*;
 
     fn ledger() -> Ledger {

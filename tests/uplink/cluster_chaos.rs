@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
-use crate::support::fleet::{Fleet, Plan};
+use crate::support::http_devices::{HttpDevices, Plan};
 use crate::support::oracle::{Arrival, judge};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::wait_for_count;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Partition count of both clusters' topics; matches the cloud's configuration.
-const PARTITIONS: u32 = crate::support::gateway::PARTITIONS;
+const PARTITIONS: u32 = crate::support::lane_producer::PARTITIONS;
 
 /// Timeout for a failover, which takes 2 s plus up to 10 s to detect a silent connection.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
@@ -89,16 +89,16 @@ fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.
     let (east, west) = (Broker::pulsar_with(Options { proxied: true, ..Options::default() }), Broker::pulsar());
-    system::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
+    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
     let mut cloud = Cloud::start(&west, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let config = format!(
         "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"2s\"\nfail_back_after = \"2s\"\n",
-        system::edge_toml(dir.path(), &east),
+        setup::edge_toml(dir.path(), &east),
         west.service_url()
     );
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
-    let fleet = Fleet::start(Plan {
+    let fleet = HttpDevices::start(Plan {
         url: edge.url(),
         devices: 16,
         events_per_device: u64::MAX,

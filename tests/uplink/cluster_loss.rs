@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
-use crate::support::edge::{Edge, config};
 use crate::support::eventually;
 use crate::support::postgres::Postgres;
-use crate::support::system;
+use crate::support::setup;
+use crate::support::uplink::{InProcessUplink, config};
 use tidegate_config::edge::Standby;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -20,7 +20,7 @@ async fn what_only_the_lost_cluster_had_is_in_the_database_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.
     let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));
-    system::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], 2);
+    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], 2);
     let database = Postgres::start();
     let service = format!("service = \"{}\"", west.service_url());
     let mut cloud = Cloud::start_at(&service, "tidegate", &["telemetry"], &dir.path().join("cloud"), &database.sink());
@@ -29,7 +29,7 @@ async fn what_only_the_lost_cluster_had_is_in_the_database_once() {
     config.uplink.cluster = "east".to_owned();
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: west.service_url() }];
     config.uplink.fail_over_after = Duration::from_secs(3);
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     edge.append(3000, 10, 100).await;
     eventually("all is at the first", WITHIN, || edge.confirmed(), |confirmed| *confirmed == 3000).await;
     cloud.wait_delivered(3000);

@@ -3,8 +3,8 @@
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::edge::{Edge, config, event};
 use crate::support::eventually;
+use crate::support::uplink::{InProcessUplink, config, event};
 use bytes::BytesMut;
 use pulsar::message::proto::{BaseCommand, CommandConnect, CommandLookupTopic, CommandProducer, base_command::Type};
 use tidegate_common::event::record;
@@ -135,7 +135,7 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
     broker.create_partitioned_topic("rule/telemetry/telemetry", 1);
     let mut config = config(&broker.service_url(), "rule");
     config.uplink.pulsar.clear();
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     edge.append(20, 3, 50).await;
     // The broker has 1 to 10 from an earlier run that crashed before it moved its cursor.
     let ids = SequenceIds::new(edge.outbox.reader("telemetry").unwrap().runs(), 20);
@@ -156,7 +156,7 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
 }
 
 /// Runs `tidegate outbox dead-letters` for the running edge and returns its output.
-fn dead(edge: &Edge, words: &[&str]) -> String {
+fn dead(edge: &InProcessUplink, words: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
     let out =
         command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
@@ -176,13 +176,13 @@ async fn what_the_topic_refuses_for_its_size_becomes_a_dead_letter_and_the_rest_
     limit_messages(&broker, TOPIC, 300).await;
     let mut config = config(&broker.service_url(), "limit");
     config.uplink.compression = Compression::None; // the limit applies to the compressed size, and these payloads compress very well
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     edge.append(300, 20, 200).await;
     let told = |e: &Option<String>| e.as_deref().is_some_and(|e| e.contains("Exceed maximum message size"));
     eventually("the refusal", within, || edge.link().last_error, told).await;
     let tries = edge.counter("connects");
     eventually("more tries", within, || edge.counter("connects"), |n| *n > tries + 3).await;
-    let letters = |edge: &Edge| edge.outbox.status()[0].dead_letters;
+    let letters = |edge: &InProcessUplink| edge.outbox.status()[0].dead_letters;
     assert_eq!((edge.confirmed(), letters(&edge)), (0, 0));
     // Now full batches are too large, and two events exceed the limit on their own.
     limit_messages(&broker, TOPIC, 20_000).await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::edge::{Edge, config};
 use crate::support::eventually;
+use crate::support::uplink::{InProcessUplink, config};
 use tidegate_config::edge::Compression;
 
 const TOPIC: &str = "telemetry/telemetry";
@@ -16,7 +16,7 @@ async fn events_arrive_with_their_attributes_and_after_a_restart_nothing_is_sent
     broker.create_namespace("plain/telemetry");
     broker.create_partitioned_topic(&format!("plain/{TOPIC}"), 4);
     let mut config = config(&broker.service_url(), "plain");
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     // Pulsar's own client reads all of them in the end.
     for next in [Compression::Lz4, Compression::None, Compression::Zstd] {
         edge.append(10_000, 50, 200).await;

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
-use crate::support::edge::{Edge, config};
 use crate::support::python::python;
+use crate::support::uplink::{InProcessUplink, config};
 
 const EVENTS: u64 = 1_000_000;
 
@@ -34,7 +34,7 @@ async fn drain_of_a_million_events_against_pulsars_own_client() {
             broker.create_partitioned_topic(&format!("{tenant}/telemetry/telemetry"), partitions);
             let mut config = config(&broker.service_url(), &tenant);
             config.uplink.pulsar.clear();
-            let mut edge = Edge::start(config.clone());
+            let mut edge = InProcessUplink::start(config.clone());
             edge.append(EVENTS, 50, 256).await;
             config.uplink.pulsar = vec![broker.service_url()];
             let begun = Instant::now();

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::edge::{Edge, config};
 use crate::support::eventually;
 use crate::support::process::Tidegate;
+use crate::support::uplink::{InProcessUplink, config};
 use tidegate_common::observe::status::LinkState;
 use tidegate_storage::outbox::Codec;
 use tidegate_storage::outbox::dead_letters::DeadLetterDir;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-async fn says(edge: &Edge, words: &str) {
+async fn says(edge: &InProcessUplink, words: &str) {
     let told = |e: &Option<String>| e.as_deref().is_some_and(|e| e.contains(words));
     eventually(words, WITHIN, || edge.link().last_error, told).await;
 }
 
-async fn delivers(edge: &Edge) {
+async fn delivers(edge: &InProcessUplink) {
     let all = |s: &(u64, _)| s.0 == edge.appended;
     eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), all).await;
     assert_eq!(edge.link().state, LinkState::Up);
@@ -33,7 +33,7 @@ async fn a_namespace_without_deduplication_is_warned_about() {
     broker.set_dedup("nodedup/telemetry", false);
     broker.create_partitioned_topic("nodedup/telemetry/telemetry", 2);
     let config = config(&broker.service_url(), "nodedup");
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     edge.append(100, 9, 100).await;
     let warned = |w: &Option<String>| w.as_deref().is_some_and(|w| w.contains("deduplication is OFF"));
     let warning = eventually("a warning", WITHIN, || edge.link().warning, warned).await.unwrap();
@@ -54,7 +54,7 @@ async fn a_namespace_without_deduplication_is_warned_about() {
 async fn a_missing_topic_asks_for_provision_and_is_used_once_it_exists() {
     let broker = Broker::shared();
     broker.create_namespace("notopic/telemetry");
-    let mut edge = Edge::start(config(&broker.service_url(), "notopic"));
+    let mut edge = InProcessUplink::start(config(&broker.service_url(), "notopic"));
     edge.append(10, 3, 100).await;
     says(&edge, "run `tidegate provision`").await;
     broker.create_partitioned_topic("notopic/telemetry/telemetry", 3);
@@ -76,7 +76,7 @@ async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
         (broker.service_url().replace("pulsar:", "pulsar+ssl:"), "check that this port uses TLS"),
     ] {
         let mut config = config(&url, "address");
-        let mut edge = Edge::start(config.clone());
+        let mut edge = InProcessUplink::start(config.clone());
         edge.append(10, 3, 100).await;
         says(&edge, words).await;
         assert_eq!(edge.confirmed(), 0);
@@ -95,11 +95,11 @@ async fn gateway_whose_producer_name_stays_busy_takes_another() {
     broker.create_partitioned_topic("twin/telemetry/telemetry", 2);
     let mut config = config(&broker.service_url(), "twin");
     config.uplink.busy_timeout = std::time::Duration::from_secs(3);
-    let mut first = Edge::start(config.clone());
+    let mut first = InProcessUplink::start(config.clone());
     first.append(10, 3, 100).await;
     delivers(&first).await;
     // The same outbox a second time: a copied disk.
-    let mut second = Edge { outbox: first.outbox.clone(), ..Edge::start(config.clone()) };
+    let mut second = InProcessUplink { outbox: first.outbox.clone(), ..InProcessUplink::start(config.clone()) };
     second.disconnect().await;
     second.connect(&config);
     says(&second, "another process uses this gateway's identity").await;
@@ -118,7 +118,7 @@ async fn an_event_larger_than_the_broker_takes_becomes_a_dead_letter_and_holds_n
     broker.create_partitioned_topic("large/telemetry/telemetry", 1);
     let mut config = config(&broker.service_url(), "large");
     config.outbox.max_event = 8 << 20; // more than the configuration file allows, and more than a broker takes
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     edge.append(3, 1, 4 << 20).await;
     edge.append(1, 1, 6 << 20).await;
     edge.append(1, 1, 100).await;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::edge::{Edge, config};
 use crate::support::process::{Tidegate, run};
-use crate::support::{eventually, system, topic};
+use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{eventually, setup, topic};
 use tidegate_config::edge::Standby;
 
 const TOPIC: &str = "persistent://two/telemetry/telemetry";
@@ -24,7 +24,7 @@ fn stored(broker: &Broker) -> BTreeMap<String, Vec<u64>> {
     by_device
 }
 
-async fn settled(edge: &Edge, cluster: &str) {
+async fn settled(edge: &InProcessUplink, cluster: &str) {
     let seen = || (edge.confirmed(), edge.link());
     eventually(&format!("all is at {cluster}"), WITHIN, seen, |(confirmed, link)| {
         *confirmed == edge.appended && link.cluster.as_deref() == Some(cluster)
@@ -45,7 +45,7 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
     (config.uplink.fail_over_after, config.uplink.fail_back_after) = (Duration::from_secs(3), Duration::from_secs(3));
     // Resending is tested in tests/uplink/cluster_loss.rs; without it, almost nothing is sent twice.
     config.uplink.failover_resend = Duration::ZERO;
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     edge.append(1000, 10, 100).await;
     settled(&edge, "east").await;
 
@@ -78,11 +78,11 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
 fn the_control_link_goes_where_the_events_go() {
     let binary = Path::new(env!("CARGO_BIN_EXE_tidegate"));
     let (east, west, dir) = (Broker::start(), Broker::start(), tempfile::tempdir().unwrap());
-    system::provision(binary, dir.path(), &east, 1);
-    system::provision(binary, dir.path(), &west, 1);
+    setup::provision(binary, dir.path(), &east, 1);
+    setup::provision(binary, dir.path(), &west, 1);
     let config = format!(
         "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"2s\"\nfail_back_after = \"1h\"\n",
-        system::edge_toml(dir.path(), &east),
+        setup::edge_toml(dir.path(), &east),
         west.service_url()
     );
     let mut edge = Tidegate::start(binary, "edge", dir.path(), &config);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::count::count;
-use crate::support::edge::{Edge, config};
 use crate::support::eventually;
+use crate::support::uplink::{InProcessUplink, config};
 
 const TOPIC: &str = "telemetry/telemetry";
 const EVENTS: u64 = 200_000;
@@ -21,7 +21,7 @@ async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
     let mut config = config(&broker.service_url(), "faults");
     // With small batches, more of them are in flight when the connection drops.
     config.uplink.batch_events = 50;
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     let (mut cuts, mut killed) = (0, false);
     let mut cut_after = 0;
     let begun = Instant::now();
@@ -61,7 +61,7 @@ async fn a_link_that_goes_silent_is_found_and_replaced() {
     let proxy = broker.proxy();
     broker.create_namespace("silent/telemetry");
     broker.create_partitioned_topic(&format!("silent/{TOPIC}"), 1);
-    let mut edge = Edge::start(config(&broker.service_url(), "silent"));
+    let mut edge = InProcessUplink::start(config(&broker.service_url(), "silent"));
     edge.append(100, 5, 100).await;
     eventually("first events", Duration::from_secs(30), || edge.confirmed(), |c| *c == 100).await;
     proxy.silence(true);

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::fleet::{Fleet, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::witness::{Witness, arrivals};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -18,13 +18,13 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 fn an_event_acknowledged_at_one_cluster_arrives_once_at_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let (west, east) = (Broker::pulsar(), Broker::pulsar());
-    system::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);
+    setup::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);
 
     let topic = "persistent://tidegate/telemetry/telemetry";
     let there = Witness::start(&east.service_url(), topic, &dir.path().join("east.tsv"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &west));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &west));
     edge.wait_ready(Duration::from_secs(30));
-    let fleet = Fleet::start(Plan {
+    let fleet = HttpDevices::start(Plan {
         url: edge.url(),
         devices: 8,
         events_per_device: 100,

@@ -9,11 +9,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::fleet::{Fleet, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 
@@ -38,12 +38,12 @@ fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
 fn campaign(broker: &Broker, rounds: u64, victims: impl Fn(u64, &mut Random) -> (bool, bool)) {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
-    system::provision(Path::new(BINARY), dir.path(), broker, 4);
+    setup::provision(Path::new(BINARY), dir.path(), broker, 4);
     let topic = "persistent://tidegate/telemetry/telemetry";
     let witness = Witness::start(&broker.service_url(), topic, &dir.path().join("seen.tsv"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), broker));
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), broker));
     edge.wait_ready(Duration::from_secs(30));
-    let fleet = Fleet::start(Plan {
+    let fleet = HttpDevices::start(Plan {
         url: edge.url(),
         devices: DEVICES,
         events_per_device: u64::MAX,

@@ -13,11 +13,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
-use crate::support::fleet::{Fleet, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::{Tidegate, run};
 use crate::support::random::Random;
-use crate::support::system;
+use crate::support::setup;
 use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
@@ -82,7 +82,7 @@ const ALL: [Fault; 12] = [
     Fault::Forbidden,
 ];
 
-struct Site {
+struct FaultInjector {
     broker: Broker,
     edge: Tidegate,
     random: Random,
@@ -92,7 +92,7 @@ struct Site {
     cloud: PathBuf,
 }
 
-impl Site {
+impl FaultInjector {
     /// Short faults are more frequent than long ones.
     fn wait(&mut self) {
         let most = self.random.below(self.longest);
@@ -190,13 +190,13 @@ fn whatever_happens_to_the_link_each_event_arrives_once_and_in_order() {
     let admin = token("admin", A_DAY);
     let (conf, admin_token) = (authentication(&admin), Some(admin.clone()));
     let broker = Broker::start_with(Options { proxied: true, conf, admin_token, ..Options::default() });
-    system::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
     let token_file = dir.path().join("token");
     std::fs::write(&token_file, token("edge-1", A_DAY)).unwrap();
-    let config = format!("{}token_file = {token_file:?}\n", system::edge_toml(dir.path(), &broker));
+    let config = format!("{}token_file = {token_file:?}\n", setup::edge_toml(dir.path(), &broker));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
-    let fleet = Fleet::start(Plan {
+    let fleet = HttpDevices::start(Plan {
         url: edge.url(),
         devices: 16,
         events_per_device: u64::MAX,
@@ -206,17 +206,17 @@ fn whatever_happens_to_the_link_each_event_arrives_once_and_in_order() {
     });
     let longest =
         1000 * crate::support::setting("TIDEGATE_TEST_LINK_LONGEST_S", if faults > FAULTS_IN_CI { 60 } else { 3 });
-    let mut site = Site { broker, edge, random, longest, cloud: dir.path().join("provision.toml") };
-    site.access("grant");
+    let mut injector = FaultInjector { broker, edge, random, longest, cloud: dir.path().join("provision.toml") };
+    injector.access("grant");
     let mut slowest: BTreeMap<Fault, Duration> = BTreeMap::new();
     let all = ALL.len() as u64;
     for n in 0..faults {
         // Each fault twice, then random ones.
-        let fault = ALL[if n < 2 * all { n % all } else { site.random.below(all) } as usize];
-        site.strike(fault);
+        let fault = ALL[if n < 2 * all { n % all } else { injector.random.below(all) } as usize];
+        injector.strike(fault);
         // Every second fault hits before the gateway has recovered from the previous one.
         if (n + n / all).is_multiple_of(2) {
-            let took = site.comes_back();
+            let took = injector.comes_back();
             let slowest = slowest.entry(fault).or_default();
             *slowest = took.max(*slowest);
         }
@@ -224,21 +224,21 @@ fn whatever_happens_to_the_link_each_event_arrives_once_and_in_order() {
         if n % 10 == 9 {
             // Devices keep posting, so less than one second of events counts as drained.
             let is_drained = |edge: &Tidegate| edge.backlog().is_some_and(|events| events < RATE);
-            site.edge.wait_for("to deliver what has piled up", DRAINED_WITHIN, is_drained);
+            injector.edge.wait_for("to deliver what has piled up", DRAINED_WITHIN, is_drained);
         }
         wait_for_count("acknowledged events", (n + 1) * 100, || fleet.acknowledged());
         println!("{n}: {fault:?}, {} acknowledged", fleet.acknowledged());
     }
     let ledger = fleet.stop();
-    site.edge.wait_drained(DRAINED_WITHIN);
+    injector.edge.wait_drained(DRAINED_WITHIN);
     let acknowledged: u64 = ledger.values().map(|device| device.acknowledged.len() as u64).sum();
     // The witness reads from the first message, after all faults have ended.
     let topic = "persistent://tidegate/telemetry/telemetry";
-    let witness = Witness::start_as(Some(&admin), &site.broker.service_url(), topic, &dir.path().join("seen.tsv"));
+    let witness = Witness::start_as(Some(&admin), &injector.broker.service_url(), topic, &dir.path().join("seen.tsv"));
     let seen = witness.settle(acknowledged, Duration::from_secs(120));
     let verdict = judge(&ledger, arrivals(&seen));
     println!("{faults} faults, {verdict:?}; until more arrives, at most: {slowest:.1?}");
-    assert!(verdict.is_clean(), "seed {}: {verdict:#?}\n{}", site.random.seed(), site.edge.log_tail());
+    assert!(verdict.is_clean(), "seed {}: {verdict:#?}\n{}", injector.random.seed(), injector.edge.log_tail());
     assert!(verdict.acknowledged > faults * 100, "too little load to mean anything: {verdict:?}");
     assert_sequences_increase(&seen);
 }

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
-use crate::support::edge::{Edge, config, event};
 use crate::support::process::Tidegate;
-use crate::support::{setting, system};
+use crate::support::uplink::{InProcessUplink, config, event};
+use crate::support::{setting, setup};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
 
@@ -24,19 +24,19 @@ const QUEUE: Duration = Duration::from_secs(5);
 static ALARMS: AtomicU64 = AtomicU64::new(1_000_000_000);
 
 /// Confirmed events of a lane.
-fn confirmed(edge: &Edge, lane: &str) -> u64 {
+fn confirmed(edge: &InProcessUplink, lane: &str) -> u64 {
     edge.outbox.status().iter().find(|l| l.lane == lane).unwrap().confirmed
 }
 
 /// Bytes given to the connections of a lane.
-fn sent(edge: &Edge, lane: &str) -> u64 {
+fn sent(edge: &InProcessUplink, lane: &str) -> u64 {
     let start = format!("tidegate_uplink_sent_bytes_total{{lane=\"{lane}\"}} ");
     let text = edge.metrics.text().unwrap();
     text.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |n| n.parse().unwrap())
 }
 
 /// Appends `n` alarms per interval `every` for `during`. Returns each alarm's latency from append to Pulsar's receipt.
-async fn alarms(edge: &Edge, n: u64, every: Duration, during: Duration) -> Vec<Duration> {
+async fn alarms(edge: &InProcessUplink, n: u64, every: Duration, during: Duration) -> Vec<Duration> {
     let writer = edge.outbox.writer("alarms").unwrap();
     let (begun, mut waiting, mut took, mut due) = (Instant::now(), VecDeque::new(), Vec::new(), Instant::now());
     while begun.elapsed() < during {
@@ -69,7 +69,7 @@ async fn alarms_pass_a_backlog_that_keeps_its_share_and_limits_hold_on_the_wire(
     config.lanes.insert(0, alarm);
     config.uplink.compression = Compression::None;
     let url = std::mem::take(&mut config.uplink.pulsar);
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     edge.append(setting("TIDEGATE_BACKLOG_EVENTS", 50_000), 50, 200).await;
     config.uplink.pulsar = url;
 
@@ -119,8 +119,8 @@ fn a_backlog_is_gone_when_it_was_told_to_be() {
     const EVENTS: u64 = 16_000;
     let (binary, dir, broker) =
         (Path::new(env!("CARGO_BIN_EXE_tidegate")), tempfile::tempdir().unwrap(), Broker::shared());
-    system::provision(binary, dir.path(), &broker, 4);
-    let with_uplink = system::edge_toml(dir.path(), &broker);
+    setup::provision(binary, dir.path(), &broker, 4);
+    let with_uplink = setup::edge_toml(dir.path(), &broker);
     let mut edge = Tidegate::start(binary, "edge", dir.path(), with_uplink.split("[uplink]").next().unwrap());
     edge.wait_ready(Duration::from_secs(30));
     for first in (0..EVENTS).step_by(1000) {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::edge::{Edge, config};
 use crate::support::eventually;
 use crate::support::tokens::{authentication, token};
+use crate::support::uplink::{InProcessUplink, config};
 
 const WITHIN: Duration = Duration::from_secs(30);
-async fn says(edge: &Edge, words: &str) {
+async fn says(edge: &InProcessUplink, words: &str) {
     let told = |e: &Option<String>| e.as_deref().is_some_and(|e| e.contains(words));
     eventually(words, WITHIN, || edge.link().last_error, told).await;
     assert_eq!(edge.confirmed(), 0);
@@ -33,7 +33,7 @@ async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
     let (ca_file, token_file) = (dir.path().join("edge-ca.pem"), dir.path().join("edge.token"));
     let mut config = config(&broker.tls_url(), "secure");
     (config.uplink.ca_file, config.uplink.token_file) = (Some(ca_file.clone()), Some(token_file.clone()));
-    let mut edge = Edge::start(config);
+    let mut edge = InProcessUplink::start(config);
     edge.append(100, 5, 100).await;
     says(&edge, "edge-ca.pem").await;
     let other = tempfile::tempdir().unwrap();
@@ -75,7 +75,7 @@ async fn the_name_in_a_certificate_is_a_role() {
 
     let mut config = config(&broker.tls_url(), "secure");
     config.uplink.ca_file = Some(tls[2].clone());
-    let mut edge = Edge::start(config.clone());
+    let mut edge = InProcessUplink::start(config.clone());
     edge.append(100, 5, 100).await;
     says(&edge, "check uplink.token, uplink.token_file or uplink.certificate_file").await;
     config.uplink.certificate_file = Some(dir.path().join("gateway.pem"));

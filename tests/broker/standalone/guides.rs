@@ -8,14 +8,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::{BINARY, Site};
+use super::{BINARY, Workspace};
 
 const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
 
 /// Returns the code blocks of `page` in `language`, with the ports of `site`.
-fn blocks(page: &str, language: &str, site: &Site) -> Vec<String> {
+fn blocks(page: &str, language: &str, workspace: &Workspace) -> Vec<String> {
     let mut page = page.to_owned();
-    for (default, port) in DEFAULT_PORTS.into_iter().zip(site.ports) {
+    for (default, port) in DEFAULT_PORTS.into_iter().zip(workspace.ports) {
         page = page.replace(&format!("127.0.0.1:{default}"), &format!("127.0.0.1:{port}"));
     }
     let all = page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language));
@@ -23,18 +23,18 @@ fn blocks(page: &str, language: &str, site: &Site) -> Vec<String> {
 }
 
 /// Runs `script` in Bash, and returns all that it printed. `tidegate` is a script that runs `prelude` first.
-fn run_script(site: &Site, prelude: &str, script: &str) -> String {
-    let program = site.path("tidegate");
+fn run_script(workspace: &Workspace, prelude: &str, script: &str) -> String {
+    let program = workspace.path("tidegate");
     fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {BINARY} \"$@\"\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let log = File::create(site.path("script.log")).unwrap();
+    let log = File::create(workspace.path("script.log")).unwrap();
     let mut bash = Command::new("bash");
-    bash.args(["-ec", &format!("PATH=$PWD:$PATH\n{script}")]).current_dir(site.dir.path()).process_group(0);
+    bash.args(["-ec", &format!("PATH=$PWD:$PATH\n{script}")]).current_dir(workspace.dir.path()).process_group(0);
     let mut bash = bash.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
     let status = bash.wait().unwrap();
     // A script that failed has left its background jobs.
     Command::new("kill").args(["-KILL", "--", &format!("-{}", bash.id())]).output().unwrap();
-    let output = site.read("script.log");
+    let output = workspace.read("script.log");
     assert!(status.success(), "{status}:\n{output}");
     output
 }
@@ -54,23 +54,24 @@ fn assert_shows(output: &str, samples: &[String]) {
 fn the_first_event_of_the_readme_arrives() {
     let readme = fs::read_to_string("README.md").unwrap();
     let section = readme.split("\n## ").find(|section| section.starts_with("See your first event")).unwrap();
-    let mut site = Site::new();
-    let [start, post] = &blocks(section, "sh", &site)[..] else { panic!("expected two commands") };
-    site.start(start.strip_prefix("tidegate ").unwrap());
-    let output = site.read("out") + &run_script(&site, "", post);
-    assert_shows(&output, &blocks(section, "text", &site));
-    site.wait_audited(1);
+    let mut workspace = Workspace::new();
+    let [start, post] = &blocks(section, "sh", &workspace)[..] else { panic!("expected two commands") };
+    workspace.start(start.strip_prefix("tidegate ").unwrap());
+    let output = workspace.read("out") + &run_script(&workspace, "", post);
+    assert_shows(&output, &blocks(section, "text", &workspace));
+    workspace.wait_audited(1);
 }
 
 #[test]
 fn get_started_works_as_written() {
-    let (page, site) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Site::new());
-    let [http, mqtt, broker, console] = site.ports;
+    let (page, workspace) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Workspace::new());
+    let [http, mqtt, broker, console] = workspace.ports;
     let ports = format!(
         "export TIDEGATE_MQTT_LISTEN=127.0.0.1:{mqtt} TIDEGATE_BROKER_LISTEN=127.0.0.1:{broker}\n\
          case \"$*\" in *cloud.toml) port={console} ;; *) port={http} ;; esac\n\
          export TIDEGATE_HTTP_LISTEN=127.0.0.1:$port"
     );
-    let script = blocks(&page, "sh", &site).join("\n").replace("mosquitto_pub ", &format!("mosquitto_pub -p {mqtt} "));
-    assert_shows(&run_script(&site, &ports, &script), &blocks(&page, "text", &site));
+    let script =
+        blocks(&page, "sh", &workspace).join("\n").replace("mosquitto_pub ", &format!("mosquitto_pub -p {mqtt} "));
+    assert_shows(&run_script(&workspace, &ports, &script), &blocks(&page, "text", &workspace));
 }

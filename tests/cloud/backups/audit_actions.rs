@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::site::Site;
 use super::{BINARY, require, wait_until};
-use crate::support::gateway::Gateway;
+use crate::support::lane_producer::LaneProducer;
 use crate::support::process::run;
 
 fn tidegate(site: &Site, words: &[&str]) -> (i32, String) {
@@ -28,7 +28,7 @@ fn operator_accepts_a_forged_gap_and_closes_an_invented_stream() {
     site.wait_complete();
     let real = format!("press.{}.telemetry", site.gateways[0].lane()["run"].as_str().unwrap());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut forger = Gateway::connect(&site.broker, "tidegate", "telemetry").await;
+        let mut forger = LaneProducer::connect(&site.broker, "tidegate", "telemetry").await;
         // Both numbers select a partition that exists.
         forger.send_data(&real, i64::MAX as u64 - 2, "0").await;
         forger.send_data("invented-1.a.telemetry", 9, "0").await;

@@ -7,20 +7,27 @@ use std::sync::Arc;
 use super::site::Site;
 use super::{BINARY, PATIENCE, require, wait_until};
 use crate::support::files::read_events;
-use crate::support::fleet::{Fleet, Ledger, Plan, simulated};
+use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{system, wait_for_count};
+use crate::support::{setup, wait_for_count};
 
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 
 /// Starts another gateway, with devices that send until they are stopped.
-fn add_loaded_gateway(site: &mut Site) -> Fleet {
+fn add_loaded_gateway(site: &mut Site) -> HttpDevices {
     let node = format!("press-{}", site.gateways.len());
     let gateway = site.add_gateway(&node, None);
     let (url, prefix) = (site.gateways[gateway].process.url(), format!("{node}-device"));
-    Fleet::start(Plan { url, devices: 3, events_per_device: u64::MAX, rate: 100, data: Arc::new(simulated), prefix })
+    HttpDevices::start(Plan {
+        url,
+        devices: 3,
+        events_per_device: u64::MAX,
+        rate: 100,
+        data: Arc::new(simulated),
+        prefix,
+    })
 }
 
 #[test]
@@ -34,13 +41,13 @@ fn partitions_grow_under_load_without_loss_duplicates_or_disorder() {
         // The victim is down while the topic grows, and comes back with events that were in flight.
         let victim = usize::try_from(random.below(fleets.len() as u64)).unwrap();
         site.gateways[victim].process.kill9();
-        system::provision(Path::new(BINARY), site.dir(), &site.broker, partitions);
+        setup::provision(Path::new(BINARY), site.dir(), &site.broker, partitions);
         site.gateways[victim].start();
         site.reconnect_all();
         fleets.push(add_loaded_gateway(&mut site));
     }
     fleets.iter().for_each(|fleet| wait_for_count("acknowledged events", 20, || fleet.acknowledged()));
-    let ledger: Ledger = fleets.into_iter().flat_map(Fleet::stop).collect();
+    let ledger: Ledger = fleets.into_iter().flat_map(HttpDevices::stop).collect();
     site.gateways.iter_mut().for_each(|gateway| gateway.process.wait_drained(PATIENCE));
 
     let accepted: u64 = site.gateways.iter().map(|gateway| gateway.lane()["last_seq"].as_u64().unwrap()).sum();

@@ -17,7 +17,7 @@ use crate::support::cloud::files_in;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use crate::support::proxy::Proxy;
-use crate::support::system;
+use crate::support::setup;
 
 pub struct Site {
     pub gateways: Vec<Gateway>,
@@ -42,8 +42,8 @@ impl Site {
     pub fn start() -> Self {
         let dir = tempfile::Builder::new().prefix("copies-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
-        system::provision(Path::new(BINARY), dir.path(), &broker, 2);
-        let config = system::cloud_toml(&broker, &["telemetry"], 2) + &files_in(&dir.path().join("events"));
+        setup::provision(Path::new(BINARY), dir.path(), &broker, 2);
+        let config = setup::cloud_toml(&broker, &["telemetry"], 2) + &files_in(&dir.path().join("events"));
         let cloud = Tidegate::start(Path::new(BINARY), "cloud", &dir.path().join("cloud"), &config);
         Self { gateways: Vec::new(), cloud, broker, acknowledged: Vec::new(), copies: 0, dir }
     }

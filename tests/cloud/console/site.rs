@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 use crate::support::broker::Broker;
-use crate::support::central::{Keys, key};
+use crate::support::fake_cloud::{Keys, key};
 use crate::support::process::Tidegate;
 use crate::support::provision::{config_for, provision};
 

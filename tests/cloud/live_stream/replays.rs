@@ -10,7 +10,7 @@ use super::subscribers::{site, stream_of};
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
-use crate::support::gateway::Gateway;
+use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::provision::config_for;
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, PipelinedWriter};
@@ -35,7 +35,7 @@ fn sorted(mut events: Vec<Value>) -> Vec<Value> {
 }
 
 /// Sends events and returns a time after all of them.
-async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) -> String {
+async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) -> String {
     for seq in seqs {
         for node in ["press-7", "oven"] {
             gateway.send(&stream_of(node), seq).await;

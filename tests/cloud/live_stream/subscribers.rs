@@ -11,22 +11,22 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use super::client::Listener;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 
 /// A cloud with one lane in a tenant of its own, and a gateway that sends to it.
-pub async fn site(broker: &Broker, tenant: &str, dir: &std::path::Path, more: &str) -> (Cloud, Gateway) {
+pub async fn site(broker: &Broker, tenant: &str, dir: &std::path::Path, more: &str) -> (Cloud, LaneProducer) {
     broker.create_namespace(&format!("{tenant}/telemetry"));
     broker.create_partitioned_topic(&format!("{tenant}/telemetry/telemetry"), PARTITIONS);
     let mut cloud = Cloud::start_with(broker, tenant, &["telemetry"], dir, more);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    (cloud, Gateway::connect(broker, tenant, "telemetry").await)
+    (cloud, LaneProducer::connect(broker, tenant, "telemetry").await)
 }
 
 pub fn stream_of(node: &str) -> String {
     format!("{node}.00ff00ff00ff00ff.telemetry")
 }
 
-pub async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) {
+pub async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) {
     for seq in seqs {
         for node in ["press-7", "oven"] {
             gateway.send(&stream_of(node), seq).await;

@@ -10,7 +10,7 @@ use tidegate_fleet::artifact::{Assignment, InboxMessage, SecretKey};
 use tidegate_pulsar::names;
 
 use super::site::{Site, key};
-use crate::support::central::in_seconds;
+use crate::support::fake_cloud::in_seconds;
 use crate::support::process::Tidegate;
 use crate::support::pulsar_client::{client, send};
 

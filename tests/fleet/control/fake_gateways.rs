@@ -21,7 +21,7 @@ pub const BAD: &str = "max_batch = 666";
 const PRESENT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
-pub struct Gateway {
+pub struct FakeGateway {
     pub online: bool,
     /// Whether the gateway trusts none of the cloud's keys.
     pub distrusts: bool,
@@ -44,11 +44,11 @@ pub struct CommittedConfig {
     sha256: Option<tidegate_fleet::artifact::Sha256Digest>,
 }
 
-pub struct Fleet {
+pub struct FakeGateways {
     tasks: Tasks,
     trust: TrustStore,
     tenant: String,
-    gateways: Arc<Mutex<BTreeMap<String, Gateway>>>,
+    gateways: Arc<Mutex<BTreeMap<String, FakeGateway>>>,
     reports: mpsc::UnboundedSender<GatewayReport>,
     /// Gateways whose disk was replaced, and which therefore sign with a new key.
     replaced: Arc<Mutex<BTreeSet<String>>>,
@@ -60,7 +60,7 @@ pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
     SecretKey::from_seed(&Sha256Digest::of(format!("{node} {is_replaced}").as_bytes()).bytes()).unwrap()
 }
 
-impl Fleet {
+impl FakeGateways {
     pub fn start(cluster: &Cluster, tenant: &str, trust: TrustStore) -> Self {
         let tasks = Tasks::new();
         let topic = names::reports_topic(tenant);
@@ -87,7 +87,7 @@ impl Fleet {
     /// Adds gateways in `group`.
     pub fn install(&self, names: impl IntoIterator<Item = String>, group: &str) {
         for name in names {
-            let gateway = Gateway { online: true, groups: vec![group.to_owned()], ..Gateway::default() };
+            let gateway = FakeGateway { online: true, groups: vec![group.to_owned()], ..FakeGateway::default() };
             self.gateways.lock().unwrap().insert(name.clone(), gateway);
             self.run(name);
         }
@@ -140,7 +140,7 @@ impl Fleet {
         self.gateways.lock().unwrap().get_mut(name).unwrap().distrusts = true;
     }
 
-    pub fn all(&self) -> BTreeMap<String, Gateway> {
+    pub fn all(&self) -> BTreeMap<String, FakeGateway> {
         self.gateways.lock().unwrap().clone()
     }
 
@@ -150,13 +150,13 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for FakeGateways {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
     }
 }
 
-fn take(gateway: &mut Gateway, name: &str, trust: &TrustStore, reports: &mpsc::UnboundedSender<GatewayReport>) {
+fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mpsc::UnboundedSender<GatewayReport>) {
     if !gateway.online {
         return;
     }
@@ -194,7 +194,7 @@ fn take(gateway: &mut Gateway, name: &str, trust: &TrustStore, reports: &mpsc::U
     let _ = reports.send(report(name, gateway, what));
 }
 
-pub fn report(name: &str, gateway: &Gateway, what: ReportBody) -> GatewayReport {
+pub fn report(name: &str, gateway: &FakeGateway, what: ReportBody) -> GatewayReport {
     GatewayReport {
         node: name.to_owned(),
         incarnation: "00ff".into(),

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::site::{Site, document, plan};
-use crate::support::description;
+use crate::support::openapi;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_is_one_that_the_description_names() {
@@ -16,5 +16,5 @@ async fn every_answer_is_one_that_the_description_names() {
     site.wait(0, "/readyz", |ready| ready["status"] == "ready");
     // The stream never ends; `tests/cloud/live_stream` covers it.
     let token = format!("authorization: {}", site.clouds[0].bearer());
-    description::holds(&site.url(0), &["--exclude-path", "/v1/stream", "--header", &token]);
+    openapi::check(&site.url(0), &["--exclude-path", "/v1/stream", "--header", &token]);
 }

@@ -10,7 +10,7 @@ use tidegate_cloud::topics::Cluster;
 use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest, TrustStore};
 
-use super::fake_gateways::Fleet;
+use super::fake_gateways::FakeGateways;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
@@ -23,7 +23,7 @@ pub struct Site {
     pub tenant: String,
     pub dir: TempDir,
     pub clouds: Vec<Tidegate>,
-    pub fleet: Fleet,
+    pub fleet: FakeGateways,
     extra: String,
 }
 
@@ -50,7 +50,7 @@ impl Site {
             ..Downlink::default()
         });
         let dir = tempfile::Builder::new().prefix("control-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let fleet = Fleet::start(&cluster, tenant, trust.unwrap());
+        let fleet = FakeGateways::start(&cluster, tenant, trust.unwrap());
         for (name, n) in [("controller.key", CONTROLLER), ("anna.key", ARTIFACT), ("root.key", ROOT)] {
             std::fs::write(dir.path().join(name), SecretKey::pem_of_seed(&[n; 32]).as_bytes()).unwrap();
         }

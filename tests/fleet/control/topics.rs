@@ -9,7 +9,7 @@ use pulsar::message::proto::MessageMetadata;
 use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::provision::{config_for, provision};
-use crate::support::raw::{Checksum, Raw};
+use crate::support::raw_producer::{Checksum, RawProducer};
 use tidegate_cloud::topics::{Cluster, Entry, LeaderElection, OutgoingMessage, TopicEvent, Writer, fetch, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -126,7 +126,7 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_from_being_read() {
     let topic = names::reports_topic("odd");
     let tasks = Tasks::new();
     let early = reader(&tasks, &cluster, &topic);
-    let mut odd = Raw::open(&broker, &topic).await;
+    let mut odd = RawProducer::open(&broker, &topic).await;
     odd.send_miscounted().await;
     for checksum in [Checksum::Missing, Checksum::Wrong, Checksum::Wrong] {
         let metadata = odd.metadata().encode_to_vec();
@@ -158,7 +158,7 @@ async fn a_topic_is_read_to_its_end_whatever_lies_there() {
     let writer = writer(&tasks, &cluster, &topic);
     for (messages, is_marker) in [(1, false), (2, true)] {
         writer.write(message("good")).await.unwrap();
-        let mut odd = Raw::open(&broker, &topic).await;
+        let mut odd = RawProducer::open(&broker, &topic).await;
         let marker = MessageMetadata { marker_type: Some(10), ..odd.metadata() }.encode_to_vec();
         odd.send(Checksum::Right, if is_marker { &marker[..] } else { &b"\xff\xff"[..] }, b"odd").await;
         odd.finish().await;

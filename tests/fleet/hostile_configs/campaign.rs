@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use tidegate_fleet::report::{GatewayReport, ReportBody};
 use tokio::sync::Semaphore;
 
-use super::endpoints::Places;
+use super::devices::{self, AcknowledgedEvents, Counts, Devices, Steps};
+use super::endpoints::Endpoints;
 use super::library::{Becomes, Entry, Maker, Push, retired};
-use super::site::{self, AcknowledgedEvents, Counts, Devices, Steps};
-use crate::support::central::{Central, PATIENCE, versioned};
+use crate::support::fake_cloud::{FakeCloud, PATIENCE, versioned};
 use crate::support::random::Random;
-use crate::support::tried::Node;
+use crate::support::trial::Node;
 use crate::support::witness::{self, Witness};
 
 /// When a gateway is killed after a push.
@@ -44,8 +44,8 @@ pub struct Figures {
 
 /// State shared by all gateways of a campaign.
 pub struct Campaign {
-    pub places: Places,
-    pub central: Central,
+    pub endpoints: Endpoints,
+    pub fake_cloud: FakeCloud,
     pub tenant: String,
     pub confirm: Duration,
     /// Permits to start. If all gateways start at once, a busy machine gives none of them the time to confirm a document.
@@ -120,12 +120,13 @@ impl Campaign {
         swallows: bool,
     ) -> (String, AcknowledgedEvents, bool) {
         let name = name_of(n);
-        let trusted = self.central.keys.trusted(&format!("{}ms", self.confirm.as_millis()));
-        let trusted = trusted + &self.places.allowed_files();
-        let own = site::own_file(&trusted, &retired(), &self.places.broker.service_url(), &self.tenant);
+        let trusted = self.fake_cloud.keys.trusted(&format!("{}ms", self.confirm.as_millis()));
+        let trusted = trusted + &self.endpoints.allowed_files();
+        let own = devices::own_file(&trusted, &retired(), &self.endpoints.broker.service_url(), &self.tenant);
         let (started, called) = (own, name.clone());
         let turn = self.starting.acquire().await.unwrap();
-        let node = tokio::task::spawn_blocking(move || Node::start(site::binary(), &called, &started)).await.unwrap();
+        let node =
+            tokio::task::spawn_blocking(move || Node::start(devices::binary(), &called, &started)).await.unwrap();
         let devices = Devices::start(&node, seed);
         let last = (0, String::new());
         let mut worker = Worker { campaign: self.clone(), node, number: 0, last, random: Random::seeded(seed) };
@@ -148,7 +149,8 @@ impl Campaign {
     async fn count(&self, promised: Vec<(String, AcknowledgedEvents, bool)>) {
         let expected: u64 =
             promised.iter().map(|(_, promised, swallows)| if *swallows { 0 } else { promised.len() }).sum();
-        let (url, dir, tenant) = (self.places.broker.service_url(), self.places.dir().to_owned(), self.tenant.clone());
+        let (url, dir, tenant) =
+            (self.endpoints.broker.service_url(), self.endpoints.dir().to_owned(), self.tenant.clone());
         let seen = tokio::task::spawn_blocking(move || {
             let witness = |lane: &str| {
                 let topic = format!("persistent://{tenant}/telemetry/{lane}");
@@ -217,18 +219,18 @@ impl Worker {
     async fn round(&mut self, entry: &Entry, kill: Kill, at_last: bool) -> bool {
         let what = format!("{} {kill:?} on {}", entry.name, self.node.name);
         let (numbers, messages) = self.messages(entry);
-        let heard = self.campaign.central.reports(&self.node.name).len();
+        let heard = self.campaign.fake_cloud.reports(&self.node.name).len();
         let begun = Instant::now();
         let mut steps = Steps::of(&self.node);
         for message in messages {
-            self.campaign.central.send(&self.node.name, message).await;
+            self.campaign.fake_cloud.send(&self.node.name, message).await;
         }
         let number = *numbers.last().unwrap();
         let verdict = |reports: &[GatewayReport]| verdict(entry.becomes, number, &reports[heard..]);
         let (mut killed, mut result) = (false, None);
         let at_last = at_last || matches!(kill, Kill::AtTheEnd);
         while result.is_none() || (!killed && at_last) {
-            result = verdict(&self.campaign.central.reports(&self.node.name));
+            result = verdict(&self.campaign.fake_cloud.reports(&self.node.name));
             let is_due = match kill {
                 Kill::AtStep(n) => steps.look() >= n,
                 Kill::After(time) => begun.elapsed() >= time,
@@ -252,7 +254,7 @@ impl Worker {
             println!("{what}: {reason}");
         }
         if matches!(entry.becomes, Becomes::Nothing) {
-            result = verdict(&self.campaign.central.reports(&self.node.name)).or(Some(Ok(())));
+            result = verdict(&self.campaign.fake_cloud.reports(&self.node.name)).or(Some(Ok(())));
         }
         let outcome =
             Outcome { killed, result, took, back: begun.elapsed(), steps: steps.count, reachable: reachable.is_ok() };
@@ -268,7 +270,7 @@ impl Worker {
         figures.kills += u64::from(killed);
         figures.steps_max = figures.steps_max.max(steps);
         if !expected {
-            let reports = self.campaign.central.reports(&self.node.name);
+            let reports = self.campaign.fake_cloud.reports(&self.node.name);
             let said: Vec<&ReportBody> =
                 reports[heard..].iter().map(|r| &r.what).filter(|w| !matches!(w, ReportBody::Present { .. })).collect();
             let log = self.node.process.log_tail();
@@ -297,7 +299,7 @@ impl Worker {
     fn messages(&mut self, entry: &Entry) -> (Vec<u64>, Vec<String>) {
         let (campaign, number) = (self.campaign.clone(), self.number + 1);
         let maker = Maker {
-            keys: &campaign.central.keys,
+            keys: &campaign.fake_cloud.keys,
             node: &self.node.name,
             mqtt: self.node.mqtt,
             number,
@@ -305,7 +307,7 @@ impl Worker {
             last_number: self.last.0,
         };
         let messages = match entry.push {
-            Push::Document(text) => vec![maker.message(&versioned(&text(&campaign.places), number))],
+            Push::Document(text) => vec![maker.message(&versioned(&text(&campaign.endpoints), number))],
             Push::Message(make) => vec![make(&maker)],
             Push::Two(make) => make(&maker).to_vec(),
         };
@@ -318,12 +320,12 @@ impl Worker {
         self.number += 1;
         let number = self.number;
         let document = format!("# after {why}\n[uplink]\nbatch_events = {}\n", 500 + number % 100);
-        let message = self.campaign.central.message(&self.node.name, number, Some(&document)).encode();
-        self.campaign.central.send(&self.node.name, message.clone()).await;
+        let message = self.campaign.fake_cloud.message(&self.node.name, number, Some(&document)).encode();
+        self.campaign.fake_cloud.send(&self.node.name, message.clone()).await;
         self.last = (number, message);
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
-            if let Some(decided) = self.campaign.central.decided(&self.node.name, number) {
+            if let Some(decided) = self.campaign.fake_cloud.decided(&self.node.name, number) {
                 let record = self.node.record();
                 let is_committed = record.committed.number == number.into() && record.candidate.is_none();
                 let is_good = decided.reason.is_empty() && is_committed;

@@ -7,8 +7,8 @@ use jsonwebtoken::{EncodingKey, Header};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::support::broker::{Broker, Options};
-use crate::support::central::in_seconds;
 use crate::support::certificates::certificates;
+use crate::support::fake_cloud::in_seconds;
 use crate::support::ports::free_ports;
 use crate::support::provision;
 use crate::support::proxy::Proxy;
@@ -17,7 +17,7 @@ use crate::support::proxy::Proxy;
 const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
 const OTHER_SIGNING_KEY: &str = "YW5vdGhlciBvbmUsIHdoaWNoIHRoZSBicm9rZXIgaGFzIG5ldmVyIHNlZW4gYXQgYWxs";
 
-pub struct Places {
+pub struct Endpoints {
     pub broker: Broker,
     /// A cluster with the same tenant and topics, but empty inboxes.
     pub other_cluster: Broker,
@@ -33,7 +33,7 @@ pub struct Places {
     _listeners: Vec<TcpListener>,
 }
 
-impl Places {
+impl Endpoints {
     /// Starts two brokers with `tenant`. Ours allows anonymous clients, but rejects invalid tokens.
     pub async fn start(tenant: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();

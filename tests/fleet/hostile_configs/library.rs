@@ -2,14 +2,14 @@
 
 use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, PayloadKind, SecretKey};
 
-use super::endpoints::Places;
+use super::endpoints::Endpoints;
 use crate::support::broker::Broker;
-use crate::support::central::{Keys, assignment, document_envelope, in_seconds, key, versioned};
+use crate::support::fake_cloud::{Keys, assignment, document_envelope, in_seconds, key, versioned};
 
 /// The payload of a push.
 pub enum Push {
     /// A correctly signed and assigned document.
-    Document(fn(&Places) -> String),
+    Document(fn(&Endpoints) -> String),
     /// Any bytes.
     Message(fn(&Maker<'_>) -> String),
     /// Two messages, one right after the other; the second has the next number.
@@ -130,7 +130,7 @@ const COMMITTED: Becomes = Becomes::Tried(&["committed"]);
 /// The outcome depends on which cluster is tried first.
 const EITHER: Becomes = Becomes::Tried(&["committed", "not-connected"]);
 
-fn document(name: &'static str, text: fn(&Places) -> String, becomes: Becomes) -> Entry {
+fn document(name: &'static str, text: fn(&Endpoints) -> String, becomes: Becomes) -> Entry {
     Entry { name, push: Push::Document(text), becomes, swallows: false }
 }
 

@@ -10,9 +10,9 @@
 //! filters entries by name. A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
 
 mod campaign;
+mod devices;
 mod endpoints;
 mod library;
-mod site;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use crate::support::central::Central;
+use crate::support::fake_cloud::FakeCloud;
 use crate::support::random::Random;
 use crate::support::setting;
 use campaign::{Campaign, Figures, Kills, name_of};
-use endpoints::Places;
+use endpoints::Endpoints;
 
 const TENANT: &str = "hostile";
 
@@ -44,14 +44,14 @@ async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
     let times = setting("TIDEGATE_TEST_HOSTILE", 0);
     let gateways = usize::try_from(setting("TIDEGATE_TEST_HOSTILE_GATEWAYS", 12)).unwrap().max(2);
     let begun = Instant::now();
-    let places = Places::start(TENANT).await;
+    let endpoints = Endpoints::start(TENANT).await;
     let nodes: Vec<String> = (0..gateways).map(name_of).collect();
     let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
-    let central = Central::start(&places.broker, TENANT, &nodes).await;
+    let fake_cloud = FakeCloud::start(&endpoints.broker, TENANT, &nodes).await;
     println!("brokers are up after {:?}", begun.elapsed());
     let campaign = Arc::new(Campaign {
-        places,
-        central,
+        endpoints,
+        fake_cloud,
         tenant: TENANT.to_owned(),
         confirm: Duration::from_millis(setting("TIDEGATE_TEST_HOSTILE_CONFIRM_MS", 5000)),
         starting: Semaphore::new(STARTING_MAX),

@@ -10,7 +10,7 @@ mod site;
 use std::time::Duration;
 
 use crate::support::setting;
-use crate::support::simulated::BAD;
+use crate::support::simulated_gateway::BAD;
 use serde_json::json;
 use site::{Site, plan};
 

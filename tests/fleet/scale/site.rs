@@ -12,11 +12,11 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
-use crate::support::central::key;
-use crate::support::load::{self, Usage};
+use crate::support::fake_cloud::key;
 use crate::support::process::Tidegate;
 use crate::support::provision::{config_for, provision};
-use crate::support::simulated::{FleetSettings, SimulatedGateway};
+use crate::support::resource_usage::{self, Usage};
+use crate::support::simulated_gateway::{FleetSettings, SimulatedGateway};
 
 const TENANT: &str = "fleet";
 
@@ -115,7 +115,7 @@ impl Site {
     pub fn end(&self, stage: Stage) {
         let [broker, cloud, gateways] = self.usage();
         let Stage { name, at, broker: b, cloud: c, gateways: g } = stage;
-        println!("{name}: {:.1} s, load {:.0}", at.elapsed().as_secs_f64(), load::average());
+        println!("{name}: {:.1} s, load {:.0}", at.elapsed().as_secs_f64(), resource_usage::average());
         for (who, now, before) in [("broker", broker, b), ("cloud", cloud, c), ("all gateways", gateways, g)] {
             println!(
                 "    {who}: {:.1} s of processor, {} MB, {} connections",

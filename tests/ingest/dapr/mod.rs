@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
-use crate::support::{node, system, topic};
+use crate::support::{nodejs, setup, topic};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
@@ -31,13 +31,13 @@ fn dapr_s_own_sdk_publishes_to_pulsar_and_keeps_its_state() {
     let config = format!(
         "dapr_pubsubs = [\"pubsub\"]\n\n[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n\
          {}tenant = \"dapr-sdk\"\n",
-        system::edge_toml(dir.path(), &broker)
+        setup::edge_toml(dir.path(), &broker)
     );
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let port = edge.url().rsplit(':').next().unwrap().to_owned();
     let mut story = Command::new("node");
-    story.arg("tests/ingest/dapr/story.mjs").arg(node::modules()).env("DAPR_HTTP_PORT", port);
+    story.arg("tests/ingest/dapr/story.mjs").arg(nodejs::modules()).env("DAPR_HTTP_PORT", port);
     let out = story.env("DAPR_API_TOKEN", token.trim()).output().unwrap();
     assert!(out.status.success(), "{out:?}\n{}", edge.log_tail());
 

@@ -4,29 +4,29 @@ use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 
-use super::harness::{Gate, PATIENCE, request};
+use super::harness::{HttpServer, PATIENCE, request};
 
 const JSON: &str = "content-type: application/json\r\n";
 
 #[tokio::test]
 async fn a_slow_head_and_an_idle_connection_are_closed() {
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_millis(300));
-    let mut silent = gate.connect().await;
-    let mut slow = gate.connect().await;
+    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_millis(300));
+    let mut silent = server.connect().await;
+    let mut slow = server.connect().await;
     slow.write("POST /v1/events HTTP/1.1\r\nhos").await;
-    let mut idle = gate.connect().await;
+    let mut idle = server.connect().await;
     idle.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(idle.reply().await.status, 202);
     let begun = Instant::now();
     assert!(silent.ends().await && slow.ends().await && idle.ends().await);
     assert!(begun.elapsed() < PATIENCE / 2);
-    assert_eq!(gate.post("/v1/events", JSON, "1").await.status, 202);
+    assert_eq!(server.post("/v1/events", JSON, "1").await.status, 202);
 }
 
 #[tokio::test]
 async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(4));
-    let mut device = gate.connect().await;
+    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(4));
+    let mut device = server.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(device.reply().await.status, 202);
     // Idle slightly longer, like a device that pauses between requests.
@@ -37,8 +37,8 @@ async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
 
 #[tokio::test]
 async fn one_byte_at_a_time_does_not_stretch_the_time_for_a_head() {
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_millis(300));
-    let mut slow = gate.connect().await;
+    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_millis(300));
+    let mut slow = server.connect().await;
     slow.write("GET / HTTP/1.1\r\n").await;
     let drip = async {
         while slow.stream.write_all(b"a").await.is_ok() {
@@ -50,19 +50,19 @@ async fn one_byte_at_a_time_does_not_stretch_the_time_for_a_head() {
 
 #[tokio::test]
 async fn a_head_without_end_is_431() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut client = server.connect().await;
     // Slightly more than the header buffer. hyper itself responds, without a problem document.
     client.write(format!("GET /healthz HTTP/1.1\r\nx: {}", "a".repeat(33 << 10))).await;
     assert_eq!(client.reply().await.status, 431);
     assert!(client.ends().await);
-    assert_eq!(gate.get("/healthz").await.status, 200);
+    assert_eq!(server.get("/healthz").await.status, 200);
 }
 
 #[tokio::test]
 async fn a_half_closed_connection_still_gets_its_answer() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut client = server.connect().await;
     client.write(request("/v1/events", JSON, "1")).await;
     client.stream.shutdown().await.unwrap();
     assert_eq!(client.reply().await.status, 202);
@@ -71,8 +71,8 @@ async fn a_half_closed_connection_still_gets_its_answer() {
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut client = server.connect().await;
     client.write([request("/v1/events", JSON, "1"), request("/v1/events", JSON, "2")].concat()).await;
     assert_eq!(client.reply().await.json()["last"], 1);
     assert_eq!(client.reply().await.json()["last"], 2);
@@ -80,12 +80,12 @@ async fn pipelined_requests_are_answered_in_order() {
 
 #[tokio::test]
 async fn beyond_the_cap_connections_wait_and_are_served_later() {
-    let gate = Gate::start(|c| c.http.max_connections = 2);
-    let (first, mut second) = (gate.connect().await, gate.connect().await);
+    let server = HttpServer::start(|c| c.http.max_connections = 2);
+    let (first, mut second) = (server.connect().await, server.connect().await);
     second.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(second.reply().await.status, 202);
     // The kernel accepts the connection, but it is not served while both permits are taken.
-    let mut third = gate.connect().await;
+    let mut third = server.connect().await;
     third.write(request("/v1/events", JSON, "2")).await;
     let early = tokio::time::timeout(Duration::from_millis(300), third.stream.readable()).await;
     assert!(early.is_err(), "answered beyond the cap");
@@ -101,41 +101,41 @@ async fn thousands_of_idle_connections_are_fine() {
     if count < 10_000 {
         eprintln!("only {count} connections: the limit of open files is {files}");
     }
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(120));
+    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(120));
     let mut idle = Vec::with_capacity(count);
     for _ in 0..count {
-        idle.push(gate.connect().await);
+        idle.push(server.connect().await);
     }
-    while gate.metric("tidegate_http_connections_open").await < count as f64 {
+    while server.metric("tidegate_http_connections_open").await < count as f64 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let begun = Instant::now();
-    assert_eq!(gate.post("/v1/events", JSON, "1").await.status, 202);
+    assert_eq!(server.post("/v1/events", JSON, "1").await.status, 202);
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     let last = idle.last_mut().unwrap();
     last.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(last.reply().await.status, 202);
     drop(idle);
-    while gate.metric("tidegate_http_connections_open").await > 2.0 {
+    while server.metric("tidegate_http_connections_open").await > 2.0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
 async fn what_is_in_flight_at_shutdown_is_stored_and_answered() {
-    let gate = Gate::start(|_| {});
-    let mut idle = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut idle = server.connect().await;
     idle.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(idle.reply().await.status, 202);
-    let mut busy = gate.connect().await;
+    let mut busy = server.connect().await;
     let whole = request("/v1/events", JSON, "[1,2]");
     let (early, late) = whole.split_at(whole.len() - 2);
     busy.write(early).await;
     // Reserved body memory shows that the headers have arrived.
-    while gate.metric("tidegate_http_body_memory_bytes").await < 3.0 {
+    while server.metric("tidegate_http_body_memory_bytes").await < 3.0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let tasks = gate.tasks.clone();
+    let tasks = server.tasks.clone();
     let finish = async {
         assert!(idle.ends().await, "an idle connection is closed");
         busy.write(late).await;
@@ -145,30 +145,30 @@ async fn what_is_in_flight_at_shutdown_is_stored_and_answered() {
     };
     let (stopped, ()) = tokio::join!(tasks.stop(PATIENCE), finish);
     assert!(stopped && tasks.failure().is_none());
-    assert_eq!(gate.stored("telemetry").await.len(), 2);
-    assert!(tokio::net::TcpStream::connect(gate.address).await.is_err(), "nobody listens any more");
+    assert_eq!(server.stored("telemetry").await.len(), 2);
+    assert!(tokio::net::TcpStream::connect(server.address).await.is_err(), "nobody listens any more");
 }
 
 #[tokio::test]
 async fn a_request_that_does_not_end_cannot_hold_up_the_shutdown() {
-    let gate = Gate::start(|_| {});
-    let mut stuck = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut stuck = server.connect().await;
     stuck
         .write("POST /v1/events HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: 9\r\n\r\n1")
         .await;
-    let mut half_head = gate.connect().await;
+    let mut half_head = server.connect().await;
     half_head.write("POST /v1/ev").await;
-    while gate.metric("tidegate_http_body_memory_bytes").await < 1.0 {
+    while server.metric("tidegate_http_body_memory_bytes").await < 1.0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(gate.tasks.stop(PATIENCE).await);
-    assert!(gate.stored("telemetry").await.is_empty());
+    assert!(server.tasks.stop(PATIENCE).await);
+    assert!(server.stored("telemetry").await.is_empty());
 }
 
 /// nginx buffers a response unless a response header disables that.
 #[tokio::test]
 async fn a_proxy_is_told_to_pass_on_each_command_at_once() {
-    let gate = Gate::start(|_| {});
-    let commands = gate.get("/v1/devices/press-7/commands").await;
+    let server = HttpServer::start(|_| {});
+    let commands = server.get("/v1/devices/press-7/commands").await;
     assert_eq!((commands.status, commands.headers["x-accel-buffering"].as_str()), (200, "no"));
 }

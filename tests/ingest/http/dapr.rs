@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tidegate_config::edge::{Lane, Mapping};
 
-use super::harness::{Gate, Reply, request};
+use super::harness::{HttpServer, Reply, request};
 
 const JSON: &str = "content-type: application/json\r\n";
 
@@ -17,7 +17,7 @@ fn fault(reply: &Reply, status: u16, code: &str) -> String {
 
 #[tokio::test]
 async fn what_is_published_is_on_disk_with_dapr_s_attributes() {
-    let gate = Gate::start(|config| {
+    let server = HttpServer::start(|config| {
         let orders = Lane { name: "orders".into(), types: vec!["shop.*".into()], ..Lane::default() };
         config.lanes.insert(0, orders);
         let urgent = Mapping {
@@ -29,11 +29,11 @@ async fn what_is_published_is_on_disk_with_dapr_s_attributes() {
         config.mappings = vec![urgent];
     });
     let trace = "traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01\r\n";
-    let reply = gate
+    let reply = server
         .post("/v1.0/publish/pubsub/orders?metadata.partitionKey=c-7", &format!("{JSON}{trace}"), "{\"n\": 1}")
         .await;
     assert_eq!((reply.status, reply.body.len()), (204, 0), "{reply:?}");
-    let event = gate.stored("telemetry").await.remove(0);
+    let event = server.stored("telemetry").await.remove(0);
     assert_eq!((event.ty.as_str(), event.source.as_str(), event.key()), ("com.dapr.event.sent", "press-7", "c-7"));
     assert_eq!(event.data, "{\"n\": 1}");
     let extensions: Vec<(&str, &str)> = event.extensions.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
@@ -44,22 +44,25 @@ async fn what_is_published_is_on_disk_with_dapr_s_attributes() {
     let traced = ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
     assert!(extensions.contains(&traced), "{extensions:?}");
 
-    assert_eq!(gate.post("/v1.0/publish/pubsub/orders?metadata.cloudevent.type=shop.order", "", "x").await.status, 204);
-    assert_eq!(gate.post("/v1.0/publish/pubsub/urgent/eu", "", "x").await.status, 204);
-    let events = gate.stored("orders").await;
+    assert_eq!(
+        server.post("/v1.0/publish/pubsub/orders?metadata.cloudevent.type=shop.order", "", "x").await.status,
+        204
+    );
+    assert_eq!(server.post("/v1.0/publish/pubsub/urgent/eu", "", "x").await.status, 204);
+    let events = server.stored("orders").await;
     assert_eq!(events[0].datacontenttype.as_deref(), Some("text/plain"));
     assert_eq!((events[1].ty.as_str(), events[1].key()), ("com.dapr.event.sent", "eu"));
 }
 
 #[tokio::test]
 async fn a_publish_that_is_refused_says_so_as_dapr_does() {
-    let gate = Gate::start(|config| {
+    let server = HttpServer::start(|config| {
         config.http.dapr_pubsubs = vec!["pubsub".into()];
         config.http.max_body = 10_000;
         config.outbox.max_event = 5_000;
         config.mappings = vec![Mapping { topic: "$dapr/+/secret".into(), upstream: false, ..Mapping::default() }];
     });
-    let publish = |path: &'static str, body: Vec<u8>| gate.post(path, JSON, body);
+    let publish = |path: &'static str, body: Vec<u8>| server.post(path, JSON, body);
     let detail = fault(&publish("/v1.0/publish/other/t", vec![]).await, 404, "ERR_PUBSUB_NOT_FOUND");
     assert!(detail.contains("http.dapr_pubsubs"), "{detail}");
     fault(&publish("/v1.0/publish/pubsub/", vec![]).await, 404, "ERR_TOPIC_NAME_EMPTY");
@@ -72,14 +75,14 @@ async fn a_publish_that_is_refused_says_so_as_dapr_does() {
     );
     fault(&publish("/v1.0/publish/pubsub/t", vec![b'1'; 20_000]).await, 413, "ERR_BODY_READ");
     fault(&publish("/v1.0/publish/pubsub/t", vec![b'1'; 6_000]).await, 413, "ERR_PUBSUB_PUBLISH_MESSAGE");
-    fault(&gate.get("/v1.0/publish/pubsub/t").await, 405, "ERR_BAD_REQUEST");
-    fault(&gate.post("/v1.0/invoke/a/method/b", JSON, "{}").await, 501, "ERR_API_UNIMPLEMENTED");
-    assert_eq!(gate.stored("telemetry").await, []);
+    fault(&server.get("/v1.0/publish/pubsub/t").await, 405, "ERR_BAD_REQUEST");
+    fault(&server.post("/v1.0/invoke/a/method/b", JSON, "{}").await, 501, "ERR_API_UNIMPLEMENTED");
+    assert_eq!(server.stored("telemetry").await, []);
 }
 
 #[tokio::test]
 async fn of_many_published_at_once_those_that_fail_are_named() {
-    let gate = Gate::start(|config| config.outbox.max_event = 2_000);
+    let server = HttpServer::start(|config| config.outbox.max_event = 2_000);
     let entries = json!([
         {"entryId": "1", "event": "text", "contentType": "text/plain"},
         {"entryID": "2", "event": {"n": 2}, "contentType": "application/json", "metadata": {"partitionKey": "k"}},
@@ -87,21 +90,21 @@ async fn of_many_published_at_once_those_that_fail_are_named() {
         {"entryId": "4", "event": {"id": "x"}, "contentType": "application/cloudevents+json"},
     ]);
     let path = "/v1.0-alpha1/publish/bulk/pubsub/orders";
-    let reply = gate.post(path, JSON, entries.to_string()).await;
+    let reply = server.post(path, JSON, entries.to_string()).await;
     fault(&reply, 400, "ERR_PUBSUB_PUBLISH_MESSAGE");
     let failed = &reply.json()["failedEntries"];
     assert_eq!((failed.as_array().unwrap().len(), &failed[0]["entryId"]), (1, &json!("4")), "{failed}");
-    let events = gate.stored("telemetry").await;
+    let events = server.stored("telemetry").await;
     let data: Vec<&[u8]> = events.iter().map(|event| &event.data[..]).collect();
     assert_eq!(data, [&b"text"[..], b"{\"n\":2}", &[0, 1, 2]]);
     assert_eq!(events[1].key(), "k");
 
     let twice = json!([{"entryId": "1", "event": "", "contentType": "text/plain"}, {"entryId": "1"}]);
-    fault(&gate.post(path, JSON, twice.to_string()).await, 400, "ERR_PUBSUB_EVENTS_SER");
-    assert_eq!(gate.post(path, JSON, "[]").await.status, 204);
+    fault(&server.post(path, JSON, twice.to_string()).await, 400, "ERR_PUBSUB_EVENTS_SER");
+    assert_eq!(server.post(path, JSON, "[]").await.status, 204);
 }
 
-struct Store(Gate);
+struct Store(HttpServer);
 
 impl Store {
     async fn save(&self, items: Value) -> Reply {
@@ -120,7 +123,7 @@ impl Store {
 
 #[tokio::test]
 async fn state_is_kept_and_guarded_by_its_etag() {
-    let store = Store(Gate::start(|_| {}));
+    let store = Store(HttpServer::start(|_| {}));
     assert_eq!(store.get("a").await.status, 204);
     assert_eq!(store.save(json!([{"key": "a", "value": {"n": 1.50}}, {"key": "b/c", "value": "x"}])).await.status, 204);
     let first = store.get("a").await;
@@ -145,7 +148,7 @@ async fn state_is_kept_and_guarded_by_its_etag() {
 
 #[tokio::test]
 async fn a_transaction_is_done_whole_and_many_keys_are_read_at_once() {
-    let store = Store(Gate::start(|_| {}));
+    let store = Store(HttpServer::start(|_| {}));
     store.save(json!([{"key": "old", "value": 1}])).await;
     let etag = store.get("old").await.headers["etag"].clone();
     let path = "/v1.0/state/statestore/transaction";
@@ -171,16 +174,16 @@ async fn a_transaction_is_done_whole_and_many_keys_are_read_at_once() {
 
 #[tokio::test]
 async fn state_that_cannot_be_kept_is_refused_with_the_way_out() {
-    let store = Store(Gate::start(|config| {
+    let store = Store(HttpServer::start(|config| {
         config.state.stores = vec!["statestore".into()];
         config.state.max_value = 1024;
         config.state.max_keys = 2;
     }));
-    let gate = &store.0;
-    fault(&gate.get("/v1.0/state/other/k").await, 400, "ERR_STATE_STORE_NOT_FOUND");
-    fault(&gate.get("/v1.0/state/statestore/a%7C%7Cb").await, 400, "ERR_MALFORMED_REQUEST");
-    fault(&gate.post("/v1.0/state/statestore", JSON, "{}").await, 400, "ERR_MALFORMED_REQUEST");
-    fault(&gate.post("/v1.0-alpha1/state/statestore/query", JSON, "{}").await, 501, "ERR_STATE_STORE_NOT_SUPPORTED");
+    let server = &store.0;
+    fault(&server.get("/v1.0/state/other/k").await, 400, "ERR_STATE_STORE_NOT_FOUND");
+    fault(&server.get("/v1.0/state/statestore/a%7C%7Cb").await, 400, "ERR_MALFORMED_REQUEST");
+    fault(&server.post("/v1.0/state/statestore", JSON, "{}").await, 400, "ERR_MALFORMED_REQUEST");
+    fault(&server.post("/v1.0-alpha1/state/statestore/query", JSON, "{}").await, 501, "ERR_STATE_STORE_NOT_SUPPORTED");
     let large = store.save(json!([{"key": "a", "value": "x".repeat(2000)}])).await;
     assert!(fault(&large, 413, "ERR_STATE_SAVE").contains("state.max_value"));
     let many = store.save(json!([{"key": "a", "value": 1}, {"key": "b", "value": 1}, {"key": "c", "value": 1}])).await;
@@ -188,35 +191,35 @@ async fn state_that_cannot_be_kept_is_refused_with_the_way_out() {
     // A short request whose response would exceed the memory budget for bodies.
     store.save(json!([{"key": "a", "value": "x".repeat(1000)}])).await;
     let keys = json!({"keys": vec!["a"; 100_000]}).to_string();
-    fault(&gate.post("/v1.0/state/statestore/bulk", JSON, keys).await, 413, "ERR_STATE_BULK_GET");
+    fault(&server.post("/v1.0/state/statestore/bulk", JSON, keys).await, 413, "ERR_STATE_BULK_GET");
 }
 
 #[tokio::test]
 async fn a_program_that_starts_is_told_the_truth() {
-    let gate = Gate::start(|_| {});
-    assert_eq!(gate.get("/v1.0/healthz").await.status, 204);
-    assert_eq!(gate.get("/v1.0/healthz/outbound").await.status, 204);
-    let about = gate.get("/v1.0/metadata").await.json();
+    let server = HttpServer::start(|_| {});
+    assert_eq!(server.get("/v1.0/healthz").await.status, 204);
+    assert_eq!(server.get("/v1.0/healthz/outbound").await.status, 204);
+    let about = server.get("/v1.0/metadata").await.json();
     assert_eq!((&about["id"], &about["components"][1]["name"]), (&json!("press-7"), &json!("statestore")));
-    gate.ready.store(false, std::sync::atomic::Ordering::Release);
-    fault(&gate.get("/v1.0/healthz").await, 503, "ERR_HEALTH_NOT_READY");
-    fault(&gate.get("/v1.0/healthz/outbound").await, 503, "ERR_OUTBOUND_HEALTH_NOT_READY");
+    server.ready.store(false, std::sync::atomic::Ordering::Release);
+    fault(&server.get("/v1.0/healthz").await, 503, "ERR_HEALTH_NOT_READY");
+    fault(&server.get("/v1.0/healthz/outbound").await, 503, "ERR_OUTBOUND_HEALTH_NOT_READY");
 }
 
 #[tokio::test]
 async fn a_page_of_another_site_neither_publishes_nor_deletes() {
-    let gate = Gate::start(|_| {});
+    let server = HttpServer::start(|_| {});
     let browser = "origin: http://evil.example\r\nsec-fetch-site: cross-site\r\n";
     for path in ["/v1.0/publish/pubsub/t", "/v1.0/state/s"] {
-        fault(&gate.post(path, browser, "[]").await, 403, "ERROR");
+        fault(&server.post(path, browser, "[]").await, 403, "ERROR");
     }
-    assert_eq!(gate.stored("telemetry").await, []);
+    assert_eq!(server.stored("telemetry").await, []);
 }
 
 #[tokio::test]
 async fn a_connection_goes_on_after_a_call() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect().await;
+    let server = HttpServer::start(|_| {});
+    let mut client = server.connect().await;
     let head = "POST /v1.0/publish/pubsub/t HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\ntracestate: odd\r\n";
     for _ in 0..3 {
         client.write(format!("{head}{JSON}\r\n1\r\n1\r\n0\r\n\r\n")).await;

@@ -33,7 +33,7 @@ pub const PATIENCE: Duration = Duration::from_secs(20);
 /// The fixed time of the gateway's clock.
 pub const NOW_MS: i64 = 1_700_000_000_000;
 
-pub struct Gate {
+pub struct HttpServer {
     pub address: SocketAddr,
     pub tasks: Tasks,
     pub links: Links,
@@ -42,7 +42,7 @@ pub struct Gate {
     _dir: TempDir,
 }
 
-impl Gate {
+impl HttpServer {
     /// Starts a server with the default configuration, modified by `change`.
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();

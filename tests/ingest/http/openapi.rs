@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::harness::{Gate, PATIENCE};
-use crate::support::description;
+use super::harness::{HttpServer, PATIENCE};
+use crate::support::openapi;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_is_one_that_the_description_names() {
-    let gate = Gate::start(|_| {});
+    let server = HttpServer::start(|_| {});
     let command = r#"{"name":"reboot","id":"1"}"#;
-    let sent = gate.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
+    let sent = server.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
     assert_eq!(sent.status, 201);
-    let url = format!("http://{}", gate.address);
+    let url = format!("http://{}", server.address);
     // The command stream never ends; `tests/ingest/device_commands.rs` covers it.
-    let check = move || description::holds(&url, &["--exclude-operation-id", "takeCommands"]);
+    let check = move || openapi::check(&url, &["--exclude-operation-id", "takeCommands"]);
     tokio::task::spawn_blocking(check).await.unwrap();
 }
 

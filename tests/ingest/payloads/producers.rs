@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::gateway::PARTITIONS;
+use crate::support::lane_producer::PARTITIONS;
 use crate::support::python::python;
-use crate::support::raw::{Checksum, Raw};
+use crate::support::raw_producer::{Checksum, RawProducer};
 
 /// Starts a cloud, and returns it with the first partition of its lane.
 fn start(broker: &Broker, tenant: &str, dir: &tempfile::TempDir) -> (Cloud, String) {
@@ -73,7 +73,7 @@ fn every_kind_of_message_from_pulsars_python_client_becomes_one_event() {
 async fn a_key_given_as_bytes_names_the_device() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "byte-keys", &dir);
-    let mut producer = Raw::open(&broker, &topic).await;
+    let mut producer = RawProducer::open(&broker, &topic).await;
     // As `keyBytes` of the Java client sends it.
     let (partition_key, partition_key_b64_encoded) = (Some("cHJlc3MtNw==".to_owned()), Some(true));
     let metadata = MessageMetadata { partition_key, partition_key_b64_encoded, ..producer.metadata() };
@@ -89,7 +89,7 @@ async fn a_chunked_message_is_stored_whole_although_the_cloud_stops_between_its_
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "chunks", &dir);
     for (index, part) in [b"[1,", b"22]"].into_iter().enumerate() {
-        let mut producer = Raw::open(&broker, &topic).await;
+        let mut producer = RawProducer::open(&broker, &topic).await;
         let chunk = MessageMetadata {
             uuid: Some("camera-1".to_owned()),
             chunk_id: Some(index as i32),

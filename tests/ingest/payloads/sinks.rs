@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
-use crate::support::gateway::{Gateway, PARTITIONS};
+use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::postgres::Postgres;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,7 +18,7 @@ async fn every_sink_stores_text_as_text_and_a_time_that_it_can_hold() {
     let sinks = postgres.sink() + &clickhouse.sink() + "commit_after = \"100ms\"\n";
     let mut cloud = Cloud::start_with(&broker, "payloads", &["telemetry"], dir.path(), &sinks);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    let mut producer = Gateway::connect(&broker, "payloads", "telemetry").await;
+    let mut producer = LaneProducer::connect(&broker, "payloads", "telemetry").await;
     let payloads = [&b"ON"[..], "21 °C".as_bytes(), b"007", b"12e4", b"21.5", b"{\"t\":1}\0", b"ON\0", b"\x08\x2a"];
     let times = ["0001-01-01T00:00:00Z", "1753-01-01T00:00:00Z", "9999-12-31T23:59:59Z", "never"];
     for (id, (payload, time)) in payloads.iter().zip(times.iter().cycle()).enumerate() {

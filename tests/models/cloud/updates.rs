@@ -12,7 +12,7 @@ use tidegate_pulsar::names;
 
 use super::site::{PATIENCE, STRANGER, Site, key, manifest, signed, weights};
 use crate::support::pulsar_client::{Client, client};
-use crate::support::raw::{Checksum, Raw};
+use crate::support::raw_producer::{Checksum, RawProducer};
 
 /// A training pipeline's producer and its consumer of results.
 struct Pipeline {
@@ -141,7 +141,7 @@ async fn no_message_that_a_broker_takes_holds_up_an_update_or_becomes_large() {
     pipeline.update("first", &signed("press", 1, &first), &first, 100_000).await;
     assert_eq!(pipeline.told("first", &site).await, good);
 
-    let mut odd = Raw::open(&site.broker, &names::updates_topic(&site.tenant)).await;
+    let mut odd = RawProducer::open(&site.broker, &names::updates_topic(&site.tenant)).await;
     let zeros = zstd::bulk::compress(&vec![0; 128 << 20], 1).unwrap();
     let kind = Some(CompressionType::Zstd as i32);
     let packed = MessageMetadata { compression: kind, uncompressed_size: Some(128 << 20), ..odd.metadata() };

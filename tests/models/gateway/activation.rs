@@ -80,7 +80,7 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
             ReportBody::Model { seq, .. } => Some(seq),
             _ => None,
         };
-        site.central.reports(&name).iter().filter_map(seq).max().unwrap()
+        site.fake_cloud.reports(&name).iter().filter_map(seq).max().unwrap()
     };
     let before = told(&site);
     site.node.power_cut();

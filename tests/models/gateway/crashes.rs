@@ -12,7 +12,7 @@ use crate::support::eventually;
 use crate::support::models::{Version, messages_out, noise, readers};
 use crate::support::random::Random;
 use crate::support::setting;
-use crate::support::tried::Node;
+use crate::support::trial::Node;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
@@ -33,7 +33,12 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
         versions.push(version.clone());
         let name = site.node.name.clone();
         let mut of_this = 0;
-        while site.central.model(&name, number, n).last().is_none_or(|(outcome, _)| *outcome == ModelOutcome::Fetched) {
+        while site
+            .fake_cloud
+            .model(&name, number, n)
+            .last()
+            .is_none_or(|(outcome, _)| *outcome == ModelOutcome::Fetched)
+        {
             if killed >= kills {
                 break;
             }

@@ -49,7 +49,7 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     let (mut sent, mut ended) = (vec![(Duration::ZERO, 0)], false);
     while !ended {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        ended = site.central.model(&name, number, 2).last().is_some_and(|last| *last == active());
+        ended = site.fake_cloud.model(&name, number, 2).last().is_some_and(|last| *last == active());
         let (broker, path) = (site.broker.clone(), path.clone());
         let stats = tokio::task::spawn_blocking(move || broker.admin("GET", &path, "")).await.unwrap();
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();

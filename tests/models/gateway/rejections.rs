@@ -6,7 +6,7 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelOutcome;
 
 use super::site::{MIB, Site, active};
-use crate::support::central::key;
+use crate::support::fake_cloud::key;
 use crate::support::models::{Version, noise};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -15,7 +15,7 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     let good = site.version("good", 1, noise(10, MIB), &[]);
     assert_eq!(site.try_out(&good).await, active());
     // A copy of the first assignment, valid except for its number when replayed later.
-    let first = site.central.models_message(&site.node.name, 1, vec![good.assigned(Mode::Active)]);
+    let first = site.fake_cloud.models_message(&site.node.name, 1, vec![good.assigned(Mode::Active)]);
     let refused = |reason: &str| (ModelOutcome::Refused, reason.to_owned());
 
     // Two unavailable versions block no others. They are retried for 15 s, and with each assignment.
@@ -59,8 +59,8 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     assert!(site.current("cut").as_ref() == Some(&cut.file));
 
     // A replayed assignment does not restore an old version.
-    site.central.send(&site.node.name, first).await;
+    site.fake_cloud.send(&site.node.name, first).await;
     let name = site.node.name.clone();
-    site.central.wait_refused(&name, "older", || site.node.alive()).await;
+    site.fake_cloud.wait_refused(&name, "older", || site.node.alive()).await;
     assert!(site.current("good").as_ref() == Some(&good.file) && site.current("cut").as_ref() == Some(&cut.file));
 }

@@ -10,11 +10,11 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::{GatewayReport, ModelOutcome, ReportBody};
 
 use crate::support::broker::{Broker, Options};
-use crate::support::central::Central;
+use crate::support::fake_cloud::FakeCloud;
 use crate::support::models::Version;
 use crate::support::process::run;
 use crate::support::pulsar_client::{Client, client};
-use crate::support::tried::Node;
+use crate::support::trial::Node;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -27,7 +27,7 @@ pub const MIB: usize = 1 << 20;
 pub struct Site {
     pub broker: Arc<Broker>,
     pub client: Client,
-    pub central: Central,
+    pub fake_cloud: FakeCloud,
     pub node: Node,
 }
 
@@ -47,16 +47,16 @@ fn broker() -> Arc<Broker> {
 impl Site {
     pub async fn start(tenant: &str, more: &str) -> Self {
         let broker = tokio::task::spawn_blocking(broker).await.unwrap();
-        let central = Central::start(&broker, tenant, &[tenant]).await;
-        let (downlink, url) = (central.keys.trusted("20s"), broker.service_url());
+        let fake_cloud = FakeCloud::start(&broker, tenant, &[tenant]).await;
+        let (downlink, url) = (fake_cloud.keys.trusted("20s"), broker.service_url());
         let own = format!("{downlink}{more}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n");
         let node = Node::start(Path::new(BINARY), tenant, &own);
         let client = client(&url).await;
-        Self { broker, client, central, node }
+        Self { broker, client, fake_cloud, node }
     }
 
     pub fn version(&self, name: &str, version: u64, file: Vec<u8>, kept: &[&Version]) -> Version {
-        Version::new(&self.central.keys.artifact, name, version, file, kept)
+        Version::new(&self.fake_cloud.keys.artifact, name, version, file, kept)
     }
 
     /// Returns the outcome, reason and detail of each report for this assignment and version.
@@ -69,7 +69,7 @@ impl Site {
             }
             _ => None,
         };
-        let told: BTreeMap<u64, _> = self.central.reports(&self.node.name).into_iter().filter_map(of).collect();
+        let told: BTreeMap<u64, _> = self.fake_cloud.reports(&self.node.name).into_iter().filter_map(of).collect();
         told.into_values().collect()
     }
 
@@ -84,12 +84,12 @@ impl Site {
     }
 
     pub async fn assign(&mut self, models: Vec<ModelAssignment>) -> u64 {
-        self.central.push_models(&self.node.name, models).await
+        self.fake_cloud.push_models(&self.node.name, models).await
     }
 
     pub async fn outcome(&mut self, number: u64, version: &Version) -> (ModelOutcome, String) {
         let name = self.node.name.clone();
-        self.central.wait_model(&name, (number, version.version), || self.node.alive()).await
+        self.fake_cloud.wait_model(&name, (number, version.version), || self.node.alive()).await
     }
 
     /// Publishes and assigns a version, then waits for the outcome.

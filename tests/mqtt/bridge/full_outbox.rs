@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::harness::{BINARY, Gateway, PATIENCE};
 use crate::support::broker::Broker;
 use crate::support::mosquitto::Mosquitto;
-use crate::support::system;
+use crate::support::setup;
 
 /// Message count that overfills the outbox.
 const FILLING: u64 = 250;
@@ -39,7 +39,7 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
 fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
     let pulsar = Broker::start();
     let mosquitto = Mosquitto::start();
-    system::provision(Path::new(BINARY), mosquitto.dir(), &pulsar, 1);
+    setup::provision(Path::new(BINARY), mosquitto.dir(), &pulsar, 1);
     pulsar.stop();
     let sections = format!("[outbox]\nmax_bytes = \"16MiB\"\n[uplink]\npulsar = [\"{}\"]\n", pulsar.service_url());
     // The shortest keep-alive: the connection outlives several of them.

@@ -8,13 +8,13 @@ use super::harness::{ClientProcess, Gate, PATIENCE};
 const SHARED: usize = 20;
 
 /// One version of the protocol, at one gateway.
-struct Site<'a> {
+struct MosquittoTools<'a> {
     gate: &'a Gate,
     version: &'static str,
     clients: usize,
 }
 
-impl Site<'_> {
+impl MosquittoTools<'_> {
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         // Force line buffering; the tools otherwise buffer output to a file.
         let mut command = Command::new("stdbuf");
@@ -62,13 +62,13 @@ fn each_quality_of_service_arrives_and_is_stored() {
     let mut gate = Gate::start();
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
         let (ca, tls) = (gate.ca.to_str().unwrap().to_owned(), gate.tls.to_string());
-        let mut site = Site { gate: &gate, version, clients: 0 };
-        let watcher = site.subscribed(&["-t", "m/+/#", "-q", "2", "-C", "7"]);
+        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        let watcher = tools.subscribed(&["-t", "m/+/#", "-q", "2", "-C", "7"]);
         for qos in ["0", "1", "2"] {
-            site.publish(&format!("m/{qos}/tcp"), "a", qos, &[]);
-            site.publish(&format!("m/{qos}/tls"), "b", qos, &["--cafile", &ca, "-p", &tls]);
+            tools.publish(&format!("m/{qos}/tcp"), "a", qos, &[]);
+            tools.publish(&format!("m/{qos}/tls"), "b", qos, &["--cafile", &ca, "-p", &tls]);
         }
-        site.publish("m/mine", "c", "1", &["-u", "press-7", "-P", "right"]);
+        tools.publish("m/mine", "c", "1", &["-u", "press-7", "-P", "right"]);
         let (code, said) = watcher.ends(PATIENCE);
         let all =
             ["m/0/tcp a 0 0", "m/0/tls b 0 0", "m/1/tcp a 1 0", "m/1/tls b 1 0", "m/2/tcp a 2 0", "m/2/tls b 2 0"];
@@ -76,7 +76,7 @@ fn each_quality_of_service_arrives_and_is_stored() {
         // A QoS 0 publisher may exit before its message arrives, so the order varies.
         found.sort_unstable();
         assert_eq!((code, &found[..]), (0, &[&all[..], &["m/mine c 1 0"]].concat()[..]), "{said}");
-        let (code, said) = site.refused();
+        let (code, said) = tools.refused();
         assert!(said.to_lowercase().contains("bad user name or password"), "{said}");
         assert_eq!(code, if version == "mqttv5" { 134 } else { 4 }, "{said}");
         gate.stores(7 * (n + 1));
@@ -87,30 +87,30 @@ fn each_quality_of_service_arrives_and_is_stored() {
 fn what_is_retained_or_waits_or_was_left_behind_arrives() {
     let mut gate = Gate::start();
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
-        let mut site = Site { gate: &gate, version, clients: 0 };
-        site.publish("m/state", "kept", "1", &["-r"]);
-        let (code, said) = site.subscribed(&["-t", "m/#", "-q", "1", "-C", "1"]).ends(PATIENCE);
+        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        tools.publish("m/state", "kept", "1", &["-r"]);
+        let (code, said) = tools.subscribed(&["-t", "m/#", "-q", "1", "-C", "1"]).ends(PATIENCE);
         assert_eq!((code, &got(&said)[..]), (0, &["m/state kept 1 1"][..]), "{said}");
 
         // MQTT 5.0 needs a session expiry for a persistent session.
         let expiry: &[&str] = if version == "mqttv5" { &["-x", "60"] } else { &[] };
         let absent = [&["-i", "absent", "-c", "-q", "2", "-t", "queue/#"], expiry].concat();
-        let (code, said) = site.start("mosquitto_sub", &[&absent[..], &["-E"]].concat()).ends(PATIENCE);
+        let (code, said) = tools.start("mosquitto_sub", &[&absent[..], &["-E"]].concat()).ends(PATIENCE);
         assert_eq!(code, 0, "{said}");
         for (payload, qos) in [("a", "1"), ("b", "1"), ("c", "2")] {
-            site.publish("queue/x", payload, qos, &[]);
+            tools.publish("queue/x", payload, qos, &[]);
         }
-        let (code, said) = site.subscribed(&[&absent[..], &["-C", "3"]].concat()).ends(PATIENCE);
+        let (code, said) = tools.subscribed(&[&absent[..], &["-C", "3"]].concat()).ends(PATIENCE);
         // The client delivers a QoS 2 message only on PUBREL, which later messages may overtake, so it is sent last.
         let queued = ["queue/x a 1 0", "queue/x b 1 0", "queue/x c 2 0"];
         assert_eq!((code, &got(&said)[..]), (0, &queued[..]), "{said}");
 
-        let watcher = site.subscribed(&["-t", "will/+", "-q", "1", "-C", "1"]);
+        let watcher = tools.subscribed(&["-t", "will/+", "-q", "1", "-C", "1"]);
         let will = ["--will-topic", "will/mortal", "--will-payload", "gone", "--will-qos", "1"];
-        site.subscribed(&[&["-t", "nothing"], &will[..]].concat()).kill9();
+        tools.subscribed(&[&["-t", "nothing"], &will[..]].concat()).kill9();
         let (code, said) = watcher.ends(PATIENCE);
         assert_eq!((code, &got(&said)[..]), (0, &["will/mortal gone 1 0"][..]), "{said}");
-        site.publish("m/state", "", "1", &["-r"]);
+        tools.publish("m/state", "", "1", &["-r"]);
         gate.stores(6 * (n + 1));
     }
 }
@@ -119,12 +119,12 @@ fn what_is_retained_or_waits_or_was_left_behind_arrives() {
 fn a_shared_subscription_gets_each_message_once() {
     let mut gate = Gate::start();
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {
-        let mut site = Site { gate: &gate, version, clients: 0 };
-        let mut members = [(); 2].map(|()| site.subscribed(&["-t", "$share/g/work/#", "-q", "1"]));
+        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        let mut members = [(); 2].map(|()| tools.subscribed(&["-t", "$share/g/work/#", "-q", "1"]));
         let lines = (0..SHARED).map(|n| format!("{n}\n")).collect::<String>();
         let file = gate.dir.path().join("lines");
         std::fs::write(&file, lines).unwrap();
-        let mut command = site.command("mosquitto_pub", &["-t", "work/x", "-q", "1", "-l"]);
+        let mut command = tools.command("mosquitto_pub", &["-t", "work/x", "-q", "1", "-l"]);
         let status = command.stdin(std::fs::File::open(&file).unwrap()).status().unwrap();
         assert!(status.success());
         let end = std::time::Instant::now() + PATIENCE;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::harness::{Gate, STORY, succeeds};
-use crate::support::node::modules;
+use crate::support::nodejs::modules;
 
 #[test]
 fn mqtt_js_in_both_versions_over_tcp_tls_ws_and_wss() {

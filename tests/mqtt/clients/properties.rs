@@ -6,7 +6,7 @@ use tidegate_common::event::Event;
 
 use super::harness::{ClientProcess, Gate, PATIENCE, succeeds};
 use crate::support::mosquitto::{Mosquitto, publish};
-use crate::support::node::modules;
+use crate::support::nodejs::modules;
 use crate::support::python::python;
 
 /// Returns an event's extension attributes as `name=value`, without the topic.

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::bystander::Bystander;
-use crate::mqtt::listener::harness::Gate;
+use crate::mqtt::listener::harness::MqttServer;
 use crate::support::mqtt_mutator::{case, websocket};
 use crate::support::random::Random;
 use crate::support::{eventually, setting};
@@ -53,9 +53,9 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
     let seed = Random::from_environment().seed();
     let (first, cases) = (setting("TIDEGATE_FUZZ_FIRST", 0), setting("TIDEGATE_FUZZ_CASES", CASES_IN_CI));
     let panics = count_panics();
-    let gate = Gate::start(small);
-    let lane = gate.outbox.status()[0].lane.clone();
-    let (tcp, ws) = (gate.address(TransportKind::Tcp), gate.address(TransportKind::Ws));
+    let server = MqttServer::start(small);
+    let lane = server.outbox.status()[0].lane.clone();
+    let (tcp, ws) = (server.address(TransportKind::Tcp), server.address(TransportKind::Ws));
     let mut honest = Bystander::connect(tcp).await;
     let (begun, mut memory) = (Instant::now(), None);
     for batch in (first..first + cases).step_by(BATCH as usize) {
@@ -74,9 +74,9 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
         clients.await.unwrap();
         honest.exchange().await;
         // Confirm events as an uplink would.
-        let uplink = gate.outbox.reader(&lane).unwrap();
+        let uplink = server.outbox.reader(&lane).unwrap();
         uplink.confirm(uplink.last_durable());
-        look(&gate, &panics, seed, batch, end).await;
+        look(&server, &panics, seed, batch, end).await;
         let now = resident();
         let before = *memory.get_or_insert(now);
         assert!(
@@ -93,10 +93,10 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
             );
         }
     }
-    assert!(gate.tasks.failure().is_none());
+    assert!(server.tasks.failure().is_none());
     // Most cases are rejected early, but enough must reach the broker.
     for (packet, share) in [("connect", 3), ("publish", 20), ("subscribe", 100), ("pubrel", 500)] {
-        let n = gate.metric(&format!("tidegate_mqtt_packets_received_total{{type=\"{packet}\"}}"));
+        let n = server.metric(&format!("tidegate_mqtt_packets_received_total{{type=\"{packet}\"}}"));
         println!("{n} {packet} packets were understood");
         assert!(n >= (cases / share) as f64 || cases < BATCH, "only {n} {packet} packets reached the broker");
     }
@@ -129,22 +129,22 @@ async fn hostile(tcp: SocketAddr, ws: SocketAddr, seed: u64, number: u64) {
 }
 
 /// Asserts that nothing panicked and that the batch left no state behind.
-async fn look(gate: &Gate, panics: &AtomicU64, seed: u64, first: u64, end: u64) {
+async fn look(server: &MqttServer, panics: &AtomicU64, seed: u64, first: u64, end: u64) {
     let replay = format!("TIDEGATE_TEST_SEED={seed} TIDEGATE_FUZZ_FIRST={first} TIDEGATE_FUZZ_CASES={}", end - first);
     assert_eq!(panics.load(Ordering::Relaxed), 0, "something panicked: {replay}");
-    let connections = || gate.hub.counts().connections;
+    let connections = || server.hub.counts().connections;
     eventually(&format!("only the honest client is left: {replay}"), END_MAX, connections, |n| *n == 1).await;
     // Sessions end within their second.
-    let sessions = || gate.hub.counts().sessions;
+    let sessions = || server.hub.counts().sessions;
     eventually(&format!("all sessions have ended: {replay}"), END_MAX, sessions, |n| *n == 1).await;
-    let counts = gate.hub.counts();
+    let counts = server.hub.counts();
     assert_eq!((counts.subscriptions, counts.shared_subscriptions), (1, 0), "{replay}");
     // The well-behaved client's last acknowledgment may still be in flight.
-    let queued = || (gate.hub.counts().queued, gate.hub.counts().queued_bytes);
+    let queued = || (server.hub.counts().queued, server.hub.counts().queued_bytes);
     eventually(&format!("nothing waits: {replay}"), END_MAX, queued, |q| *q == (0, 0)).await;
     assert!(counts.retained <= 200 && counts.retained_bytes <= 256 << 10, "{counts:?}: {replay}");
     let open: f64 = ["tcp", "ws"]
-        .map(|kind| gate.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
+        .map(|kind| server.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
         .iter()
         .sum();
     assert!(open <= 1.0, "{open} connections are counted: {replay}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidegate_config::edge::{Lane, Mapping};
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use crate::support::mqtt::{Options, Reply};
 
 fn local(topic: &str) -> Mapping {
@@ -15,29 +15,29 @@ fn local(topic: &str) -> Mapping {
 async fn each_puback_comes_in_order_and_after_the_commit() {
     const MESSAGES: u64 = 2000;
     const IN_FLIGHT: u64 = 50;
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a")).await;
     let mut sent = Vec::new();
     for n in 1..=MESSAGES {
         sent.push(client.publish("devices/d/reading", n.to_string(), 1).await);
         if n > IN_FLIGHT {
             let acknowledged = n - IN_FLIGHT;
             client.puback(sent[acknowledged as usize - 1]).await;
-            assert!(gate.last("telemetry") >= acknowledged, "{acknowledged} acknowledged before the commit");
+            assert!(server.last("telemetry") >= acknowledged, "{acknowledged} acknowledged before the commit");
         }
     }
     for id in &sent[(MESSAGES - IN_FLIGHT) as usize..] {
         client.puback(*id).await;
     }
-    let stored = gate.stored("telemetry").await;
+    let stored = server.stored("telemetry").await;
     let numbers: Vec<u64> = stored.iter().map(|e| std::str::from_utf8(&e.data).unwrap().parse().unwrap()).collect();
     assert_eq!(numbers, (1..=MESSAGES).collect::<Vec<_>>());
-    assert_eq!(gate.metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"upstream\"}"), MESSAGES as f64);
+    assert_eq!(server.metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"upstream\"}"), MESSAGES as f64);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         let lane = |name: &str, mqtt: &[&str]| Lane {
             name: name.into(),
             types: vec![String::new(); mqtt.len()],
@@ -47,7 +47,7 @@ async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
         c.lanes = vec![lane("alarms", &["+/alarm"]), lane("rest", &[])];
         c.mappings = vec![local("local/#")];
     });
-    let mut client = gate.connect(Options::new("a")).await;
+    let mut client = server.connect(Options::new("a")).await;
     let mut sent = Vec::new();
     for n in 0..90 {
         sent.push(client.publish(["x/alarm", "x/reading", "local/x"][n % 3], "1", 1).await);
@@ -55,31 +55,31 @@ async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
     for id in sent {
         client.puback(id).await;
     }
-    assert_eq!((gate.last("alarms"), gate.last("rest")), (30, 30));
+    assert_eq!((server.last("alarms"), server.last("rest")), (30, 30));
 }
 
 /// Acknowledgments stay in order [MQTT-4.6.0-2] however many messages a client pipelines, in any protocol version.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waits_for_the_answer_to_an_earlier_message_counts_as_memory() {
     const MESSAGES: u16 = 20_000;
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.outbox.commit_wait = Duration::from_secs(3600);
         c.mappings = vec![local("local/#")];
     });
-    let mut client = gate.connect(Options::new("a")).await;
+    let mut client = server.connect(Options::new("a")).await;
     client.publish("devices/d/reading", "1", 1).await;
     for _ in 0..MESSAGES {
         client.publish("local/x", "1", 1).await;
     }
-    let counted = || gate.metric("tidegate_mqtt_memory_bytes");
+    let counted = || server.metric("tidegate_mqtt_memory_bytes");
     let all = f64::from(MESSAGES) * 50.0;
     crate::support::eventually("all are counted", Duration::from_secs(60), counted, |n| *n > all).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qos_2_sent_again_is_stored_once() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a").stays()).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a").stays()).await;
     let id = client.publish("devices/d/reading", "1", 2).await;
     assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
     let again = client.publish_bytes("devices/d/reading", b"1", 2, false, true, id);
@@ -87,34 +87,34 @@ async fn qos_2_sent_again_is_stored_once() {
     assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
     // The same over a new connection.
     drop(client);
-    let mut client = gate.connect(Options::new("a").stays()).await;
+    let mut client = server.connect(Options::new("a").stays()).await;
     assert!(client.present);
     client.write(&again).await;
     assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
     client.answer(0x62, id).await;
     assert_eq!(client.next().await, Reply::Pubcomp { id, reason: 0 });
-    assert_eq!(gate.last("telemetry"), 1);
+    assert_eq!(server.last("telemetry"), 1);
     // The id is free again: another message.
     client.write(&again).await;
     assert!(matches!(client.next().await, Reply::Pubrec { .. }));
-    assert_eq!(gate.last("telemetry"), 2);
+    assert_eq!(server.last("telemetry"), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qos_0_is_stored_and_not_answered() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a")).await;
     for n in 0..100 {
         client.publish("devices/d/reading", n.to_string(), 0).await;
     }
     client.publish_and_wait("devices/d/reading", "last").await;
-    assert_eq!(gate.last("telemetry"), 101);
+    assert_eq!(server.last("telemetry"), 101);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_is_too_large_or_no_event_is_refused_and_the_others_are_stored() {
-    let gate = Gate::start(|c| c.outbox.max_event = 1024);
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|c| c.outbox.max_event = 1024);
+    let mut client = server.connect(Options::new("a")).await;
     let mut bytes = client.publish_bytes("devices/d/r", b"1", 1, false, false, 1);
     bytes.extend(client.publish_bytes("devices/d/r", &[b'x'; 2000], 1, false, false, 2));
     bytes.extend(client.publish_bytes("devices/d/\u{7f}", b"1", 1, false, false, 3));
@@ -130,14 +130,14 @@ async fn one_that_is_too_large_or_no_event_is_refused_and_the_others_are_stored(
         other => panic!("{other:?}"),
     }
     client.puback(4).await;
-    assert_eq!(gate.last("telemetry"), 2);
-    assert_eq!(gate.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 1.0);
+    assert_eq!(server.last("telemetry"), 2);
+    assert_eq!(server.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 1.0);
 }
 
 /// If disconnected, an MQTT 3.1.1 client would resend the same message forever, ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.outbox.max_event = 1024;
         c.mappings = vec![Mapping {
             topic: "ce/#".into(),
@@ -145,7 +145,7 @@ async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
             ..Mapping::default()
         }];
     });
-    let mut client = gate.connect(Options::v311("a")).await;
+    let mut client = server.connect(Options::v311("a")).await;
     for qos in [1, 2] {
         for (topic, payload) in [("devices/d/\u{7f}", &b"1"[..]), ("ce/x", b"no event"), ("devices/d/r", &[b'x'; 2000])]
         {
@@ -161,23 +161,23 @@ async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
         }
     }
     client.publish_and_wait("devices/d/r", "good").await;
-    assert_eq!(gate.last("telemetry"), 1);
+    assert_eq!(server.last("telemetry"), 1);
     for (line, count) in [
         ("messages_total{qos=\"1\",fate=\"lost\"}", 3.0),
         ("messages_total{qos=\"2\",fate=\"lost\"}", 3.0),
         ("refused_total{reason=\"too-large\"}", 2.0),
         ("refused_total{reason=\"unfit\"}", 4.0),
     ] {
-        assert_eq!(gate.metric(&format!("tidegate_mqtt_{line}")), count, "{line}");
+        assert_eq!(server.metric(&format!("tidegate_mqtt_{line}")), count, "{line}");
     }
 }
 
 /// With many devices, Zigbee2MQTT retains a device list that is larger than any of its other messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     let catalog = vec![b'x'; 3 << 20];
-    let mut client = gate.connect(Options::v311("zigbee2mqtt")).await;
+    let mut client = server.connect(Options::v311("zigbee2mqtt")).await;
     client.subscribe("#", 0).await;
     let id = client.retain("zigbee2mqtt/bridge/devices", &catalog).await;
     let after = client.publish("zigbee2mqtt/bridge/state", "online", 1).await;
@@ -190,8 +190,8 @@ async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
         }
     }
     assert_eq!((acknowledged, delivered), (vec![id, after], vec![catalog.len(), 6]));
-    assert_eq!(gate.stored("telemetry").await[0].data.len(), catalog.len());
-    let mut late = gate.connect(Options::new("home-assistant")).await;
+    assert_eq!(server.stored("telemetry").await[0].data.len(), catalog.len());
+    let mut late = server.connect(Options::new("home-assistant")).await;
     late.subscribe("zigbee2mqtt/bridge/devices", 1).await;
     assert_eq!(late.next().await.payload().len(), catalog.len());
 }
@@ -199,9 +199,9 @@ async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
 /// If disconnected, the client would resend the message ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_client() {
-    let gate = Gate::start(|c| c.mqtt.max_packet = 100_000);
+    let server = MqttServer::start(|c| c.mqtt.max_packet = 100_000);
     for (options, reason) in [(Options::v311("old"), 0), (Options::new("new"), 0x97)] {
-        let mut client = gate.connect(options).await;
+        let mut client = server.connect(options).await;
         for qos in [0, 1, 2] {
             let id = client.publish("devices/d/r", vec![b'x'; 1_200_000], qos).await;
             let text = match qos {
@@ -219,16 +219,16 @@ async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_clie
         }
         client.publish_and_wait("devices/d/r", "small").await;
     }
-    assert_eq!(gate.last("telemetry"), 2);
-    assert_eq!(gate.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 6.0);
+    assert_eq!(server.last("telemetry"), 2);
+    assert_eq!(server.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 6.0);
 }
 
 /// The broker keeps the session, but the client loses its state (`mosquitto_pub -c`, paho without persistence).
 #[tokio::test(flavor = "multi_thread")]
 async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     for n in 0..20 {
-        let mut client = gate.connect(Options::v311("a").stays()).await;
+        let mut client = server.connect(Options::v311("a").stays()).await;
         let publish = client.publish_bytes("devices/d/r", n.to_string().as_bytes(), 2, false, false, 1);
         client.write(&publish).await;
         if n % 3 != 1 {
@@ -242,7 +242,7 @@ async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message(
     let all: Vec<_> = (0..20).map(|n: u32| n.to_string()).collect();
     let stored = || async {
         let mut stored: Vec<_> =
-            gate.stored("telemetry").await.iter().map(|e| String::from_utf8_lossy(&e.data).into_owned()).collect();
+            server.stored("telemetry").await.iter().map(|e| String::from_utf8_lossy(&e.data).into_owned()).collect();
         stored.sort_by_key(|n| n.parse::<u32>().unwrap());
         stored
     };
@@ -257,13 +257,13 @@ async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.outbox.max_bytes = 16 << 20;
         c.mappings = vec![local("local/#")];
     });
-    let mut listener = gate.connect(Options::new("listener")).await;
+    let mut listener = server.connect(Options::new("listener")).await;
     listener.subscribe("local/#", 1).await;
-    let mut client = gate.connect(Options::new("a")).await;
+    let mut client = server.connect(Options::new("a")).await;
     let payload = vec![b'x'; 60_000];
     let mut stored = 0;
     let text = loop {
@@ -279,7 +279,7 @@ async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
     client.publish_and_wait("local/x", "still here").await;
     assert_eq!(listener.next().await.payload(), b"still here");
     // MQTT 3.1.1 has no error code, so the connection is closed and the client resends.
-    let mut old = gate.connect(Options::v311("old")).await;
+    let mut old = server.connect(Options::v311("old")).await;
     old.publish("devices/d/reading", &payload, 1).await;
     assert!(old.ends().await);
     // QoS 0 is dropped and counted.
@@ -288,7 +288,7 @@ async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
     crate::support::eventually(
         "the drop is counted",
         Duration::from_secs(10),
-        || gate.metric("tidegate_mqtt_messages_total{qos=\"0\",fate=\"refused\"}"),
+        || server.metric("tidegate_mqtt_messages_total{qos=\"0\",fate=\"refused\"}"),
         |n| *n == 1.0,
     )
     .await;
@@ -296,8 +296,8 @@ async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_counters_say_what_happened() {
-    let gate = Gate::start(|c| c.mappings = vec![local("local/#")]);
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|c| c.mappings = vec![local("local/#")]);
+    let mut client = server.connect(Options::new("a")).await;
     client.subscribe("local/#", 0).await;
     client.publish_and_wait("local/x", "12345").await;
     client.next().await;
@@ -317,8 +317,8 @@ async fn the_counters_say_what_happened() {
         ("mqtt_dropped_total{reason=\"slow\"}", 0.0),
     ] {
         // A packet is counted after the write, so the client may receive it first.
-        let metric = || gate.metric(&format!("tidegate_{line}"));
+        let metric = || server.metric(&format!("tidegate_{line}"));
         crate::support::eventually(line, Duration::from_secs(10), metric, |n| *n == value).await;
     }
-    assert!(gate.metric("tidegate_mqtt_received_bytes_total") > 0.0);
+    assert!(server.metric("tidegate_mqtt_received_bytes_total") > 0.0);
 }

@@ -7,16 +7,16 @@ use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connect_that_does_not_come_in_time_ends_the_connection() {
-    let gate = Gate::start(|c| c.mqtt.connect_timeout = Duration::from_millis(300));
-    let silent = TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap();
-    let slow = TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap();
-    let upgrade = TcpStream::connect(gate.address(TransportKind::Ws)).await.unwrap();
+    let server = MqttServer::start(|c| c.mqtt.connect_timeout = Duration::from_millis(300));
+    let silent = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
+    let slow = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
+    let upgrade = TcpStream::connect(server.address(TransportKind::Ws)).await.unwrap();
     let begun = Instant::now();
     let drip = |mut stream: TcpStream, bytes: Vec<u8>| async move {
         for byte in bytes.chunks(1) {
@@ -30,13 +30,13 @@ async fn a_connect_that_does_not_come_in_time_ends_the_connection() {
     let connect = Options::new("a").bytes();
     tokio::join!(drip(silent, Vec::new()), drip(slow, connect), drip(upgrade, b"GET / HTTP/1.1\r\nHost: x".to_vec()));
     assert!(begun.elapsed() < PATIENCE / 4, "{:?}", begun.elapsed());
-    gate.connect(Options::new("a")).await.ping().await;
+    server.connect(Options::new("a")).await.ping().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_packet_that_is_too_large_and_no_message_is_refused_from_its_first_bytes() {
-    let gate = Gate::start(|c| c.mqtt.max_packet = 2048);
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
+    let mut client = server.connect(Options::new("a")).await;
     // A SUBSCRIBE: four megabytes are announced, and none comes.
     client.write(&[0x82, 0xFF, 0xFF, 0xFF, 0x01]).await;
     assert_eq!(client.next().await, Reply::Disconnect { reason: 0x95 });
@@ -46,13 +46,13 @@ async fn a_packet_that_is_too_large_and_no_message_is_refused_from_its_first_byt
 /// An oversized message is discarded as it arrives, under the usual read timeout.
 #[tokio::test]
 async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
-    let gate = Gate::start(|c| c.mqtt.max_packet = 2048);
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
+    let mut client = server.connect(Options::new("a")).await;
     let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
     client.write(&publish[..50_000]).await;
-    let received = || gate.metric("tidegate_mqtt_received_bytes_total");
+    let received = || server.metric("tidegate_mqtt_received_bytes_total");
     eventually("half of it is here", PATIENCE, received, |bytes| *bytes >= 50_000.0).await;
-    assert!(gate.metric("tidegate_mqtt_memory_bytes") < 2048.0);
+    assert!(server.metric("tidegate_mqtt_memory_bytes") < 2048.0);
     tokio::time::pause();
     // The timeout is one minute plus 48 s for 48 KiB.
     tokio::time::advance(Duration::from_secs(100)).await;
@@ -63,8 +63,8 @@ async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connect_has_256_kib() {
-    let gate = Gate::start(|_| {});
-    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
+    let server = MqttServer::start(|_| {});
+    let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut connect = Options::new("a").bytes();
     // A remaining length of 256 KiB.
     connect.splice(1..2, [0x80, 0x80, 0x10]);
@@ -76,11 +76,11 @@ async fn a_connect_has_256_kib() {
 /// A partial packet holds part of the shared memory budget for large packets.
 #[tokio::test]
 async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a")).await;
     let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
     client.write(&publish[..50_000]).await;
-    let held = || gate.metric("tidegate_mqtt_memory_bytes");
+    let held = || server.metric("tidegate_mqtt_memory_bytes");
     eventually("half of it is here", PATIENCE, held, |held| *held >= 50_000.0).await;
     tokio::time::pause();
     // The timeout is one minute plus 48 s for 48 KiB.
@@ -94,11 +94,11 @@ async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_another() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     let mut hogs = Vec::new();
     // Exceed the shared budget of 32 MiB.
     for n in 0..160 {
-        let mut hog = gate.connect(Options::new(&format!("hog-{n}"))).await;
+        let mut hog = server.connect(Options::new(&format!("hog-{n}"))).await;
         let publish = hog.publish_bytes("t", &[b'x'; 260_000], 0, false, false, 1);
         // It may be closed already.
         let _ = hog.try_write(&publish[..250_000]).await;
@@ -108,19 +108,19 @@ async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_
     select_all(hogs.iter_mut().map(|hog| Box::pin(hog.next_or_end()))).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
-    let stream = socket.connect(gate.address(TransportKind::Tcp)).await.unwrap();
+    let stream = socket.connect(server.address(TransportKind::Tcp)).await.unwrap();
     let mut other = Client::over(stream, Options::new("other")).await;
     other.publish_and_wait("t", vec![b'x'; 900_000]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nonsense_ends_only_its_own_connection() {
-    let gate = Gate::start(|_| {});
-    let mut well = gate.connect(Options::new("well")).await;
-    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
+    let server = MqttServer::start(|_| {});
+    let mut well = server.connect(Options::new("well")).await;
+    let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     client.write(b"GET / HTTP/1.1\r\n\r\n").await;
     assert!(client.ends().await);
-    let mut client = gate.connect(Options::new("a")).await;
+    let mut client = server.connect(Options::new("a")).await;
     client.write(&[0x00, 0x00]).await;
     assert_eq!(client.next().await, Reply::Disconnect { reason: 0x81 });
     assert!(client.ends().await);
@@ -130,13 +130,13 @@ async fn nonsense_ends_only_its_own_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_consumer_disturbs_nobody() {
     const MESSAGES: usize = 400;
-    let gate = Gate::start(|c| c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local);
+    let server = MqttServer::start(|c| c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local);
     // It subscribes and never reads again.
-    let mut slow = gate.connect(Options::new("slow")).await;
+    let mut slow = server.connect(Options::new("slow")).await;
     slow.subscribe("t", 0).await;
-    let mut quick = gate.connect(Options::new("quick")).await;
+    let mut quick = server.connect(Options::new("quick")).await;
     quick.subscribe("t", 1).await;
-    let mut publisher = gate.connect(Options::new("publisher")).await;
+    let mut publisher = server.connect(Options::new("publisher")).await;
     // 40 MB is more than all buffers on the way to the slow client.
     let payload = vec![b'x'; 100_000];
     let begun = Instant::now();
@@ -146,7 +146,7 @@ async fn a_slow_consumer_disturbs_nobody() {
         quick.answer(0x40, id).await;
     }
     assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
-    let counts = gate.hub.counts();
+    let counts = server.hub.counts();
     assert!(counts.dropped.slow > 0, "{counts:?}");
     drop(slow);
 }
@@ -154,13 +154,13 @@ async fn a_slow_consumer_disturbs_nobody() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_client_says_is_heard_while_much_waits_for_it() {
     const MESSAGES: usize = 200;
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local;
         c.mqtt.max_queued_bytes = 32 << 20;
     });
-    let mut reader = gate.connect(Options::new("reader")).await;
+    let mut reader = server.connect(Options::new("reader")).await;
     reader.subscribe("t", 0).await;
-    let mut publisher = gate.connect(Options::new("publisher")).await;
+    let mut publisher = server.connect(Options::new("publisher")).await;
     // The kernel buffers about 4 MB of the 20 MB; the rest is queued in the broker.
     let payload = vec![b'x'; 100_000];
     for _ in 0..MESSAGES {
@@ -180,9 +180,9 @@ async fn what_a_client_says_is_heard_while_much_waits_for_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn beyond_the_cap_connections_wait_and_are_served_later() {
-    let gate = Gate::start(|c| c.mqtt.max_connections = 1);
-    let first = gate.connect(Options::new("a")).await;
-    let mut second = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
+    let server = MqttServer::start(|c| c.mqtt.max_connections = 1);
+    let first = server.connect(Options::new("a")).await;
+    let mut second = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     second.write(&Options::new("b").bytes()).await;
     assert_eq!(second.within(Duration::from_millis(200)).await, None);
     first.disconnect().await;
@@ -215,8 +215,8 @@ async fn an_idle_connection_takes_little_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_with_connect_is_taken() {
-    let gate = Gate::start(|_| {});
-    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
+    let server = MqttServer::start(|_| {});
+    let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut bytes = Options::new("a").bytes();
     bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, 7));
     client.write(&bytes).await;
@@ -226,17 +226,17 @@ async fn what_comes_with_connect_is_taken() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn at_the_end_what_is_in_flight_is_answered_and_clients_are_told() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a")).await;
-    let mut old = gate.connect(Options::v311("b")).await;
-    let idle = gate.connect(Options::new("c").will("devices/c/state", "gone")).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a")).await;
+    let mut old = server.connect(Options::v311("b")).await;
+    let idle = server.connect(Options::new("c").will("devices/c/state", "gone")).await;
     let mut bytes = Vec::new();
     for id in 1..=50 {
         bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, id));
     }
     client.write(&bytes).await;
-    eventually("some are stored", PATIENCE, || gate.last("telemetry"), |n| *n > 0).await;
-    assert!(gate.tasks.stop(PATIENCE).await, "everything ended in time");
+    eventually("some are stored", PATIENCE, || server.last("telemetry"), |n| *n > 0).await;
+    assert!(server.tasks.stop(PATIENCE).await, "everything ended in time");
     let mut acknowledged = 0;
     loop {
         match client.next().await {
@@ -247,9 +247,9 @@ async fn at_the_end_what_is_in_flight_is_answered_and_clients_are_told() {
     }
     assert!(client.ends().await && old.ends().await);
     drop(idle);
-    let stored = gate.stored("telemetry").await;
+    let stored = server.stored("telemetry").await;
     let wills = stored.iter().filter(|e| &e.data[..] == b"gone").count();
     assert_eq!(wills, 1, "a client that is cut off leaves its will, also when it is the gateway that ends");
     assert_eq!(stored.len() - wills, acknowledged);
-    assert!(gate.hub.is_empty());
+    assert!(server.hub.is_empty());
 }

@@ -4,7 +4,7 @@
 use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::net::TcpStream;
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use super::kill::Edge;
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, PATIENCE, publish_bytes};
@@ -50,27 +50,27 @@ async fn a_client_that_comes_back_at_once_loses_nothing_and_leaves_no_will() {
 /// The client does not even wait for CONNACK.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_waits_for_no_answer_loses_nothing() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     for n in 0..CONNECTIONS {
-        let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
+        let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
         let mut all = Options::new("press-7").will("devices/d/state", "gone").bytes();
         all.extend(publish_bytes(true, "devices/d/r", n.to_string().as_bytes(), 0, false, false, 0));
         all.extend(DISCONNECT);
         client.write(&all).await;
         // Each connection waits for its predecessor, so keep that queue short.
         if n % 20 == 19 {
-            eventually("all connections have ended", PATIENCE, || gate.hub.is_empty(), |is_empty| *is_empty).await;
+            eventually("all connections have ended", PATIENCE, || server.hub.is_empty(), |is_empty| *is_empty).await;
         }
     }
-    eventually("all is stored", PATIENCE, || gate.last("telemetry"), |last| *last >= CONNECTIONS as u64).await;
-    assert_eq!(gate.stored("telemetry").await.len(), CONNECTIONS);
+    eventually("all is stored", PATIENCE, || server.last("telemetry"), |last| *last >= CONNECTIONS as u64).await;
+    assert_eq!(server.stored("telemetry").await.len(), CONNECTIONS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_disconnect_ends_is_not_there_for_the_next_connection() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     for _ in 0..100 {
-        let mut client = gate.connect(Options::new("a").stays()).await;
+        let mut client = server.connect(Options::new("a").stays()).await;
         assert!(!client.present);
         // Messages before it, and a session expiry interval of 0.
         let mut last = messages(true, 20, 0);
@@ -83,28 +83,28 @@ async fn a_session_that_disconnect_ends_is_not_there_for_the_next_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_closes_without_reading_its_answers_is_read_to_the_end() {
     const MESSAGES: usize = 1000;
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     for (round, v5) in [(1, true), (2, false)] {
         let options = if v5 { Options::new("a") } else { Options::v311("a") };
-        let mut client = gate.connect(options.will("devices/d/state", "gone")).await;
+        let mut client = server.connect(options.will("devices/d/state", "gone")).await;
         let mut all = messages(v5, MESSAGES, 1);
         all.extend(messages(v5, MESSAGES, 0));
         all.extend(DISCONNECT);
         client.write(&all).await;
         drop(client);
-        eventually("the connection has ended", PATIENCE, || gate.hub.is_empty(), |is_empty| *is_empty).await;
-        assert_eq!(gate.stored("telemetry").await.len(), round * 2 * MESSAGES);
+        eventually("the connection has ended", PATIENCE, || server.hub.is_empty(), |is_empty| *is_empty).await;
+        assert_eq!(server.stored("telemetry").await.len(), round * 2 * MESSAGES);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_stops_takes_what_it_has_received() {
     const MESSAGES: usize = 1500;
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a").will("devices/d/state", "gone")).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a").will("devices/d/state", "gone")).await;
     let mut all = messages(true, MESSAGES, 0);
     all.extend(DISCONNECT);
     client.write(&all).await;
-    assert!(gate.tasks.stop(PATIENCE).await);
-    assert_eq!(gate.stored("telemetry").await.len(), MESSAGES);
+    assert!(server.tasks.stop(PATIENCE).await);
+    assert_eq!(server.stored("telemetry").await.len(), MESSAGES);
 }

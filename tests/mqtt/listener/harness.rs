@@ -23,7 +23,7 @@ use tidegate_storage::outbox::Outbox;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events;
 
-pub struct Gate {
+pub struct MqttServer {
     pub tasks: Tasks,
     pub hub: SharedBroker,
     pub outbox: Outbox,
@@ -32,7 +32,7 @@ pub struct Gate {
     _dir: TempDir,
 }
 
-impl Gate {
+impl MqttServer {
     /// Starts a server with the default configuration, modified by `change`. Needs a runtime.
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();

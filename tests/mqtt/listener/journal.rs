@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidegate_config::edge::Mapping;
 use tidegate_storage::journal::AppendError;
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use super::kill::Edge;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 
@@ -21,32 +21,32 @@ async fn is_not_answered(mut client: Client, what: &str) {
 }
 
 /// Creates an offline session subscribed to `#` with QoS 1.
-async fn absent(gate: &Gate) {
-    let mut client = gate.connect(Options::new("absent").stays()).await;
+async fn absent(server: &MqttServer) {
+    let mut client = server.connect(Options::new("absent").stays()).await;
     client.subscribe("#", 1).await;
     client.disconnect().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_journal_does_not_take_is_not_acknowledged() {
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.mappings = vec![Mapping { topic: "local/#".into(), upstream: false, ..Mapping::default() }];
     });
-    absent(&gate).await;
+    absent(&server).await;
     let options = |name: &str, v5: bool| if v5 { Options::new(name) } else { Options::v311(name) };
     let mut clients = Vec::new();
     for v5 in [true, false] {
         for topic in ["devices/d/reading", "local/x"] {
             for (qos, retain) in [(1, false), (2, false), (1, true)] {
-                let client = gate.connect(options(&format!("{v5} {topic} {qos} {retain}"), v5)).await;
+                let client = server.connect(options(&format!("{v5} {topic} {qos} {retain}"), v5)).await;
                 clients.push((client, topic, qos, retain));
             }
         }
     }
-    let mut subscriber = gate.connect(Options::new("subscriber").stays()).await;
-    let mut other = gate.connect(Options::new("other")).await;
-    gate.hub.journal().close().await;
-    assert!(matches!(gate.hub.journal().append(&[b"x"]), Err(AppendError::Closed)));
+    let mut subscriber = server.connect(Options::new("subscriber").stays()).await;
+    let mut other = server.connect(Options::new("other")).await;
+    server.hub.journal().close().await;
+    assert!(matches!(server.hub.journal().append(&[b"x"]), Err(AppendError::Closed)));
 
     for (mut client, topic, qos, retain) in clients {
         // One more behind it, which needs no record of its own.
@@ -61,35 +61,35 @@ async fn what_the_journal_does_not_take_is_not_acknowledged() {
     // Packets that need no durability still work.
     other.ping().await;
 
-    let sessions = gate.hub.counts().sessions;
+    let sessions = server.hub.counts().sessions;
     for (options, refused) in
         [(Options::new("kept").stays(), 0x88), (Options { clean: false, ..Options::v311("old") }, 3)]
     {
         let stream =
-            tokio::net::TcpStream::connect(gate.address(tidegate_edge::ingest::mqtt::transport::TransportKind::Tcp))
+            tokio::net::TcpStream::connect(server.address(tidegate_edge::ingest::mqtt::transport::TransportKind::Tcp))
                 .await;
         let mut client = Client::raw(stream.unwrap(), options.v5);
         client.write(&options.bytes()).await;
         assert_eq!(client.next().await, Reply::Connack { present: false, reason: refused });
     }
-    assert_eq!(gate.hub.counts().sessions, sessions, "a client that was told no has no session");
+    assert_eq!(server.hub.counts().sessions, sessions, "a client that was told no has no session");
 }
 
 /// Data that was written but not synced is lost in a power cut.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_that_promises_something_means_that_the_disk_was_waited_for() {
-    let gate = Gate::start(|c| {
+    let server = MqttServer::start(|c| {
         c.mappings = vec![Mapping { topic: "local/#".into(), upstream: false, ..Mapping::default() }];
     });
-    absent(&gate).await;
-    let syncs = || gate.metric("tidegate_journal_sync_seconds_count{journal=\"mqtt\"}");
+    absent(&server).await;
+    let syncs = || server.metric("tidegate_journal_sync_seconds_count{journal=\"mqtt\"}");
     let mut before = syncs();
     let mut waited = |what: &str| {
         let now = syncs();
         assert!(now > before, "{what} came without a sync");
         before = now;
     };
-    let mut client = gate.connect(Options::new("a").stays()).await;
+    let mut client = server.connect(Options::new("a").stays()).await;
     waited("CONNACK of a session that stays");
     client.subscribe("other", 1).await;
     waited("SUBACK");

@@ -2,42 +2,42 @@
 
 use std::time::{Duration, Instant};
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_connection_takes_over_and_the_first_is_told() {
-    let gate = Gate::start(|_| {});
-    let mut first = gate.connect(Options::new("a").stays()).await;
-    let second = gate.connect(Options::new("a").stays()).await;
+    let server = MqttServer::start(|_| {});
+    let mut first = server.connect(Options::new("a").stays()).await;
+    let second = server.connect(Options::new("a").stays()).await;
     assert!(second.present);
     assert_eq!(first.next().await, Reply::Disconnect { reason: 0x8E });
     assert!(first.ends().await);
-    let mut old = gate.connect(Options::v311("b")).await;
-    let _new = gate.connect(Options::v311("b")).await;
+    let mut old = server.connect(Options::v311("b")).await;
+    let _new = server.connect(Options::v311("b")).await;
     assert!(old.ends().await, "3.1.1 is not told");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_will_of_a_client_that_vanishes_reaches_subscribers_and_the_outbox() {
-    let gate = Gate::start(|_| {});
-    let mut witness = gate.connect(Options::new("witness")).await;
+    let server = MqttServer::start(|_| {});
+    let mut witness = server.connect(Options::new("witness")).await;
     witness.subscribe("devices/d/#", 1).await;
-    let client = gate.connect(Options::new("a").will("devices/d/state", "gone")).await;
+    let client = server.connect(Options::new("a").will("devices/d/state", "gone")).await;
     drop(client);
     assert_eq!(witness.next().await.payload(), b"gone");
     // Subscribers need not wait for the disk.
     tokio::time::timeout(Duration::from_secs(10), async {
-        while gate.last("telemetry") < 1 {
+        while server.last("telemetry") < 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await
     .unwrap();
     // A clean DISCONNECT discards the will.
-    gate.connect(Options::new("b").will("devices/d/state", "not said")).await.disconnect().await;
+    server.connect(Options::new("b").will("devices/d/state", "not said")).await.disconnect().await;
     witness.publish_and_wait("other", "").await;
-    let stored = gate.stored("telemetry").await;
+    let stored = server.stored("telemetry").await;
     assert_eq!(stored.len(), 2);
     assert_eq!((&stored[0].data[..], stored[0].subject.as_deref()), (&b"gone"[..], Some("d")));
     assert_eq!(stored[0].source, "/nodes/press-7/mqtt/a", "its sender's name, as if it had said so itself");
@@ -45,12 +45,12 @@ async fn the_will_of_a_client_that_vanishes_reaches_subscribers_and_the_outbox()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
-    let gate = Gate::start(|_| {});
-    let mut witness = gate.connect(Options::new("witness")).await;
+    let server = MqttServer::start(|_| {});
+    let mut witness = server.connect(Options::new("witness")).await;
     witness.subscribe("will", 0).await;
     let begun = Instant::now();
-    let mut silent = gate.connect(Options { keep_alive: 1, ..Options::new("a").will("will", "w") }).await;
-    let mut lively = gate.connect(Options { keep_alive: 1, ..Options::new("b") }).await;
+    let mut silent = server.connect(Options { keep_alive: 1, ..Options::new("a").will("will", "w") }).await;
+    let mut lively = server.connect(Options { keep_alive: 1, ..Options::new("b") }).await;
     let pings = async {
         loop {
             tokio::time::sleep(Duration::from_millis(700)).await;
@@ -70,15 +70,15 @@ async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retained_and_queued_messages_wait_for_their_subscriber() {
-    let gate = Gate::start(|_| {});
-    let mut client = gate.connect(Options::new("a").stays()).await;
+    let server = MqttServer::start(|_| {});
+    let mut client = server.connect(Options::new("a").stays()).await;
     client.subscribe("site/#", 1).await;
     client.disconnect().await;
-    let mut other = gate.connect(Options::new("b")).await;
+    let mut other = server.connect(Options::new("b")).await;
     other.publish_and_wait("site/x", "queued").await;
     let id = other.retain("state", "kept").await;
     other.puback(id).await;
-    let mut client = gate.connect(Options::new("a").stays()).await;
+    let mut client = server.connect(Options::new("a").stays()).await;
     assert!(client.present);
     assert_eq!(client.next().await.payload(), b"queued");
     client.subscribe("state", 1).await;
@@ -93,18 +93,18 @@ async fn retained_and_queued_messages_wait_for_their_subscriber() {
 /// Home Assistant subscribes to 78 filters of its own plus one per entity, one packet each, and ignores the SUBACKs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_subscribes_like_home_assistant_hears_of_every_entity() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     let discovery =
         (0..39).flat_map(|n| ["+/config", "+/+/config"].map(|rest| format!("homeassistant/component_{n}/{rest}")));
     let states: Vec<String> = (0..500).map(|n| format!("zigbee2mqtt/0x00158d00{n:08x}/state")).collect();
-    let mut assistant = gate.connect(Options::v311("home-assistant")).await;
+    let mut assistant = server.connect(Options::v311("home-assistant")).await;
     for (filter, id) in discovery.chain(states.iter().cloned()).zip(1_u16..) {
         assistant.write(&packet(0x82, &[&id.to_be_bytes()[..], &text(&filter), &[0]].concat())).await;
     }
     for _ in 0..78 + states.len() {
         assert!(matches!(assistant.next().await, Reply::Suback { .. }));
     }
-    let mut bridge = gate.connect(Options::v311("zigbee2mqtt")).await;
+    let mut bridge = server.connect(Options::v311("zigbee2mqtt")).await;
     for state in &states {
         bridge.publish(state, "ON", 0).await;
     }
@@ -114,13 +114,13 @@ async fn a_client_that_subscribes_like_home_assistant_hears_of_every_entity() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(gate.metric("tidegate_mqtt_subscriptions"), 578.0);
+    assert_eq!(server.metric("tidegate_mqtt_subscriptions"), 578.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gateway_tells_about_itself() {
-    let gate = Gate::start(|c| c.mqtt.sys_interval = Duration::from_millis(50));
-    let mut client = gate.connect(Options::new("a")).await;
+    let server = MqttServer::start(|c| c.mqtt.sys_interval = Duration::from_millis(50));
+    let mut client = server.connect(Options::new("a")).await;
     client.subscribe("$SYS/broker/clients/connected", 0).await;
     loop {
         if client.next().await.payload() == b"1" {

@@ -10,12 +10,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_tungstenite::{WebSocketStream, client_async};
 
-use super::harness::Gate;
+use super::harness::MqttServer;
 use crate::support::eventually;
 use crate::support::mqtt::{Options, PATIENCE, publish_bytes};
 
-async fn upgrade(gate: &Gate, offer: Option<&'static str>) -> Result<WebSocketStream<TcpStream>, Error> {
-    let address = gate.address(TransportKind::Ws);
+async fn upgrade(server: &MqttServer, offer: Option<&'static str>) -> Result<WebSocketStream<TcpStream>, Error> {
+    let address = server.address(TransportKind::Ws);
     let stream = TcpStream::connect(address).await.unwrap();
     let mut request = format!("ws://{address}/any/path").into_client_request().unwrap();
     if let Some(offer) = offer {
@@ -36,8 +36,8 @@ async fn bytes(socket: &mut WebSocketStream<TcpStream>, n: usize) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn packets_and_frames_have_nothing_to_do_with_each_other() {
-    let gate = Gate::start(|_| {});
-    let mut socket = upgrade(&gate, Some("other, mqtt")).await.unwrap();
+    let server = MqttServer::start(|_| {});
+    let mut socket = upgrade(&server, Some("other, mqtt")).await.unwrap();
     let connect = Options::v311("a").bytes();
     // One packet in many frames, with a ping between.
     for byte in &connect {
@@ -56,7 +56,7 @@ async fn packets_and_frames_have_nothing_to_do_with_each_other() {
     publish[1..4].copy_from_slice(&[0x84, 0xB8, 0x02]);
     socket.send(Message::Binary(publish.into())).await.unwrap();
     assert_eq!(bytes(&mut socket, 4).await, [0x40, 2, 0, 5]);
-    assert_eq!(gate.last("telemetry"), 1);
+    assert_eq!(server.last("telemetry"), 1);
     socket.send(Message::Binary(vec![0xE0, 0].into())).await.unwrap();
     while let Some(Ok(message)) = socket.next().await {
         assert!(message.is_close() || message.is_pong(), "{message:?}");
@@ -66,8 +66,8 @@ async fn packets_and_frames_have_nothing_to_do_with_each_other() {
 /// Frames are not buffered whole: a partial frame counts as a partial packet.
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
-    let gate = Gate::start(|c| c.mqtt.max_packet = 200_000);
-    let mut socket = upgrade(&gate, Some("mqtt")).await.unwrap();
+    let server = MqttServer::start(|c| c.mqtt.max_packet = 200_000);
+    let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();
     assert_eq!(bytes(&mut socket, 4).await, [0x20, 2, 0, 0]);
     let publish = publish_bytes(false, "devices/d/r", &[b'x'; 150_000], 1, false, false, 5);
@@ -76,7 +76,7 @@ async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
     frame.extend((publish.len() as u64 * 10).to_be_bytes());
     frame.extend([0; 4]);
     frame.extend(&publish[..100_000]);
-    let memory = || gate.metric("tidegate_mqtt_memory_bytes");
+    let memory = || server.metric("tidegate_mqtt_memory_bytes");
     socket.get_mut().write_all(&frame).await.unwrap();
     eventually("half of it is counted", PATIENCE, memory, |held| *held >= 100_000.0).await;
     socket.get_mut().write_all(&publish[100_000..]).await.unwrap();
@@ -86,14 +86,14 @@ async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
     }
     assert_eq!(bytes(&mut socket, 4).await, [0x40, 2, 0, 5]);
     eventually("nothing is left of it", PATIENCE, memory, |held| *held == 0.0).await;
-    assert_eq!(gate.last("telemetry"), 10);
+    assert_eq!(server.last("telemetry"), 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_sub_protocol_there_is_no_upgrade() {
-    let gate = Gate::start(|_| {});
+    let server = MqttServer::start(|_| {});
     for offer in [None, Some("mqttx"), Some("graphql")] {
-        match upgrade(&gate, offer).await {
+        match upgrade(&server, offer).await {
             Err(Error::Http(response)) => assert_eq!(response.status(), StatusCode::BAD_REQUEST),
             other => panic!("{offer:?}: {other:?}"),
         }
@@ -102,8 +102,8 @@ async fn without_the_sub_protocol_there_is_no_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_text_frame_ends_the_connection() {
-    let gate = Gate::start(|_| {});
-    let mut socket = upgrade(&gate, Some("mqtt")).await.unwrap();
+    let server = MqttServer::start(|_| {});
+    let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();
     assert_eq!(bytes(&mut socket, 4).await, [0x20, 2, 0, 0]);
     socket.send(Message::Text("hello".into())).await.unwrap();

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::site::{Machine, Setup, Side, Site};
+use super::installation::{Installation, Machine, Setup, Side};
 use crate::security::identity::harness::with_password;
 use crate::security::network;
 use crate::support::mqtt::{Bytes, Client, Options, PATIENCE, Reply};
@@ -60,12 +60,13 @@ impl Answer {
 }
 
 impl Actor {
-    pub fn named(name: &str, site: &Site) -> Self {
+    pub fn named(name: &str, installation: &Installation) -> Self {
         const BOTH: &[Side] = &[Side::Gateway, Side::Cloud];
         let program = |local: &'static [Side], tokens| Self { local, styles: &[Style::Program], tokens };
-        let on_both =
-            |file: &str| [&site.gateway, &site.cloud].iter().filter_map(|m| m.token(file)).collect::<Vec<_>>();
-        match (name, site.setup) {
+        let on_both = |file: &str| {
+            [&installation.gateway, &installation.cloud].iter().filter_map(|m| m.token(file)).collect::<Vec<_>>()
+        };
+        match (name, installation.setup) {
             ("Stranger", _) => program(&[], Vec::new()),
             ("Device" | "Other device", Setup::Default) => program(&[Side::Gateway], Vec::new()),
             ("Device", Setup::Production) => program(&[], on_both("sensor-1.token")),
@@ -95,8 +96,8 @@ impl Actor {
 
     /// Sends `request` (method and path) in every way that the actor can. Returns the responses that it gets to see, or
     /// that show an effect.
-    pub async fn request(&self, site: &Site, side: Side, request: &str, body: &str) -> Vec<Answer> {
-        let (machine, ip) = (site.machine(side), self.address(side));
+    pub async fn request(&self, installation: &Installation, side: Side, request: &str, body: &str) -> Vec<Answer> {
+        let (machine, ip) = (installation.machine(side), self.address(side));
         let mut answers = Vec::new();
         for &(port, is_tls) in &machine.http {
             for (&style, token) in self.styles.iter().flat_map(|style| self.credentials().map(move |t| (style, t))) {
@@ -118,11 +119,13 @@ impl Actor {
     }
 
     /// Returns every MQTT connection that the gateway grants the actor. A page cannot open a TCP connection.
-    pub async fn mqtt_clients(&self, site: &Site) -> Vec<Client> {
+    pub async fn mqtt_clients(&self, installation: &Installation) -> Vec<Client> {
         let mut clients = Vec::new();
-        for &listener in site.gateway.mqtt.iter().filter(|_| !self.styles.contains(&Style::CrossSite)) {
+        for &listener in installation.gateway.mqtt.iter().filter(|_| !self.styles.contains(&Style::CrossSite)) {
             for token in self.credentials() {
-                let stream = connect(&site.gateway, self.address(Side::Gateway), listener, site.gateway.name).await;
+                let stream =
+                    connect(&installation.gateway, self.address(Side::Gateway), listener, installation.gateway.name)
+                        .await;
                 let Some(mut client) = stream.map(|stream| Client::raw(stream, true)) else { continue };
                 // The device's name as the client ID is a claim that anyone can make.
                 let options = Options::new(if clients.is_empty() { "sensor-1" } else { "" });

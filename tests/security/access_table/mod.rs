@@ -2,15 +2,15 @@
 //! and cloud.
 
 mod actor;
+mod installation;
 mod probes;
-mod site;
 mod topics;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use actor::Actor;
-use site::{Setup, Site};
+use installation::{Installation, Setup};
 
 use crate::support::broker::Broker;
 
@@ -52,18 +52,18 @@ fn rows(setup: Setup) -> Vec<Row> {
     rows
 }
 
-async fn check(site: &Site) {
-    let rows = rows(site.setup);
+async fn check(installation: &Installation) {
+    let rows = rows(installation.setup);
     let actions: Vec<&str> = rows.iter().map(|row| row.action.as_str()).collect();
     assert_eq!(actions, probes::ROWS.map(|(action, _)| action), "each row needs its probes");
     let mut wrong = Vec::new();
     for (Row { action, cells }, (_, probes)) in rows.iter().zip(probes::ROWS) {
         let mut successes = BTreeMap::<usize, usize>::new();
         for (name, is_allowed) in cells {
-            let actor = Actor::named(name, site);
+            let actor = Actor::named(name, installation);
             let mut worked = Vec::new();
             for (index, probe) in probes.iter().enumerate() {
-                if probe.succeeds(site, &actor).await {
+                if probe.succeeds(installation, &actor).await {
                     *successes.entry(index).or_default() += 1;
                     worked.push(probe);
                 }
@@ -73,21 +73,21 @@ async fn check(site: &Site) {
             }
         }
         // A probe that works for nobody may be broken, and would then confirm every "no".
-        if site.setup == Setup::Default && !successes.is_empty() && successes.len() < probes.len() {
+        if installation.setup == Setup::Default && !successes.is_empty() && successes.len() < probes.len() {
             wrong.push(format!("{action}: only the probes {:?} worked for anyone", successes.keys()));
         }
     }
-    assert!(wrong.is_empty(), "{:?}:\n{}", site.setup, wrong.join("\n"));
+    assert!(wrong.is_empty(), "{:?}:\n{}", installation.setup, wrong.join("\n"));
 }
 
 /// Checks the second answer of each cell. `tests/security/pulsar_roles.rs` calls this, because it has a broker with authorization.
 pub async fn check_production(broker: &Broker, ca: &Path) {
-    check(&Site::production(broker, ca).await).await;
+    check(&Installation::production(broker, ca).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface and Python"]
 async fn each_cell_of_the_security_table_holds_by_default() {
     let broker = Broker::shared();
-    check(&Site::by_default(&broker).await).await;
+    check(&Installation::by_default(&broker).await).await;
 }

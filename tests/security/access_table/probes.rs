@@ -3,11 +3,11 @@
 use tidegate_fleet::artifact::SecretKey;
 
 use super::actor::{Actor, Answer};
-use super::site::Side::{self, Cloud, Gateway};
-use super::site::Site;
+use super::installation::Installation;
+use super::installation::Side::{self, Cloud, Gateway};
 use super::topics;
 use crate::security::identity::harness::{publish, subscribe};
-use crate::support::central::{Keys, document_envelope, key, versioned};
+use crate::support::fake_cloud::{Keys, document_envelope, key, versioned};
 use Probe::*;
 
 /// MQTT reason codes from this one on are failures (5.0 §2.4).
@@ -110,51 +110,52 @@ pub const ROWS: [(&str, &[Probe]); 18] = [
 ];
 
 impl Probe {
-    pub async fn succeeds(&self, site: &Site, actor: &Actor) -> bool {
+    pub async fn succeeds(&self, installation: &Installation, actor: &Actor) -> bool {
         match *self {
-            Http(side, request, body) => any_success(&actor.request(site, side, request, body).await, request),
-            Publish(topic) => may_publish(site, actor, topic, "{}").await,
+            Http(side, request, body) => any_success(&actor.request(installation, side, request, body).await, request),
+            Publish(topic) => may_publish(installation, actor, topic, "{}").await,
             Subscribe(filter) => {
                 let mut is_granted = false;
-                for mut client in actor.mqtt_clients(site).await {
+                for mut client in actor.mqtt_clients(installation).await {
                     is_granted |= subscribe(&mut client, filter).await < FAILURE;
                 }
                 is_granted
             }
             ResultOverHttp => {
-                let request = format!("POST /v1/devices/sensor-1/commands/{}/result", site.queue_command().await);
-                any_success(&actor.request(site, Gateway, &request, r#"{"status":"done"}"#).await, &request)
+                let request =
+                    format!("POST /v1/devices/sensor-1/commands/{}/result", installation.queue_command().await);
+                any_success(&actor.request(installation, Gateway, &request, r#"{"status":"done"}"#).await, &request)
             }
             ResultOverMqtt => {
-                let topic = format!("devices/sensor-1/commands/{}/result", site.queue_command().await);
-                may_publish(site, actor, &topic, r#"{"status":"done"}"#).await
+                let topic = format!("devices/sensor-1/commands/{}/result", installation.queue_command().await);
+                may_publish(installation, actor, &topic, r#"{"status":"done"}"#).await
             }
             ReadState => {
-                let answers = actor.request(site, Gateway, "GET /v1.0/state/store/k", "").await;
+                let answers = actor.request(installation, Gateway, "GET /v1.0/state/store/k", "").await;
                 answers.iter().any(|answer| answer.body.contains("private"))
             }
             StoreDocument { is_signed } => {
                 let signer: SecretKey = if is_signed { Keys::usual().artifact } else { key(9) };
                 let version = if is_signed { 1 } else { 2 };
                 let document = document_envelope(&versioned("[log]\nlevel = \"warn\"\n", version)).signed_by(&signer);
-                let mut answers = actor.request(site, Cloud, "POST /v1/documents", &document.encode()).await;
+                let mut answers = actor.request(installation, Cloud, "POST /v1/documents", &document.encode()).await;
                 answers.retain(|answer| !answer.body.contains("unknown-key"));
                 any_success(&answers, "POST /v1/documents")
             }
-            Consume(topic) => topics::may_consume(site, actor, topic).await,
-            Produce(topic) => topics::producer(site, actor, topic).await.is_some(),
-            ForgeEvent => topics::forge_event(site, actor).await,
-            ForgeReport => topics::forge_report(site, actor).await,
-            InventGateway => topics::invent_gateway(site, actor).await,
-            ForgeAssignment => topics::forge_assignment(site, actor).await,
-            ForgeCommand => topics::forge_command(site, actor).await,
+            Consume(topic) => topics::may_consume(installation, actor, topic).await,
+            Produce(topic) => topics::producer(installation, actor, topic).await.is_some(),
+            ForgeEvent => topics::forge_event(installation, actor).await,
+            ForgeReport => topics::forge_report(installation, actor).await,
+            InventGateway => topics::invent_gateway(installation, actor).await,
+            ForgeAssignment => topics::forge_assignment(installation, actor).await,
+            ForgeCommand => topics::forge_command(installation, actor).await,
         }
     }
 }
 
-async fn may_publish(site: &Site, actor: &Actor, topic: &str, payload: &str) -> bool {
+async fn may_publish(installation: &Installation, actor: &Actor, topic: &str, payload: &str) -> bool {
     let mut is_accepted = false;
-    for mut client in actor.mqtt_clients(site).await {
+    for mut client in actor.mqtt_clients(installation).await {
         is_accepted |= publish(&mut client, topic, payload).await < FAILURE;
     }
     is_accepted

@@ -16,10 +16,10 @@ use tidegate_pulsar::wire::requests::{self, Start};
 use tidegate_pulsar::wire::{Address, Connection, Connector};
 
 use super::actor::Actor;
-use super::site::{Side, Site, TENANT};
-use crate::support::central::{assignment, in_seconds, key};
-use crate::support::control::report;
-use crate::support::raw::{Checksum, Raw};
+use super::installation::{Installation, Side, TENANT};
+use crate::support::control_link::report;
+use crate::support::fake_cloud::{assignment, in_seconds, key};
+use crate::support::raw_producer::{Checksum, RawProducer};
 
 /// Returns a new number, so that no probe takes the effect of an earlier one for its own.
 fn unique() -> u64 {
@@ -33,15 +33,15 @@ fn unless_denied<T>(result: Result<T, impl Debug>) -> Option<T> {
 }
 
 /// Returns every connection that Pulsar grants the actor, after a lookup of `topic`.
-async fn connections(site: &Site, actor: &Actor, topic: &str) -> Vec<Connection> {
-    let service = (Address::parse(&site.pulsar).unwrap(), None);
+async fn connections(installation: &Installation, actor: &Actor, topic: &str) -> Vec<Connection> {
+    let service = (Address::parse(&installation.pulsar).unwrap(), None);
     let mut connections = Vec::new();
     for token in actor.credentials() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, token.unwrap_or_default()).unwrap();
         let connector = Connector {
             credentials: token.map_or(Credentials::None, |_| Credentials::File(file.path().to_owned())),
-            ca_file: site.pulsar_ca.clone(),
+            ca_file: installation.pulsar_ca.clone(),
             identity: None,
             connect_timeout: Duration::from_secs(30),
             traffic: Default::default(),
@@ -53,9 +53,9 @@ async fn connections(site: &Site, actor: &Actor, topic: &str) -> Vec<Connection>
     connections
 }
 
-pub async fn may_consume(site: &Site, actor: &Actor, topic: &str) -> bool {
+pub async fn may_consume(installation: &Installation, actor: &Actor, topic: &str) -> bool {
     let topic = format!("persistent://{TENANT}/{topic}");
-    for mut connection in connections(site, actor, &topic).await {
+    for mut connection in connections(installation, actor, &topic).await {
         let reader = |id| requests::reader(&topic, format!("probe-{}", unique()), 1, id, Start::First);
         let answer = connection.request("subscribing", reader).await.unwrap();
         if unless_denied(answer.error.map_or(Ok(()), Err)).is_some() {
@@ -65,10 +65,10 @@ pub async fn may_consume(site: &Site, actor: &Actor, topic: &str) -> bool {
     false
 }
 
-pub async fn producer(site: &Site, actor: &Actor, topic: &str) -> Option<Raw> {
+pub async fn producer(installation: &Installation, actor: &Actor, topic: &str) -> Option<RawProducer> {
     let topic = format!("persistent://{TENANT}/{topic}");
-    for connection in connections(site, actor, &topic).await {
-        if let Some(producer) = unless_denied(Raw::over(connection, &topic).await) {
+    for connection in connections(installation, actor, &topic).await {
+        if let Some(producer) = unless_denied(RawProducer::over(connection, &topic).await) {
             return Some(producer);
         }
     }
@@ -76,8 +76,14 @@ pub async fn producer(site: &Site, actor: &Actor, topic: &str) -> Option<Raw> {
 }
 
 /// Returns whether Pulsar stored the message.
-async fn send(site: &Site, actor: &Actor, topic: &str, properties: &[(&str, &str)], payload: &[u8]) -> bool {
-    let Some(mut producer) = producer(site, actor, topic).await else { return false };
+async fn send(
+    installation: &Installation,
+    actor: &Actor,
+    topic: &str,
+    properties: &[(&str, &str)],
+    payload: &[u8],
+) -> bool {
+    let Some(mut producer) = producer(installation, actor, topic).await else { return false };
     let properties = properties.iter().map(|&(key, value)| KeyValue { key: key.into(), value: value.into() }).collect();
     let metadata = MessageMetadata { properties, ..producer.metadata() };
     producer.send(Checksum::Right, &metadata.encode_to_vec(), payload).await;
@@ -85,50 +91,50 @@ async fn send(site: &Site, actor: &Actor, topic: &str, properties: &[(&str, &str
     true
 }
 
-pub async fn forge_event(site: &Site, actor: &Actor) -> bool {
+pub async fn forge_event(installation: &Installation, actor: &Actor) -> bool {
     let incarnation = format!("{:016x}", unique());
     let stream = format!("press-7.{incarnation}.telemetry");
     let properties = [(names::STREAM, stream.as_str()), (names::SEQ, "1"), (names::ID, "1"), (names::TYPE, "t")];
-    let is_sent = send(site, actor, "telemetry/telemetry-partition-0", &properties, b"{}").await;
+    let is_sent = send(installation, actor, "telemetry/telemetry-partition-0", &properties, b"{}").await;
     if is_sent {
-        site.wait(Side::Cloud, "/v1/audit?node=press-7", |audit| audit.contains(&incarnation)).await;
+        installation.wait(Side::Cloud, "/v1/audit?node=press-7", |audit| audit.contains(&incarnation)).await;
     }
     is_sent
 }
 
 /// Sends a report for `node` that is signed with the actor's own key.
-async fn send_report(site: &Site, actor: &Actor, node: &str) -> bool {
+async fn send_report(installation: &Installation, actor: &Actor, node: &str) -> bool {
     let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
     let report = GatewayReport { software: "forged".into(), what, ..report(node, 0) };
-    send(site, actor, "reports/nodes", &[], &report.message(Some(&key(9)))).await
+    send(installation, actor, "reports/nodes", &[], &report.message(Some(&key(9)))).await
 }
 
-pub async fn invent_gateway(site: &Site, actor: &Actor) -> bool {
+pub async fn invent_gateway(installation: &Installation, actor: &Actor) -> bool {
     let node = format!("invented-{}", unique());
-    let is_sent = send_report(site, actor, &node).await;
+    let is_sent = send_report(installation, actor, &node).await;
     if is_sent {
-        site.wait(Side::Cloud, &format!("/v1/nodes/{node}"), |_| true).await;
+        installation.wait(Side::Cloud, &format!("/v1/nodes/{node}"), |_| true).await;
     }
     is_sent
 }
 
-pub async fn forge_report(site: &Site, actor: &Actor) -> bool {
+pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
     const PATH: &str = "/v1/nodes/press-7";
     let json = |node: &str| serde_json::from_str::<Value>(node).unwrap();
     let dropped = |node: &str| json(node)["key_conflict"]["reports"].as_u64();
     let is_believed = |node: &str| json(node)["software"] == "forged";
-    let before = dropped(&site.wait(Side::Cloud, PATH, |_| true).await);
-    send_report(site, actor, "press-7").await
-        && is_believed(&site.wait(Side::Cloud, PATH, |node| dropped(node) > before || is_believed(node)).await)
+    let before = dropped(&installation.wait(Side::Cloud, PATH, |_| true).await);
+    send_report(installation, actor, "press-7").await
+        && is_believed(&installation.wait(Side::Cloud, PATH, |node| dropped(node) > before || is_believed(node)).await)
 }
 
-pub async fn forge_assignment(site: &Site, actor: &Actor) -> bool {
+pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> bool {
     let assignment = assignment("press-7", unique(), None).to_envelope().signed_by(&key(9));
     let message = InboxMessage { keyring: None, assignment, document: None }.encode();
-    is_obeyed(site, actor, "control/inbox-press-7", &message).await
+    is_obeyed(installation, actor, "control/inbox-press-7", &message).await
 }
 
-pub async fn forge_command(site: &Site, actor: &Actor) -> bool {
+pub async fn forge_command(installation: &Installation, actor: &Actor) -> bool {
     let command = Command {
         node: "press-7".into(),
         device: "sensor-4".into(),
@@ -140,21 +146,21 @@ pub async fn forge_command(site: &Site, actor: &Actor) -> bool {
         expires_at: in_seconds(600),
         by: String::new(),
     };
-    is_obeyed(site, actor, "control/commands-press-7", &command.to_envelope().signed_by(&key(9)).encode()).await
+    is_obeyed(installation, actor, "control/commands-press-7", &command.to_envelope().signed_by(&key(9)).encode()).await
 }
 
 /// Sends `message` to the gateway, and waits until the gateway has counted it as signed by an unknown key. A gateway
 /// that accepts the message instead fails the test with a timeout.
-async fn is_obeyed(site: &Site, actor: &Actor, topic: &str, message: &str) -> bool {
+async fn is_obeyed(installation: &Installation, actor: &Actor, topic: &str, message: &str) -> bool {
     let refused = |metrics: &str| {
         let line = "tidegate_downlink_refused_total{reason=\"unknown-key\"} ";
         metrics.lines().find_map(|l| l.strip_prefix(line)?.parse::<u64>().ok())
     };
-    let before = refused(&site.wait(Side::Gateway, "/metrics", |_| true).await);
-    if send(site, actor, topic, &[], message.as_bytes()).await {
-        site.wait(Side::Gateway, "/metrics", |metrics| refused(metrics) > before).await;
+    let before = refused(&installation.wait(Side::Gateway, "/metrics", |_| true).await);
+    if send(installation, actor, topic, &[], message.as_bytes()).await {
+        installation.wait(Side::Gateway, "/metrics", |metrics| refused(metrics) > before).await;
     }
-    let status: Value = serde_json::from_str(&site.wait(Side::Gateway, "/v1/status", |_| true).await).unwrap();
-    let commands = site.must("Operator", Side::Gateway, "GET /v1/devices/sensor-4/commands?wait=0s", "").await;
+    let status: Value = serde_json::from_str(&installation.wait(Side::Gateway, "/v1/status", |_| true).await).unwrap();
+    let commands = installation.must("Operator", Side::Gateway, "GET /v1/devices/sensor-4/commands?wait=0s", "").await;
     !status["downlink"]["last"].is_null() || commands.contains("\"id\"")
 }

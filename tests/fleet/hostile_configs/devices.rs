@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::support::mqtt_fleet::{self, Fleet};
-use crate::support::tried::Node;
+use crate::support::mqtt_devices::{self, MqttDevices};
+use crate::support::trial::Node;
 use crate::support::witness::WitnessedMessage;
 
 /// Every file whose change is a step of a trial.
@@ -49,13 +49,13 @@ impl Steps {
 /// Devices of one node, by HTTP and by MQTT.
 pub struct Devices {
     poster: Poster,
-    mqtt: Fleet,
+    mqtt: MqttDevices,
 }
 
 /// Events that the gateway acknowledged to its devices.
 pub struct AcknowledgedEvents {
     posted: BTreeMap<String, u32>,
-    mqtt: mqtt_fleet::Ledger,
+    mqtt: mqtt_devices::Ledger,
 }
 
 /// Delivery counts of the acknowledged events.
@@ -71,7 +71,7 @@ pub struct Counts {
 
 impl Devices {
     pub fn start(node: &Node, seed: u64) -> Self {
-        let plan = mqtt_fleet::Plan {
+        let plan = mqtt_devices::Plan {
             address: node.mqtt,
             devices: 1,
             window: 4,
@@ -80,7 +80,7 @@ impl Devices {
             seed,
             refusable: true,
         };
-        Self { poster: Poster::start(&node.name, &node.process.url()), mqtt: Fleet::start(plan, |_| false) }
+        Self { poster: Poster::start(&node.name, &node.process.url()), mqtt: MqttDevices::start(plan, |_| false) }
     }
 
     pub async fn stop(self) -> AcknowledgedEvents {
@@ -101,7 +101,7 @@ impl AcknowledgedEvents {
             (1..)
                 .zip(&known.acknowledged)
                 .filter(|(_, is)| **is)
-                .map(move |(n, _)| (mqtt_fleet::qos(device, n), crc32fast::hash(&mqtt_fleet::payload(device, n))))
+                .map(move |(n, _)| (mqtt_devices::qos(device, n), crc32fast::hash(&mqtt_devices::payload(device, n))))
         })
     }
 
@@ -132,8 +132,8 @@ impl AcknowledgedEvents {
             let times = by_crc.get(&crc).copied().unwrap_or(0);
             counts.lost += u64::from(times == 0);
             if qos == 2 && times > 1 {
-                let places: Vec<&&WitnessedMessage> = mine.iter().filter(|seen| seen.crc == crc).collect();
-                println!("{node}: a message of QoS 2 arrived {times} times: {places:?}");
+                let positions: Vec<&&WitnessedMessage> = mine.iter().filter(|seen| seen.crc == crc).collect();
+                println!("{node}: a message of QoS 2 arrived {times} times: {positions:?}");
                 counts.duplicates += times - 1;
             }
         }

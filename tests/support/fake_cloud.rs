@@ -69,7 +69,7 @@ pub struct ReportedDecision {
 }
 
 /// The fake cloud of one tenant.
-pub struct Central {
+pub struct FakeCloud {
     client: Client,
     tenant: String,
     pub keys: Keys,
@@ -78,7 +78,7 @@ pub struct Central {
     tasks: Tasks,
 }
 
-impl Central {
+impl FakeCloud {
     /// Provisions `tenant` and starts collecting reports from `nodes`.
     pub async fn start(broker: &Broker, tenant: &str, nodes: &[&str]) -> Self {
         let mut config = provision::config_for(broker, tenant);
@@ -96,7 +96,7 @@ impl Central {
         let mut reports: pulsar::Consumer<Vec<u8>, _> = client
             .consumer()
             .with_topic(names::reports_topic(tenant))
-            .with_subscription("central")
+            .with_subscription("fake-cloud")
             .with_subscription_type(pulsar::SubType::Exclusive)
             .with_options(options)
             .build()
@@ -218,7 +218,7 @@ impl Central {
 
     async fn put(&self, topic: &str, key: &str, message: String) {
         // Producers count from 0 again: in a namespace with deduplication each needs a name of its own.
-        let name = format!("central-{}", uuid::Uuid::new_v4());
+        let name = format!("fake-cloud-{}", uuid::Uuid::new_v4());
         send(&self.client, topic, &name, &[(key.to_owned(), message)]).await;
     }
 
@@ -305,7 +305,7 @@ impl Central {
     }
 }
 
-impl Drop for Central {
+impl Drop for FakeCloud {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
     }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A link that stops when dropped.
-pub struct Node {
+pub struct InProcessLink {
     pub link: Link,
     pub heard: mpsc::Receiver<LinkEvent>,
     pub metrics: Metrics,
@@ -62,7 +62,7 @@ pub fn report(node: &str, seq: u64) -> GatewayReport {
     }
 }
 
-impl Node {
+impl InProcessLink {
     /// Starts a link without connecting it.
     pub fn start(name: &str) -> Self {
         let (metrics, tasks) = (Metrics::default(), Tasks::new());
@@ -173,7 +173,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for InProcessLink {
     fn drop(&mut self) {
         self.tasks.stopping().cancel();
     }

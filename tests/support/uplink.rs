@@ -12,7 +12,7 @@ use tidegate_config::edge::EdgeConfig;
 use tidegate_storage::outbox::Outbox;
 use tidegate_uplink::{AddressAllowlist, Uplink};
 
-pub struct Edge {
+pub struct InProcessUplink {
     pub tasks: Tasks,
     pub outbox: Outbox,
     pub links: Links,
@@ -22,7 +22,7 @@ pub struct Edge {
     pub dir: tempfile::TempDir,
 }
 
-impl Edge {
+impl InProcessUplink {
     /// Starts an uplink for the configuration's lanes.
     pub fn start(mut config: EdgeConfig) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -35,7 +35,7 @@ impl Edge {
         edge
     }
 
-    /// Starts the uplink on the same outbox (again, after [`Edge::disconnect`]).
+    /// Starts the uplink on the same outbox (again, after [`InProcessUplink::disconnect`]).
     pub fn connect(&mut self, config: &EdgeConfig) {
         self.tasks = Tasks::new();
         // A metric name can be registered only once per registry.

@@ -19,7 +19,7 @@ def ndjson(context, value):
 
 /// Asserts that every response from `url`, such as `http://127.0.0.1:8800`, matches the OpenAPI description. `left_out`
 /// holds schemathesis options that exclude endless streams.
-pub fn holds(url: &str, left_out: &[&str]) {
+pub fn check(url: &str, left_out: &[&str]) {
     let url = format!("{url}/openapi.json");
     let examples = setting("TIDEGATE_TEST_EXAMPLES", 5).to_string();
     // One worker: in CPython 3.11.7 `ast.parse`, which schemathesis' strategies use, fails now and then ("recursion depth mismatch")

@@ -144,7 +144,7 @@ impl Node {
     }
 
     /// Panics if the gateway has exited, otherwise returns its status and log tail. For
-    /// [`super::central::Central::wait_report`].
+    /// [`super::fake_cloud::Central::wait_report`].
     pub fn alive(&mut self) -> String {
         if let Some(code) = self.process.exited() {
             panic!("it ended with code {code}\n{}", self.process.log_tail());

@@ -54,7 +54,7 @@ pub struct DeviceLedger {
 /// Records of all devices, by number.
 pub type Ledger = BTreeMap<usize, DeviceLedger>;
 
-pub struct Fleet {
+pub struct MqttDevices {
     shared: Arc<Shared>,
     guard: JoinHandle<()>,
     tasks: Vec<JoinHandle<DeviceLedger>>,
@@ -84,7 +84,7 @@ pub fn name(device: usize) -> String {
     format!("press-{device:02}")
 }
 
-impl Fleet {
+impl MqttDevices {
     /// Starts all devices. They pause while `must_wait` returns true for the number of acknowledged messages.
     pub fn start(plan: Plan, must_wait: impl Fn(u64) -> bool + Send + 'static) -> Self {
         let shared = Arc::new(Shared::default());

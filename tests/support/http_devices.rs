@@ -49,7 +49,7 @@ pub struct DeviceLedger {
 /// Records of all devices, by name.
 pub type Ledger = BTreeMap<String, DeviceLedger>;
 
-pub struct Fleet {
+pub struct HttpDevices {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -63,7 +63,7 @@ struct Shared {
     started: Instant,
 }
 
-impl Fleet {
+impl HttpDevices {
     pub fn start(plan: Plan) -> Self {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),

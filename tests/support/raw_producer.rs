@@ -12,7 +12,7 @@ use tidegate_pulsar::wire::{Address, Connection, Connector, frame, requests};
 
 use super::broker::Broker;
 
-pub struct Raw {
+pub struct RawProducer {
     connection: Connection,
     name: String,
     next: u64,
@@ -39,7 +39,7 @@ pub async fn connect(broker: &Broker) -> Connection {
     connector.connect(&address, None).await.unwrap()
 }
 
-impl Raw {
+impl RawProducer {
     pub async fn open(broker: &Broker, topic: &str) -> Self {
         let mut connection = connect(broker).await;
         // A broker only serves a topic after a lookup.

@@ -14,10 +14,10 @@ use super::actor::{Actor, Answer};
 use super::section;
 use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
 use crate::support::broker::Broker;
-use crate::support::central::Keys;
+use crate::support::fake_cloud::Keys;
 use crate::support::ports::free_ports;
 use crate::support::process::Tidegate;
-use crate::support::{system, tokens};
+use crate::support::{setup, tokens};
 
 pub const TENANT: &str = "table";
 
@@ -67,7 +67,7 @@ impl Drop for Machine {
     }
 }
 
-pub struct Site {
+pub struct Installation {
     pub setup: Setup,
     pub gateway: Machine,
     pub cloud: Machine,
@@ -76,7 +76,7 @@ pub struct Site {
     _dir: tempfile::TempDir,
 }
 
-impl Site {
+impl Installation {
     pub async fn by_default(broker: &Broker) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [http, mqtt, api] = free_ports();
@@ -84,10 +84,10 @@ impl Site {
         tidegate(&["provision", "--config", text(&cloud.join("cloud.toml"))]);
         let gateway = Machine::start("edge", gateway, vec![(http, false)], vec![(mqtt, false)]);
         let cloud = Machine::start("cloud", cloud, vec![(api, false)], Vec::new());
-        let site =
+        let installation =
             Self { setup: Setup::Default, gateway, cloud, pulsar: broker.service_url(), pulsar_ca: None, _dir: dir };
-        site.prepare().await;
-        site
+        installation.prepare().await;
+        installation
     }
 
     pub async fn production(broker: &Broker, ca: &Path) -> Self {
@@ -115,9 +115,9 @@ impl Site {
             Machine::start("edge", gateway, vec![(http, false), (https, true)], vec![(mqtt, false), (mqtts, true)]);
         let cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
         let (pulsar, pulsar_ca) = (broker.tls_url(), Some(ca.to_owned()));
-        let site = Self { setup: Setup::Production, gateway, cloud, pulsar, pulsar_ca, _dir: dir };
-        site.prepare().await;
-        site
+        let installation = Self { setup: Setup::Production, gateway, cloud, pulsar, pulsar_ca, _dir: dir };
+        installation.prepare().await;
+        installation
     }
 
     pub fn machine(&self, side: Side) -> &Machine {
@@ -175,7 +175,7 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
     let (http, mqtt) = (at(defaults.http.listen.ip(), http), at(defaults.mqtt.listen.unwrap().ip(), mqtt));
     let edge = format!(
         "{}tenant = \"{TENANT}\"\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"{mqtt}\"\n{}",
-        system::edge_toml_in(&gateway.join("data"), "press-7", broker),
+        setup::edge_toml_in(&gateway.join("data"), "press-7", broker),
         keys.trusted("85s"),
     );
     fs::write(gateway.join("edge.toml"), edge).unwrap();
@@ -185,7 +185,7 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
     let config = format!(
         "{}[http]\nlisten = \"{}\"\n[[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"20ms\"\n[models]\ndir = {:?}\n\
          [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
-        system::cloud_toml(broker, &["telemetry"], 1)
+        setup::cloud_toml(broker, &["telemetry"], 1)
             .replace("[pulsar]\n", &format!("[pulsar]\ntenant = \"{TENANT}\"\n")),
         at(CloudConfig::default().http.listen.ip(), api),
         cloud.join("events"),

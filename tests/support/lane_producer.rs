@@ -1,4 +1,4 @@
-//! A fake gateway built on the `pulsar` crate's client. The test chooses the sequence numbers, including duplicates.
+//! Writes events to a lane's topic as a gateway does. The test chooses the sequence numbers, including duplicates.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ pub const PARTITIONS: u32 = 4;
 pub const BATCH: u64 = 37;
 
 /// Batching producers for a lane's partitions, which set the same properties as a gateway.
-pub struct Gateway {
+pub struct LaneProducer {
     producers: BTreeMap<u32, Producer<TokioExecutor>>,
     client: Pulsar<TokioExecutor>,
     topic: String,
 }
 
-impl Gateway {
+impl LaneProducer {
     pub async fn connect(broker: &Broker, tenant: &str, lane: &str) -> Self {
         let client = Pulsar::builder(broker.service_url(), TokioExecutor).build().await.unwrap();
         let topic = format!("persistent://{tenant}/telemetry/{lane}");
