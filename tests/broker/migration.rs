@@ -14,9 +14,9 @@ use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::stored_in;
-use crate::support::fake_cloud::key;
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
+use crate::support::keys::key;
 use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;

@@ -1,69 +1,42 @@
 //! Tests configuration reloads with the real binary and a real broker. Changes apply on SIGHUP where possible,
 //! connections stay open, and no event is lost.
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::provision;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
-struct Edge {
-    process: Tidegate,
-    mqtt: SocketAddr,
-    file: PathBuf,
-    head: String,
-    dir: tempfile::TempDir,
+/// Marks the place in the local configuration from which on the tests replace it.
+const MARK: &str = "# replaced below\n";
+
+fn start(rest: &str) -> Gateway {
+    Gateway::builder().name("hot").mqtt("").sections(&format!("{MARK}{rest}")).start()
 }
 
-impl Edge {
-    fn start(rest: &str) -> Self {
-        Self::start_at([127, 0, 0, 1], rest)
+impl Gateway {
+    /// Replaces what follows [`MARK`], sends SIGHUP and waits for `line` in the log.
+    fn reload_with(&mut self, rest: &str, line: &str) {
+        let text = std::fs::read_to_string(self.config()).unwrap();
+        std::fs::write(self.config(), format!("{}{MARK}{rest}", text.split_once(MARK).unwrap().0)).unwrap();
+        self.reload(line);
     }
 
-    /// Starts a gateway that listens for MQTT on `address`.
-    fn start_at(address: [u8; 4], rest: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let mqtt = SocketAddr::from((address, free_port()));
-        let head =
-            format!("[node]\nid = \"hot\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\n", dir.path().join("data"));
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &format!("{head}{rest}"));
-        process.wait_ready(SOON);
-        let file = dir.path().join("edge.toml");
-        assert!(file.exists(), "the file that is changed is the one that is read");
-        // Keep the settings that the harness added.
-        let head = std::fs::read_to_string(&file).unwrap().replace(rest, "");
-        Self { process, mqtt, file, head, dir }
-    }
-
-    /// Rewrites the file, sends SIGHUP and waits until the log contains `said`.
-    fn reload(&mut self, rest: &str, said: &str) {
-        std::fs::write(&self.file, format!("{}{rest}", self.head)).unwrap();
-        self.hang_up(said);
-    }
-
-    fn hang_up(&mut self, said: &str) {
-        let before = self.process.log().matches(said).count();
-        self.process.signal("HUP");
-        self.process.wait_for(said, SOON, |process| process.log().matches(said).count() > before);
-    }
-
-    fn post(&self, device: &str, ty: &str, n: u32) -> serde_json::Value {
+    fn post_typed(&self, device: &str, ty: &str, n: u32) -> serde_json::Value {
         let url = format!("{}/v1/devices/{device}/events?type={ty}", self.process.url());
         let mut answer =
             ureq::post(&url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
         answer.body_mut().read_json().unwrap()
     }
 
-    fn lane(&self, name: &str) -> serde_json::Value {
+    fn lane_named(&self, name: &str) -> serde_json::Value {
         let status = self.process.get("/v1/status").unwrap();
         let lanes = status["lanes"].as_array().unwrap();
         lanes.iter().find(|lane| lane["name"] == name).unwrap_or(&serde_json::Value::Null).clone()
@@ -93,46 +66,46 @@ async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
     let url = broker.service_url();
     let topic = |lane: &str| format!("persistent://{tenant}/telemetry/{lane}");
 
-    let mut edge = Edge::start(&config(ONE, NOWHERE, tenant));
+    let mut edge = start(&config(ONE, NOWHERE, tenant));
     let mut client = Client::connect(edge.mqtt, Options::new("stays")).await;
     client.publish_and_wait("d/alarm", "{}").await;
-    assert_eq!(edge.post("d", "fire.alarm", 1)["lane"], "telemetry");
-    assert_eq!(edge.lane("telemetry")["backlog_events"], 2);
+    assert_eq!(edge.post_typed("d", "fire.alarm", 1)["lane"], "telemetry");
+    assert_eq!(edge.lane_named("telemetry")["backlog_events"], 2);
 
     // The backlog goes to the new broker.
-    edge.reload(&config(ONE, &url, tenant), RELOADED);
+    edge.reload_with(&config(ONE, &url, tenant), RELOADED);
     edge.process.wait_drained(SOON);
 
     // A new lane immediately gets matching events, also from existing connections.
-    edge.reload(&config(TWO, &url, tenant), RELOADED);
+    edge.reload_with(&config(TWO, &url, tenant), RELOADED);
     client.publish_and_wait("d/alarm", "{}").await;
-    assert_eq!(edge.post("d", "fire.alarm", 2)["lane"], "alarms");
-    assert_eq!(edge.post("d", "reading", 3)["lane"], "telemetry");
+    assert_eq!(edge.post_typed("d", "fire.alarm", 2)["lane"], "alarms");
+    assert_eq!(edge.post_typed("d", "reading", 3)["lane"], "telemetry");
     edge.process.wait_drained(SOON);
 
     // An invalid file changes nothing, and the error is logged.
-    edge.reload(&config(TWO, &url, tenant).replace("retry_max", "retry_mux"), WRONG);
+    edge.reload_with(&config(TWO, &url, tenant).replace("retry_max", "retry_mux"), WRONG);
     assert!(edge.process.log().contains("retry_mux"), "{}", edge.process.log_tail());
-    assert_eq!(edge.post("d", "fire.alarm", 4)["lane"], "alarms");
+    assert_eq!(edge.post_typed("d", "fire.alarm", 4)["lane"], "alarms");
 
     // Keys that need a restart are logged; the rest takes effect.
     let local = config(TWO, &url, tenant)
         + "[[mapping]]\ntopic = \"local/#\"\nupstream = false\n[outbox]\ndedup_window = \"30s\"\n";
-    edge.reload(&local, "outbox.dedup_window");
+    edge.reload_with(&local, "outbox.dedup_window");
     client.publish_and_wait("local/alarm", "{}").await;
     edge.process.wait_drained(SOON);
 
     // A removed lane keeps its backlog, also after kill -9.
-    edge.reload(&config(TWO, NOWHERE, tenant), RELOADED);
-    assert_eq!(edge.post("d", "fire.alarm", 5)["lane"], "alarms");
-    edge.reload(&config(ONE, NOWHERE, tenant), RELOADED);
-    assert_eq!(edge.post("d", "fire.alarm", 6)["lane"], "telemetry");
-    assert_eq!(edge.lane("alarms")["backlog_events"], 1);
+    edge.reload_with(&config(TWO, NOWHERE, tenant), RELOADED);
+    assert_eq!(edge.post_typed("d", "fire.alarm", 5)["lane"], "alarms");
+    edge.reload_with(&config(ONE, NOWHERE, tenant), RELOADED);
+    assert_eq!(edge.post_typed("d", "fire.alarm", 6)["lane"], "telemetry");
+    assert_eq!(edge.lane_named("alarms")["backlog_events"], 1);
     edge.process.kill9();
     edge.process.restart();
     edge.process.wait_ready(SOON);
-    assert_eq!(edge.lane("alarms")["backlog_events"], 1);
-    edge.reload(&config(ONE, &url, tenant), RELOADED);
+    assert_eq!(edge.lane_named("alarms")["backlog_events"], 1);
+    edge.reload_with(&config(ONE, &url, tenant), RELOADED);
     edge.process.wait_drained(SOON);
     edge.process.terminate(SOON);
 
@@ -140,31 +113,30 @@ async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
         let counted = count(&url, &topic(lane));
         assert_eq!((counted.messages, counted.distinct, counted.missing), (events, events, 0), "{lane}");
     }
-    drop(edge.dir);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
     let mosquitto = Mosquitto::start();
-    let mut edge = Edge::start("[log]\nlevel = \"warn\"\n");
+    let mut edge = start("[log]\nlevel = \"warn\"\n");
     assert!(!edge.process.log().contains("edge started"));
     let bridge = |topic: &str| {
         let url = format!("mqtt://127.0.0.1:{}", mosquitto.port());
         format!("[log]\nlevel = \"info\"\n[[bridge]]\nname = \"plc\"\nurl = \"{url}\"\ntopics = [\"{topic}\"]\n")
     };
-    edge.reload(&bridge("a/#"), RELOADED);
+    edge.reload_with(&bridge("a/#"), RELOADED);
     let connected = |process: &Tidegate| process.get("/v1/status").unwrap()["bridges"]["plc"]["connected"] == true;
     // A bridge is connected before it has subscribed. It records a topic once the broker has granted it.
-    let record = edge.dir.path().join("data/bridges/plc");
+    let record = edge.path("data/bridges/plc");
     let subscribed = |topic: &str| std::fs::read_to_string(&record).is_ok_and(|text| text.contains(topic));
     edge.process.wait_for("a bridge", SOON, |process| connected(process) && subscribed("a/#"));
     mosquitto.publish(&["-q", "1", "-t", "a/x", "-m", "1"]);
     edge.process.wait_for("an event", SOON, |process| process.backlog() == Some(1));
-    edge.reload(&bridge("b/#"), RELOADED);
+    edge.reload_with(&bridge("b/#"), RELOADED);
     edge.process.wait_for("the other bridge", SOON, |process| connected(process) && subscribed("b/#"));
     mosquitto.publish(&["-q", "1", "-t", "b/x", "-m", "2"]);
     edge.process.wait_for("an event", SOON, |process| process.backlog() == Some(2));
-    edge.reload("[log]\nlevel = \"info\"\n", RELOADED);
+    edge.reload_with("[log]\nlevel = \"info\"\n", RELOADED);
     let status = edge.process.get("/v1/status").unwrap();
     assert!(status["bridges"].get("plc").is_none(), "{status}");
 }
@@ -172,17 +144,18 @@ async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
 /// The old listen address stays in use until a restart, while the default for the new one would admit everyone.
 #[test]
 fn a_file_that_no_longer_says_who_may_come_in_opens_no_running_gateway() {
-    let mut edge = Edge::start_at([0, 0, 0, 0], "[identity]\nmode = \"required\"\n");
-    let is_refused = |edge: &Edge| {
+    let mqtt = format!("[mqtt]\nlisten = \"0.0.0.0:{}\"\n", free_port());
+    let mut edge = Gateway::builder().sections(&format!("{mqtt}{MARK}[identity]\nmode = \"required\"\n")).start();
+    let is_refused = |edge: &Gateway| {
         let url = format!("{}/v1/devices/d/events", edge.process.url());
         let sent = ureq::post(&url).header("content-type", "application/json").send("{}");
         matches!(sent, Err(ureq::Error::StatusCode(401)))
     };
     assert!(is_refused(&edge));
-    edge.head = edge.head.replace("0.0.0.0", "127.0.0.1");
-    edge.reload("", "without identity.mode, the current listen addresses would admit every client");
+    edge.edit_config("0.0.0.0", "127.0.0.1");
+    edge.reload_with("", "without identity.mode, the current listen addresses would admit every client");
     assert!(is_refused(&edge));
-    std::fs::write(&edge.file, "").unwrap();
-    edge.hang_up(WRONG);
+    std::fs::write(edge.config(), "").unwrap();
+    edge.reload(WRONG);
     assert!(is_refused(&edge));
 }

@@ -2,14 +2,17 @@
 //! reported, and no event is lost.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::fake_cloud::{FakeCloud, assignment, document_envelope, in_seconds, key, versioned};
+use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
+use crate::support::gateway::Gateway;
+use crate::support::keys::Keys;
+use crate::support::keys::key;
 use crate::support::mqtt::{Client, Options, Reply};
-use crate::support::trial::{Node, Step};
+use crate::support::site::Site;
+use crate::support::trial::Step;
 use tidegate_fleet::artifact::{Command, InboxMessage};
 use tidegate_fleet::report::{Outcome, ReportBody};
 
@@ -19,44 +22,17 @@ const SOON: Duration = Duration::from_secs(90);
 /// A document with a Pulsar address where nothing listens.
 const NOWHERE: &str = "[uplink]\npulsar = [\"pulsar://127.0.0.1:9\"]\n";
 
-struct Site {
-    broker: Arc<Broker>,
-    fake_cloud: FakeCloud,
-    node: Node,
+/// Starts a tenant with one gateway. `downlink` follows the keys of its `[downlink]`.
+async fn start_site(tenant: &str, trial_timeout: &str, downlink: &str) -> Site {
+    let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
+    Site::with_fake_cloud(broker, tenant, trial_timeout, downlink, "").await
 }
 
 impl Site {
-    /// Starts a tenant with one gateway whose trial timeout is `confirm`.
-    async fn start(tenant: &str, confirm: &str, more: &str) -> Self {
-        let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-        let fake_cloud = FakeCloud::start(&broker, tenant, &[tenant]).await;
-        let downlink = fake_cloud.keys.trusted(confirm);
-        let url = broker.service_url();
-        let own = format!("{downlink}{more}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n");
-        let node = Node::start(Path::new(BINARY), tenant, &own);
-        Self { broker, fake_cloud, node }
-    }
-
-    async fn push(&mut self, document: &str) -> u64 {
-        self.fake_cloud.push(&self.node.name, document).await
-    }
-
-    /// Waits for the outcome of assignment `number`.
-    async fn outcome(&mut self, number: u64) -> (Outcome, String, String) {
-        let name = self.node.name.clone();
-        let decided = self.fake_cloud.wait_report(&name, number, || self.node.alive()).await;
-        (decided.outcome, decided.reason, decided.detail)
-    }
-
-    async fn refused(&mut self, reason: &str) {
-        let name = self.node.name.clone();
-        self.fake_cloud.wait_refused(&name, reason, || self.node.alive()).await;
-    }
-
     /// Asserts that every accepted event is in the topic once.
-    fn all_arrived(&mut self, accepted: u64) {
-        self.node.process.wait_drained(SOON);
-        let topic = format!("persistent://{}/telemetry/telemetry", self.node.name);
+    fn assert_all_arrived(&mut self, accepted: u64) {
+        self.gateways[0].process.wait_drained(SOON);
+        let topic = format!("persistent://{}/telemetry/telemetry", self.gateways[0].name);
         let counted = count(&self.broker.service_url(), &topic);
         assert_eq!((counted.distinct, counted.missing), (counted.messages, 0), "{counted:?}");
         assert!(counted.messages >= accepted && accepted > 0, "{accepted} accepted, {counted:?}");
@@ -65,95 +41,99 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
-    let mut site = Site::start("trial-kept", "6s", "").await;
-    let device = site.node.device();
+    let mut site = start_site("trial-kept", "6s", "").await;
+    let device = site.gateways[0].device();
     let two = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n[log]\nlevel = \"debug\"\n";
-    let good = site.push(two).await;
+    let good = site.push_document(two).await;
     assert_eq!(site.outcome(good).await, (Outcome::Committed, String::new(), String::new()));
-    let status = site.node.status();
+    let status = site.gateways[0].downlink_status();
     assert_eq!((status["committed"]["number"].as_u64(), status["committed"]["version"].as_u64()), (Some(1), Some(1)));
     assert_eq!((status["last"]["outcome"].as_str(), status["trial"].is_null()), (Some("committed"), true), "{status}");
 
     // The document is still in effect after kill -9.
-    site.node.power_cut();
-    let lanes = |node: &Node| node.process.get("/v1/status").unwrap()["lanes"].as_array().unwrap().len();
-    assert_eq!((site.node.status()["committed"]["number"].as_u64(), lanes(&site.node)), (Some(1), 2));
+    site.gateways[0].kill_and_restart();
+    let lanes = |node: &Gateway| node.process.get("/v1/status").unwrap()["lanes"].as_array().unwrap().len();
+    assert_eq!(
+        (site.gateways[0].downlink_status()["committed"]["number"].as_u64(), lanes(&site.gateways[0])),
+        (Some(1), 2)
+    );
 
     // Limits apply immediately, and are reverted with a failed trial.
-    let limits = |node: &Node| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
-    let limited = site.push(&format!("{two}[http]\nmax_batch = 7\n")).await;
-    assert_eq!((site.outcome(limited).await.0, limits(&site.node)), (Outcome::Committed, Some(7)));
+    let limits = |node: &Gateway| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
+    let limited = site.push_document(&format!("{two}[http]\nmax_batch = 7\n")).await;
+    assert_eq!((site.outcome(limited).await.0, limits(&site.gateways[0])), (Outcome::Committed, Some(7)));
 
     // An unreachable broker causes a revert to the previous document.
-    let bad = site.push(NOWHERE).await;
+    let bad = site.push_document(NOWHERE).await;
     let (outcome, reason, detail) = site.outcome(bad).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "not-connected"), "{detail}");
     assert!(detail.contains("127.0.0.1:9"), "{detail}");
-    assert_eq!((site.node.record().committed.number.n, limits(&site.node)), (limited, Some(7)));
+    assert_eq!((site.gateways[0].trial_record().committed.number.n, limits(&site.gateways[0])), (limited, Some(7)));
 
     // A lane without a Pulsar topic could never deliver its events.
-    let lane = site.push("[[lane]]\nname = \"nowhere\"\ntypes = [\"x\"]\n[[lane]]\nname = \"telemetry\"\n").await;
+    let lane =
+        site.push_document("[[lane]]\nname = \"nowhere\"\ntypes = [\"x\"]\n[[lane]]\nname = \"telemetry\"\n").await;
     let (outcome, reason, detail) = site.outcome(lane).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "not-acknowledged"), "{detail}");
     assert!(detail.contains("lane nowhere"), "{detail}");
 
     // Invalid documents and changes that need a restart are rejected without a trial.
-    let restart = site.push("[commands]\nmax_waiting = 7\n").await;
+    let restart = site.push_document("[commands]\nmax_waiting = 7\n").await;
     let (outcome, reason, detail) = site.outcome(restart).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Refused, "invalid"), "{detail}");
     assert!(detail.contains("commands.max_waiting = 7"), "{detail}");
-    let wrong = site.push("[uplink]\nretry_mux = \"1s\"\n").await;
+    let wrong = site.push_document("[uplink]\nretry_mux = \"1s\"\n").await;
     let (outcome, reason, detail) = site.outcome(wrong).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Refused, "invalid"), "{detail}");
     assert!(detail.contains("retry_mux"), "{detail}");
-    let never = site.push("[node]\nid = \"other\"\n").await;
+    let never = site.push_document("[node]\nid = \"other\"\n").await;
     assert_eq!(site.outcome(never).await.1, "invalid");
 
     // Return to the local configuration.
-    let name = site.node.name.clone();
-    let own = site.fake_cloud.push_own_file(&name).await;
+    let name = site.gateways[0].name.clone();
+    let own = site.fake_cloud().push_own_file(&name).await;
     assert_eq!(site.outcome(own).await.0, Outcome::Committed);
-    site.node.power_cut();
-    assert_eq!(site.node.status()["committed"]["sha256"], serde_json::Value::Null);
+    site.gateways[0].kill_and_restart();
+    assert_eq!(site.gateways[0].downlink_status()["committed"]["sha256"], serde_json::Value::Null);
     let accepted = device.stop();
-    site.all_arrived(accepted);
-    let committed: Vec<u64> = site.fake_cloud.reports(&name).iter().map(|report| report.committed.number).collect();
+    site.assert_all_arrived(accepted);
+    let committed: Vec<u64> = site.fake_cloud().reports(&name).iter().map(|report| report.committed.number).collect();
     assert!(committed.contains(&good) && committed.contains(&own), "{committed:?}");
 
     // A graceful shutdown is reported.
-    assert_eq!(site.node.process.terminate(SOON), Some(0));
-    let left = || site.fake_cloud.reports(&name).iter().any(|report| report.what == ReportBody::Leaving);
+    assert_eq!(site.gateways[0].process.terminate(SOON), Some(0));
+    let left = || site.fake_cloud().reports(&name).iter().any(|report| report.what == ReportBody::Leaving);
     crate::support::eventually("a good-bye", SOON, left, |left| *left).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trial_survives_kill_9_at_every_step() {
-    let mut site = Site::start("trial-killed", "20s", "").await;
-    let device = site.node.device();
+    let mut site = start_site("trial-killed", "20s", "").await;
+    let device = site.gateways[0].device();
     for (n, step) in Step::ALL.into_iter().enumerate() {
-        let number = site.push(&format!("[uplink]\nbatch_events = {}\n", 500 + n)).await;
-        site.node.kill_at(step, number);
-        site.node.restart();
+        let number = site.push_document(&format!("[uplink]\nbatch_events = {}\n", 500 + n)).await;
+        site.gateways[0].kill_at(step, number);
+        site.gateways[0].start_again();
         let (outcome, reason, detail) = site.outcome(number).await;
         // A good document may only fail its trial if the cause of the crash is unclear.
         assert_eq!(outcome, Outcome::Committed, "{step:?}: {reason}: {detail}");
-        assert_eq!(site.node.record().committed.number.n, number, "{step:?}");
+        assert_eq!(site.gateways[0].trial_record().committed.number.n, number, "{step:?}");
     }
     let accepted = device.stop();
-    site.all_arrived(accepted);
+    site.assert_all_arrived(accepted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nobody_may_assign_is_refused_and_reported_once() {
-    let mut site = Site::start("trial-refused", "20s", "").await;
-    let name = site.node.name.clone();
+    let mut site = start_site("trial-refused", "20s", "").await;
+    let name = site.gateways[0].name.clone();
     let document = "[log]\nlevel = \"debug\"\n";
-    let good = site.push(document).await;
+    let good = site.push_document(document).await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
 
     let text = versioned(document, 9);
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
-    let (fake_cloud, keys) = (&site.fake_cloud, &site.fake_cloud.keys);
+    let keys = Keys::usual();
     let signed = document_envelope(&text).signed_by(&keys.artifact);
     let with = |assignment, document| InboxMessage { keyring: None, assignment, document: Some(document) }.encode();
     let mut expired = of(&name, 9);
@@ -171,28 +151,28 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
         ("digest-mismatch", with(ours(of(&name, 9)), document_envelope("x = 1").signed_by(&keys.artifact))),
     ];
     for (reason, message) in messages {
-        fake_cloud.send(&name, message).await;
-        fake_cloud.wait_refused(&name, reason, || site.node.alive()).await;
+        site.fake_cloud().send(&name, message).await;
+        site.wait_refused(reason).await;
     }
     // A revoked key is rejected, even for the message that carries the keyring.
-    let mut last = site.fake_cloud.message(&name, 10, Some(document));
-    last.keyring = Some(site.fake_cloud.keyring(1, &[&site.fake_cloud.keys.controller]));
-    site.fake_cloud.send(&name, last.encode()).await;
-    site.refused("revoked-key").await;
-    let status = site.node.status();
+    let mut last = site.fake_cloud().message(&name, 10, Some(document));
+    last.keyring = Some(site.fake_cloud().keyring(1, &[&site.fake_cloud().keys.controller]));
+    site.fake_cloud().send(&name, last.encode()).await;
+    site.wait_refused("revoked-key").await;
+    let status = site.gateways[0].downlink_status();
     assert_eq!(
         (status["keyring_version"].as_u64(), status["keys"]["controller_keys"].as_array().map(Vec::len)),
         (Some(1), Some(0))
     );
     // The revocation survives a restart, and rereading a rejected message does not report it again.
-    site.node.power_cut();
-    site.node.process.wait_for("the keyring", SOON, |p| {
+    site.gateways[0].kill_and_restart();
+    site.gateways[0].process.wait_for("the keyring", SOON, |p| {
         p.get("/v1/status").is_some_and(|status| status["downlink"]["keyring_version"] == 1)
     });
-    let refused = site.fake_cloud.refused(&name);
+    let refused = site.fake_cloud().refused(&name);
     assert_eq!(refused.iter().filter(|reason| *reason == "number-reused").count(), 1, "{refused:?}");
-    assert_eq!(site.node.record().committed.number.n, good);
-    assert!(site.fake_cloud.reports(&name).iter().all(|report| report.committed.number <= good));
+    assert_eq!(site.gateways[0].trial_record().committed.number.n, good);
+    assert!(site.fake_cloud().reports(&name).iter().all(|report| report.committed.number <= good));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,54 +180,57 @@ async fn the_health_command_decides_and_the_own_file_can_run_alone() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
     let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"1s\"\n");
-    let mut site = Site::start("trial-health", "4s", &health).await;
-    let sick = site.push("[uplink]\nbatch_events = 11\n").await;
+    let mut site = start_site("trial-health", "4s", &health).await;
+    let sick = site.push_document("[uplink]\nbatch_events = 11\n").await;
     let (outcome, reason, detail) = site.outcome(sick).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");
     assert!(detail.contains("exit status: 1"), "{detail}");
     std::fs::write(&flag, "").unwrap();
-    let good = site.push("[uplink]\nbatch_events = 12\n[http]\nmax_batch = 12\n").await;
+    let good = site.push_document("[uplink]\nbatch_events = 12\n[http]\nmax_batch = 12\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
 
     // `check` prints the effective configuration.
-    let file = site.node.file().display().to_string();
+    let file = site.gateways[0].config_file().display().to_string();
     let (code, out, _) = crate::support::process::run(Path::new(BINARY), &["check", &file]);
     assert_eq!(code, 0, "{out}");
     assert!(out.contains("uplink.batch_events = 12") && out.contains("assignment 2"), "{out}");
-    let metrics = site.node.process.metrics();
+    let metrics = site.gateways[0].process.metrics();
     assert!(metrics.contains("\ntidegate_downlink_committed_number 2\n"), "{metrics}");
 
     // The document still overrides the local configuration after that changes.
-    let limits = |node: &Node| {
+    let limits = |node: &Gateway| {
         let limits = node.process.get("/v1/status").unwrap()["limits"].take();
         (limits["batch_events_max"].as_u64(), limits["body_bytes_max"].as_u64())
     };
     let text = std::fs::read_to_string(&file).unwrap();
     let text = text.replace("[http]\n", "[http]\nmax_body = \"1MiB\"\nmax_batch = 5\n");
     std::fs::write(&file, text).unwrap();
-    site.node.hang_up();
+    site.gateways[0].signal("HUP");
     crate::support::eventually(
         "the own file's change",
         SOON,
-        || limits(&site.node),
+        || limits(&site.gateways[0]),
         |l| *l == (Some(12), Some(1 << 20)),
     )
     .await;
 
     // Start once with only the local configuration.
-    site.node.process.kill9();
-    site.node.process.restart_with(&["--ignore-pushed"]);
-    site.node.process.wait_ready(SOON);
-    assert_eq!((limits(&site.node).0, &site.node.status()["local_only"]), (Some(5), &true.into()));
-    assert!(site.node.process.log().contains("started with --ignore-pushed"));
-    site.node.power_cut();
-    assert_eq!(limits(&site.node).0, Some(12));
+    site.gateways[0].process.kill9();
+    site.gateways[0].process.restart_with(&["--ignore-pushed"]);
+    site.gateways[0].process.wait_ready(SOON);
+    assert_eq!(
+        (limits(&site.gateways[0]).0, &site.gateways[0].downlink_status()["local_only"]),
+        (Some(5), &true.into())
+    );
+    assert!(site.gateways[0].process.log().contains("started with --ignore-pushed"));
+    site.gateways[0].kill_and_restart();
+    assert_eq!(limits(&site.gateways[0]).0, Some(12));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_reaches_its_device_and_its_answer_comes_back() {
-    let mut site = Site::start("trial-command", "20s", "").await;
-    let name = site.node.name.clone();
+    let mut site = start_site("trial-command", "20s", "").await;
+    let name = site.gateways[0].name.clone();
     let command = |id: &str, expires: i64| Command {
         node: name.clone(),
         device: "valve".to_owned(),
@@ -261,24 +244,24 @@ async fn a_command_reaches_its_device_and_its_answer_comes_back() {
     };
     let controller = key(3);
     // Invalid commands are rejected and do not block later ones.
-    site.fake_cloud.command(&command("forged", 600), &key(9)).await;
-    site.fake_cloud.command(&command("old", -60), &controller).await;
-    site.fake_cloud.command(&command("c-1", 600), &controller).await;
+    site.fake_cloud().command(&command("forged", 600), &key(9)).await;
+    site.fake_cloud().command(&command("old", -60), &controller).await;
+    site.fake_cloud().command(&command("c-1", 600), &controller).await;
     // A repeated command is deduplicated.
-    site.fake_cloud.command(&command("c-1", 600), &controller).await;
-    site.refused("unknown-key").await;
-    site.refused("expired").await;
-    let mut device = Client::connect(site.node.mqtt, Options::new("valve")).await;
+    site.fake_cloud().command(&command("c-1", 600), &controller).await;
+    site.wait_refused("unknown-key").await;
+    site.wait_refused("expired").await;
+    let mut device = Client::connect(site.gateways[0].mqtt, Options::new("valve")).await;
     device.subscribe("devices/valve/commands/+", 1).await;
     let Reply::Publish { topic, payload, id, .. } = device.next().await else { panic!("no command") };
     assert_eq!((topic.as_str(), payload.as_slice()), ("devices/valve/commands/c-1", &br#"{"percent":30}"#[..]));
     device.answer(0x40, id).await;
     assert!(device.within(Duration::from_millis(500)).await.is_none(), "there is one command");
     device.publish_and_wait("devices/valve/commands/c-1/result", r#"{"status":"done"}"#).await;
-    site.fake_cloud.event("telemetry", "\"status\":\"done\"").await;
+    site.fake_cloud().event("telemetry", "\"status\":\"done\"").await;
     // It was acknowledged: it does not come again.
-    site.node.power_cut();
-    assert_eq!(site.node.process.get("/v1/status").unwrap()["commands"]["waiting"], 0);
+    site.gateways[0].kill_and_restart();
+    assert_eq!(site.gateways[0].process.get("/v1/status").unwrap()["commands"]["waiting"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,25 +269,25 @@ async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() 
     let dir = tempfile::tempdir().unwrap();
     let nobody = dir.path().join("nobody.toml");
     std::fs::write(&nobody, "").unwrap();
-    let mut site = Site::start("trial-shut", "8s", &format!("allowed_files = [{nobody:?}]\n")).await;
-    let device = site.node.device();
+    let mut site = start_site("trial-shut", "8s", &format!("allowed_files = [{nobody:?}]\n")).await;
+    let device = site.gateways[0].device();
     // Build up a baseline of accepted events.
     crate::support::eventually("events", SOON, || device.accepted(), |n| *n > 20).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     let shut = format!("[identity]\nmode = \"required\"\ndevices_file = {nobody:?}\n");
-    let number = site.push(&shut).await;
+    let number = site.push_document(&shut).await;
     let (outcome, reason, detail) = site.outcome(number).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");
     assert!(detail.contains("all are rejected: ") && detail.contains("no-credential"), "{detail}");
     let before = device.accepted();
     crate::support::eventually("events again", SOON, || device.accepted(), |n| *n > before).await;
     // A document that admits the devices is committed, as is any document when no device sends.
-    let good = site.push("[http]\nmax_batch = 7\n").await;
+    let good = site.push_document("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
     let accepted = device.stop();
     tokio::time::sleep(Duration::from_secs(12)).await;
-    let quiet = site.push(&shut).await;
+    let quiet = site.push_document(&shut).await;
     let (outcome, _, detail) = site.outcome(quiet).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
-    site.all_arrived(accepted);
+    site.assert_all_arrived(accepted);
 }

@@ -2,18 +2,15 @@
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tidegate_common::event::Event;
 
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
-use crate::support::outbox::events_in;
-use crate::support::ports::free_port;
-use crate::support::process::Tidegate;
 
 const MAPPINGS: &str = "[[mapping]]\ntopic = \"spBv1.0/#\"\npayload = \"sparkplug-b\"\n\
                         [[mapping]]\ntopic = \"lines/#\"\npayload = \"influx\"\n";
@@ -26,46 +23,21 @@ const DATA: &[u8] = b"\x08\x80\xd0\x95\xff\xbc\x31\x12\x08\x10\x01\x50\xfb\xff\x
 
 const LINES: &str = "cpu,host=web-1 idle=97.5 1700000000000000001\nmem,host=web-1 free=5i 1700000000000000002\n";
 
-struct Gateway {
-    process: Tidegate,
-    mqtt: SocketAddr,
-    data_dir: PathBuf,
-    _dir: tempfile::TempDir,
+fn start(sections: &str) -> Gateway {
+    Gateway::builder().mqtt("").sections(sections).start()
 }
 
 impl Gateway {
-    fn start(sections: &str) -> Self {
-        let (dir, mqtt) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], free_port())));
-        let data_dir = dir.path().join("data");
-        let config = format!("[node]\ndata_dir = {data_dir:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{sections}");
-        let mut process = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
-        process.wait_ready(PATIENCE);
-        Self { process, mqtt, data_dir, _dir: dir }
-    }
-
-    fn kill_and_restart(&mut self) {
-        self.process.kill9();
-        self.process.restart();
-        self.process.wait_ready(PATIENCE);
-    }
-
     fn wait_for_status(&mut self, pointer: &str, value: &Value) {
-        let is_there =
-            |process: &Tidegate| process.get("/v1/status").is_some_and(|s| s.pointer(pointer) == Some(value));
-        self.process.wait_for(pointer, PATIENCE, is_there);
+        self.wait_status(pointer, |status| status.pointer(pointer) == Some(value));
     }
 
     /// Posts `text/plain`, and returns the status and the body of the response.
-    fn post(&self, path: &str, header: (&str, &str), body: impl AsRef<[u8]>) -> (u16, String) {
+    fn post_text(&self, path: &str, header: (&str, &str), body: impl AsRef<[u8]>) -> (u16, String) {
         let request = ureq::post(format!("{}{path}", self.process.url())).config().http_status_as_error(false).build();
         let request = request.header("content-type", "text/plain; charset=utf-8").header(header.0, header.1);
         let mut response = request.send(body.as_ref()).unwrap();
         (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
-    }
-
-    async fn events(mut self) -> Vec<Event> {
-        assert_eq!(self.process.terminate(PATIENCE), Some(0));
-        events_in(&self.data_dir, "telemetry").await
     }
 }
 
@@ -93,7 +65,7 @@ fn assert_is_heat(event: &Event) {
 
 #[tokio::test]
 async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
-    let gateway = Gateway::start(MAPPINGS);
+    let mut gateway = start(MAPPINGS);
     let mut commands = Client::connect(gateway.mqtt, Options::v311("commands")).await;
     commands.subscribe("spBv1.0/g/NCMD/+", 0).await;
     let mut node = Client::connect(gateway.mqtt, Options::v311("node")).await;
@@ -106,7 +78,7 @@ async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
     }
     node.publish_and_wait("spBv1.0/g/DBIRTH/n/oven", BIRTH).await;
     node.publish_and_wait("spBv1.0/g/DDATA/n/oven", DATA).await;
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     assert_eq!(events.len(), 5);
     assert_eq!(data(&events[0])["metrics"], json!([{"alias": 1, "raw": 4_294_967_291_u32}]));
     assert!(extension(&events[0], "decodeerror").is_some());
@@ -116,13 +88,13 @@ async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
 #[tokio::test]
 async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
     let broker = Mosquitto::start();
-    let mut gateway = Gateway::start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
+    let mut gateway = start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
     gateway.wait_for_status("/bridges/site/connected", &json!(true));
     let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
     // The other broker does not send QoS 0 again after the kill.
     node.publish("spBv1.0/g/NBIRTH/n", BIRTH, 0).await;
     gateway.wait_for_status("/lanes/0/last_seq", &json!(1));
-    let dir = gateway.data_dir.join("sparkplug");
+    let dir = gateway.data_dir().join("sparkplug");
     let files = || std::fs::read_dir(&dir).into_iter().flatten().flatten();
     let is_saved = || files().any(|file| file.path().extension().is_some_and(|end| end == "json"));
     gateway.process.wait_for("the saved birth", PATIENCE, |_| is_saved());
@@ -130,14 +102,14 @@ async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
     node.publish_and_wait("spBv1.0/g/NDATA/n", DATA).await;
     node.publish_and_wait("lines/web-1", LINES).await;
     gateway.wait_for_status("/lanes/0/last_seq", &json!(4));
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     assert_is_heat(&events[1]);
     assert_are_lines(&events[2..]);
 }
 
 #[tokio::test]
 async fn the_lines_of_a_qos_2_message_are_stored_once_however_often_it_is_sent() {
-    let mut gateway = Gateway::start(MAPPINGS);
+    let mut gateway = start(MAPPINGS);
     for round in 0..3 {
         let mut client = Client::connect(gateway.mqtt, Options::new("a").stays()).await;
         let publish = client.publish_bytes("lines/web-1", LINES.as_bytes(), 2, false, round > 0, 9);
@@ -147,25 +119,25 @@ async fn the_lines_of_a_qos_2_message_are_stored_once_however_often_it_is_sent()
             gateway.kill_and_restart();
         }
     }
-    assert_are_lines(&gateway.events().await);
+    assert_are_lines(&gateway.stop_and_read_events().await);
 }
 
 #[tokio::test]
 async fn a_message_that_cannot_be_decoded_is_acknowledged_and_stored_as_it_came() {
-    let gateway = Gateway::start(MAPPINGS);
+    let mut gateway = start(MAPPINGS);
     let mut client = Client::connect(gateway.mqtt, Options::new("a")).await;
     client.publish_and_wait("spBv1.0/g/NDATA/n", &DATA[..12]).await;
     client.publish_and_wait("lines/a", "21 °C").await;
     assert!(gateway.process.log().contains("cannot fully decode a payload"));
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     assert_eq!(events.iter().map(|event| &event.data[..]).collect::<Vec<_>>(), [&DATA[..12], "21 °C".as_bytes()]);
     assert!(events.iter().all(|event| extension(event, "decodeerror").is_some()));
 }
 
 #[tokio::test]
 async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
-    let gateway = Gateway::start("");
-    let (status, body) = gateway.post("/v1/events", TELEGRAF, LINES);
+    let mut gateway = start("");
+    let (status, body) = gateway.post_text("/v1/events", TELEGRAF, LINES);
     assert!(status == 202 && body.contains("\"accepted\":2"), "{status} {body}");
     assert_eq!(
         gateway
@@ -177,8 +149,8 @@ async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
             .0,
         202
     );
-    assert_eq!(gateway.post("/v1/events", TELEGRAF, "door open\nexit code=1\nbye").0, 202);
-    let events = gateway.events().await;
+    assert_eq!(gateway.post_text("/v1/events", TELEGRAF, "door open\nexit code=1\nbye").0, 202);
+    let events = gateway.stop_and_read_events().await;
     assert_are_lines(&events[..2]);
     let subjects: Vec<_> = events.iter().map(|event| event.subject.as_deref()).collect();
     assert_eq!(subjects, [Some("web-1"), Some("web-1"), Some("d"), Some("d"), None]);
@@ -189,18 +161,18 @@ async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
 
 #[tokio::test]
 async fn the_write_endpoints_of_influxdb_take_a_precision_and_a_bucket() {
-    let gateway = Gateway::start("");
+    let mut gateway = start("");
     let token = ("authorization", "Token");
-    assert_eq!(gateway.post("/write?db=plant&precision=s", TELEGRAF, "m v=1 1700000000").0, 204);
-    assert_eq!(gateway.post("/api/v2/write?org=&bucket=plant&precision=ms", token, "m v=1 1700000000000").0, 204);
-    assert_eq!(gateway.post("/write", ("origin", "https://other.example"), "m v=1").0, 403);
+    assert_eq!(gateway.post_text("/write?db=plant&precision=s", TELEGRAF, "m v=1 1700000000").0, 204);
+    assert_eq!(gateway.post_text("/api/v2/write?org=&bucket=plant&precision=ms", token, "m v=1 1700000000000").0, 204);
+    assert_eq!(gateway.post_text("/write", ("origin", "https://other.example"), "m v=1").0, 403);
     for (path, body, words) in [("/write", "\nm v=", "line 2: expected"), ("/write?precision=d", "m v=1", "precision")]
     {
-        let (status, text) = gateway.post(path, TELEGRAF, body);
+        let (status, text) = gateway.post_text(path, TELEGRAF, body);
         let error: Value = serde_json::from_str(&text).unwrap();
         assert!(status == 400 && error["error"].as_str().unwrap().contains(words), "{status} {text}");
     }
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     let found: Vec<_> = events.iter().map(|event| (event.time.unix_ms(), extension(event, "influxbucket"))).collect();
     assert_eq!(found, [(1_700_000_000_000, Some("plant")); 2]);
 }
@@ -210,7 +182,7 @@ const FLOOD: u64 = 20;
 
 /// Starts a gateway with one runtime thread, as on a machine with one core.
 fn with_one_thread(sections: &str) -> Gateway {
-    let mut gateway = Gateway::start(sections);
+    let mut gateway = start(sections);
     gateway.process.env.push(("TOKIO_WORKER_THREADS", "1"));
     gateway.kill_and_restart();
     gateway
@@ -252,7 +224,7 @@ async fn a_flood_of_compressed_sparkplug_blocks_no_other_client() {
         client.publish("spBv1.0/g/NDATA/n", &payload, 1).await;
     }
     assert_others_are_served(&gateway, other).await;
-    assert!(gateway.events().await.iter().all(|event| extension(event, "decodeerror").is_none()));
+    assert!(gateway.stop_and_read_events().await.iter().all(|event| extension(event, "decodeerror").is_none()));
 }
 
 #[tokio::test]

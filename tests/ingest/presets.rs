@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::security::identity::harness::{SOON, Site, device, publish, text, tidegate, with_token};
+use crate::security::identity::harness::{SOON, device, publish, start_gateway, text, tidegate, with_token};
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::Options;
 
 fn presets(names: &[&str]) -> String {
@@ -23,9 +24,9 @@ const ALL: [&str; 10] = [
 ];
 
 /// Stops the gateway and returns its events.
-fn events(mut site: Site) -> Vec<Value> {
-    assert_eq!(site.process.terminate(SOON), Some(0));
-    let lines = tidegate(&["outbox", "peek", "--config", text(&site.path("edge.toml")), "--json", "-n", "1000"]);
+fn events(mut gateway: Gateway) -> Vec<Value> {
+    assert_eq!(gateway.process.terminate(SOON), Some(0));
+    let lines = tidegate(&["outbox", "peek", "--config", text(&gateway.path("edge.toml")), "--json", "-n", "1000"]);
     lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -88,12 +89,12 @@ const TOPICS: &[(&str, &str)] = &[
 
 #[tokio::test]
 async fn all_presets_together_give_each_topic_its_type_and_device() {
-    let site = Site::start("", "", &presets(&ALL));
-    let mut client = site.client(Options::new("client-1")).await;
+    let gateway = start_gateway("", "", &presets(&ALL));
+    let mut client = gateway.client(Options::new("client-1")).await;
     for (topic, _) in TOPICS {
         assert!(publish(&mut client, topic, "cpu idle=1").await < 0x80, "{topic}");
     }
-    let events = events(site);
+    let events = events(gateway);
     for (topic, expected) in TOPICS {
         let without_properties = topic.trim_end_matches("a=1");
         let stored: Vec<String> =
@@ -118,20 +119,20 @@ async fn sample_messages_of_tasmota_shelly_and_chirpstack_keep_their_values() {
         ("shellies/plug-3/relay/0/power", "12.50", "plug-3", json!("12.50")),
         ("application/17c82e96/device/0102030405060708/event/up", uplink, "0102030405060708", parsed(uplink)),
     ];
-    let site = Site::start("", "", &presets(&["tasmota", "shelly", "chirpstack"]));
-    let mut client = site.client(Options::v311("client-1")).await;
+    let gateway = start_gateway("", "", &presets(&["tasmota", "shelly", "chirpstack"]));
+    let mut client = gateway.client(Options::v311("client-1")).await;
     for (topic, payload, ..) in &samples {
         client.publish_and_wait(topic, *payload).await;
     }
-    let stored: Vec<Value> = events(site).iter().map(|event| json!([event["subject"], event["data"]])).collect();
+    let stored: Vec<Value> = events(gateway).iter().map(|event| json!([event["subject"], event["data"]])).collect();
     assert_eq!(stored, samples.map(|(_, _, subject, data)| json!([subject, data])));
 }
 
 #[tokio::test]
 async fn check_shows_a_preset_and_an_earlier_mapping_overrides_one_of_its_lines() {
     let own = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
-    let site = Site::start("", "", &format!("{own}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
-    let shown = tidegate(&["check", text(&site.path("edge.toml"))]);
+    let gateway = start_gateway("", "", &format!("{own}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
+    let shown = tidegate(&["check", text(&gateway.path("edge.toml"))]);
     for line in [
         "preset zigbee2mqtt: hall/z/bridge/#: local\n",
         "preset zigbee2mqtt: hall/z/{device...}: upstream, lane = \"telemetry\", type = \"zigbee2mqtt.state\", \
@@ -139,21 +140,21 @@ async fn check_shows_a_preset_and_an_earlier_mapping_overrides_one_of_its_lines(
     ] {
         assert!(shown.contains(line), "{shown}");
     }
-    let mut client = site.client(Options::new("z")).await;
+    let mut client = gateway.client(Options::new("z")).await;
     for topic in ["hall/z/bridge/logging", "hall/z/bridge/devices", "hall/z/a/b"] {
         client.publish_and_wait(topic, "{}").await;
     }
-    assert_eq!(events(site).iter().map(label).collect::<Vec<_>>(), ["log of hub", "zigbee2mqtt.state of a/b"]);
+    assert_eq!(events(gateway).iter().map(label).collect::<Vec<_>>(), ["log of hub", "zigbee2mqtt.state of a/b"]);
 }
 
 #[tokio::test]
 async fn anonymous_thingsboard_devices_are_told_apart_by_their_tokens_without_revealing_them() {
-    let site = Site::start("", "", &presets(&["thingsboard"]));
+    let gateway = start_gateway("", "", &presets(&["thingsboard"]));
     for token in ["secret-of-a", "secret-of-b", "secret-of-a"] {
-        let mut client = site.client(Options { user: Some(token.into()), ..Options::v311("") }).await;
+        let mut client = gateway.client(Options { user: Some(token.into()), ..Options::v311("") }).await;
         client.publish_and_wait("v1/devices/me/telemetry", "{}").await;
     }
-    let events = events(site);
+    let events = events(gateway);
     assert_eq!(events[0]["subject"], events[2]["subject"]);
     assert_ne!(events[0]["subject"], events[1]["subject"]);
     assert!(!json!(events).to_string().contains("secret"));
@@ -162,8 +163,8 @@ async fn anonymous_thingsboard_devices_are_told_apart_by_their_tokens_without_re
 #[tokio::test]
 async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
     let devices = device("hub", "publish = [\"v1/gateway/#\"]\nspeaks_for = [\"Pump *\"]");
-    let site = Site::start("mode = \"required\"", &devices, &presets(&["thingsboard"]));
-    let mut client = site.client(with_token(Options::v311(""), "hub")).await;
+    let gateway = start_gateway("mode = \"required\"", &devices, &presets(&["thingsboard"]));
+    let mut client = gateway.client(with_token(Options::v311(""), "hub")).await;
     for (kind, payload) in [
         ("connect", r#"{"device": "Pump 1", "type": "pump"}"#),
         ("telemetry", r#"{"Pump 1": [{"ts": 1, "values": {"rpm": 9}}], "press-7": [{"rpm": 8}]}"#),
@@ -171,7 +172,7 @@ async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
     ] {
         client.publish_and_wait(&format!("v1/gateway/{kind}"), payload).await;
     }
-    let events = events(site);
+    let events = events(gateway);
     let expected = ["connect of Pump 1", "telemetry of Pump 1", "telemetry of hub/press-7", "attributes of hub"];
     assert_eq!(events.iter().map(label).collect::<Vec<_>>(), expected.map(|event| format!("thingsboard.{event}")));
     assert_eq!(events[1]["data"], json!([{"ts": 1, "values": {"rpm": 9}}]));
@@ -180,8 +181,8 @@ async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
 
 #[tokio::test]
 async fn the_property_bag_of_azure_becomes_attributes() {
-    let site = Site::start("mode = \"required\"", &device("press-7", ""), &presets(&["azure-iot"]));
-    let mut client = site.client(with_token(Options::v311("press-7"), "press-7")).await;
+    let gateway = start_gateway("mode = \"required\"", &device("press-7", ""), &presets(&["azure-iot"]));
+    let mut client = gateway.client(with_token(Options::v311("press-7"), "press-7")).await;
     let long = format!("a={0}&b={0}", "x".repeat(600));
     for bag in [
         "%24.mid=m-1&%24.ct=application%2Fjson&%24.ce=utf-8&temperatureAlert=too%20hot",
@@ -191,7 +192,7 @@ async fn the_property_bag_of_azure_becomes_attributes() {
     ] {
         client.publish_and_wait(&format!("devices/press-7/messages/events/{bag}"), "{}").await;
     }
-    let events = events(site);
+    let events = events(gateway);
     assert_eq!(events.iter().map(label).collect::<Vec<_>>(), ["azure.telemetry of press-7"; 4]);
     let values =
         |index: usize, names: &[&str]| json!(names.iter().map(|name| &events[index][name]).collect::<Vec<_>>());
@@ -209,15 +210,15 @@ async fn the_property_bag_of_azure_becomes_attributes() {
 #[tokio::test]
 async fn no_preset_lets_a_device_speak_as_another() {
     let devices = device("a", "publish = [\"#\"]");
-    let site = Site::start("mode = \"required\"", &devices, &presets(&ALL));
+    let gateway = start_gateway("mode = \"required\"", &devices, &presets(&ALL));
     let options = with_token(Options::new("client-1"), "a").will("tele/press-7/LWT", "Offline");
-    let mut client = site.client(options).await;
+    let mut client = gateway.client(options).await;
     let of_presets = TOPICS.iter().filter(|(_, event)| event.contains('.'));
     for (topic, _) in of_presets.clone() {
         client.publish_and_wait(topic, "cpu,host=press-7 idle=1").await;
     }
-    let _successor = site.client(with_token(Options::new("client-1"), "a")).await;
-    let events = events(site);
+    let _successor = gateway.client(with_token(Options::new("client-1"), "a")).await;
+    let events = events(gateway);
     assert_eq!(events.len(), of_presets.count() + 1);
     for event in &events {
         assert_eq!(event["subject"].as_str().unwrap().split('/').next(), Some("a"), "{event}");
@@ -228,30 +229,31 @@ async fn no_preset_lets_a_device_speak_as_another() {
 #[tokio::test]
 async fn a_node_that_may_speak_for_its_subject_keeps_it_from_birth_to_death() {
     let devices = device("n", "publish = [\"spBv1.0/plant/+/n/#\"]\nspeaks_for = [\"plant/n\"]");
-    let site = Site::start("mode = \"required\"", &devices, &presets(&["sparkplug-b"]));
+    let gateway = start_gateway("mode = \"required\"", &devices, &presets(&["sparkplug-b"]));
     let options = with_token(Options::v311("n"), "n");
-    let mut client = site.client(options.clone().will("spBv1.0/plant/NDEATH/n", "")).await;
+    let mut client = gateway.client(options.clone().will("spBv1.0/plant/NDEATH/n", "")).await;
     for topic in ["NBIRTH/n", "DBIRTH/n/press", "DDATA/n/press"] {
         client.publish_and_wait(&format!("spBv1.0/plant/{topic}"), "").await;
     }
-    site.client(options).await.publish_and_wait("spBv1.0/plant/NBIRTH/n", "").await;
+    gateway.client(options).await.publish_and_wait("spBv1.0/plant/NBIRTH/n", "").await;
     let expected = ["NBIRTH", "DBIRTH", "DDATA", "NDEATH", "NBIRTH"].map(|kind| format!("sparkplug.{kind} of plant/n"));
-    assert_eq!(events(site).iter().map(label).collect::<Vec<_>>(), expected);
+    assert_eq!(events(gateway).iter().map(label).collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test]
 async fn a_clients_new_message_does_not_overtake_its_will() {
-    let site = Site::start("", "", "[outbox]\ncommit_wait = \"300ms\"");
-    let connect = async |name: &str| site.client(Options::new(name).will(&format!("devices/{name}/death"), "")).await;
+    let gateway = start_gateway("", "", "[outbox]\ncommit_wait = \"300ms\"");
+    let connect =
+        async |name: &str| gateway.client(Options::new(name).will(&format!("devices/{name}/death"), "")).await;
     let (other, _old) = (connect("other").await, connect("node").await);
-    let mut watcher = site.client(Options::new("watcher")).await;
+    let mut watcher = gateway.client(Options::new("watcher")).await;
     watcher.subscribe("devices/other/death", 0).await;
     // While this will waits for its commit, the node's will waits behind it.
     drop(other);
     watcher.next().await;
-    site.client(Options::new("node")).await.publish_and_wait("devices/node/birth", "").await;
+    gateway.client(Options::new("node")).await.publish_and_wait("devices/node/birth", "").await;
     assert_eq!(
-        events(site).iter().map(label).collect::<Vec<_>>(),
+        events(gateway).iter().map(label).collect::<Vec<_>>(),
         ["death of other", "death of node", "birth of node"]
     );
 }

@@ -6,17 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs;
-use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::fake_cloud::key;
+use crate::support::gateway::Gateway;
+use crate::support::keys::ARTIFACT;
+use crate::support::keys::Keys;
+use crate::support::keys::key;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
-use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use tidegate_common::event::Event;
 use tidegate_fleet::artifact::SecretKey;
@@ -26,9 +27,6 @@ use tidegate_models::store::active::ActiveRecord;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
-
-/// Seed of the key that signs models.
-const ARTIFACT: u8 = 2;
 
 const SECTIONS: &str = r#"
 [[mapping]]
@@ -50,12 +48,6 @@ types = ["*.alarm"]
 [[lane]]
 name = "telemetry"
 "#;
-
-struct Gateway {
-    process: Tidegate,
-    mqtt: SocketAddr,
-    dir: tempfile::TempDir,
-}
 
 /// Writes a complete, signed version in the layout of the model store.
 fn put(data: &Path, version: u64, model: &[u8]) {
@@ -86,53 +78,38 @@ fn model(name: &str) -> Vec<u8> {
     fs::read(Path::new("tests/data/models").join(name)).unwrap()
 }
 
+fn start() -> Gateway {
+    start_with(SECTIONS, |data| {
+        // Startup verifies the active, previous and shadow versions; only verified versions run.
+        put(data, 1, &model("sum.onnx"));
+        put(data, 2, &model("one-row.onnx"));
+        put(data, 3, b"no model");
+        put(data, 4, &model("sum.onnx"));
+        let active = ActiveRecord { current: Some(1), previous: Some(2), before: None };
+        fs::write(data.join("models/anomaly/active"), active.encode()).unwrap();
+        switch(data, "current", 1);
+        switch(data, "shadow", 3);
+    })
+}
+
+/// Starts a gateway with `file` as the active version, without a self-test. `keys` are added to `[[inference]]`.
+fn scoring(file: &str, keys: &str) -> Gateway {
+    start_with(&SECTIONS.replace("alarm_above = 10", keys), |data| {
+        put(data, 1, &model(file));
+        fs::write(data.join("models/anomaly/active"), ActiveRecord::default().with(1).encode()).unwrap();
+        switch(data, "current", 1);
+    })
+}
+
+fn start_with(sections: &str, install: impl FnOnce(&Path)) -> Gateway {
+    let builder = Gateway::builder().name("edge").mqtt("").sections(&Keys::usual().trusted("85s")).sections(sections);
+    install(&builder.dir().join("data"));
+    // No further wait: a ready gateway must already score.
+    builder.start()
+}
+
 impl Gateway {
-    fn start() -> Self {
-        Self::start_with(SECTIONS, |data| {
-            // Startup verifies the active, previous and shadow versions; only verified versions run.
-            put(data, 1, &model("sum.onnx"));
-            put(data, 2, &model("one-row.onnx"));
-            put(data, 3, b"no model");
-            put(data, 4, &model("sum.onnx"));
-            let active = ActiveRecord { current: Some(1), previous: Some(2), before: None };
-            fs::write(data.join("models/anomaly/active"), active.encode()).unwrap();
-            switch(data, "current", 1);
-            switch(data, "shadow", 3);
-        })
-    }
-
-    /// Starts a gateway with `file` as the active version, without a self-test. `keys` are added to `[[inference]]`.
-    fn scoring(file: &str, keys: &str) -> Self {
-        Self::start_with(&SECTIONS.replace("alarm_above = 10", keys), |data| {
-            put(data, 1, &model(file));
-            fs::write(data.join("models/anomaly/active"), ActiveRecord::default().with(1).encode()).unwrap();
-            switch(data, "current", 1);
-        })
-    }
-
-    fn start_with(sections: &str, install: impl FnOnce(&Path)) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let keys = format!(
-            "[downlink]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
-            key(ARTIFACT).public(),
-            key(3).public()
-        );
-        let config =
-            format!("[node]\nid = \"edge\"\ndata_dir = {data:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{keys}{sections}");
-        install(&data);
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        process.wait_ready(SOON);
-        // No further wait: a ready gateway must already score.
-        Self { process, mqtt, dir }
-    }
-
-    fn data(&self) -> PathBuf {
-        self.dir.path().join("data")
-    }
-
-    fn post(&self, id: &str, a: impl Display, b: impl Display) {
+    fn post_reading(&self, id: &str, a: impl Display, b: impl Display) {
         let body = format!(
             "{{\"specversion\":\"1.0\",\"id\":\"{id}\",\"source\":\"urn:test\",\"type\":\"press.telemetry\",\
              \"subject\":\"press\",\"data\":{{\"a\":{a},\"b\":{b}}}}}"
@@ -141,13 +118,13 @@ impl Gateway {
         ureq::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
     }
 
-    fn wait_said(&mut self, what: &str) {
+    fn wait_logged(&mut self, what: &str) {
         self.process.wait_for(what, SOON, |process| process.log().contains(what));
     }
 
-    async fn stop(&mut self) -> (Vec<Event>, Vec<Event>) {
-        assert_eq!(self.process.terminate(SOON), Some(0), "{}", self.process.log_tail());
-        (events_in(&self.data(), "telemetry").await, events_in(&self.data(), "alarms").await)
+    async fn stop_and_read_lanes(&mut self) -> (Vec<Event>, Vec<Event>) {
+        self.stop();
+        (events_in(&self.data_dir(), "telemetry").await, events_in(&self.data_dir(), "alarms").await)
     }
 }
 
@@ -157,10 +134,10 @@ fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
-    let mut gateway = Gateway::start();
-    gateway.post("h-1", 1.0, 2.5);
+    let mut gateway = start();
+    gateway.post_reading("h-1", 1.0, 2.5);
     for _ in 0..3 {
-        gateway.post("h-2", 20.0, 1.0);
+        gateway.post_reading("h-2", 20.0, 1.0);
     }
     let mut client = Client::connect(gateway.mqtt, Options::new("press")).await;
     let mut ids = Vec::new();
@@ -172,23 +149,23 @@ async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
     }
     client.publish_and_wait("devices/press/telemetry", "no JSON").await;
 
-    switch(&gateway.data(), "shadow", 2);
-    gateway.wait_said("version=2");
-    gateway.post("h-3", 1.0, 1.0);
+    switch(&gateway.data_dir(), "shadow", 2);
+    gateway.wait_logged("version=2");
+    gateway.post_reading("h-3", 1.0, 1.0);
     let refused = |process: &Tidegate| {
         let log = process.log();
         log.lines().any(|line| line.contains("cannot load the model version") && line.contains("current"))
     };
     assert!(!refused(&gateway.process));
-    switch(&gateway.data(), "current", 3);
+    switch(&gateway.data_dir(), "current", 3);
     gateway.process.wait_for("cannot load the model version", SOON, refused);
-    gateway.post("h-4", 2.0, 2.0);
+    gateway.post_reading("h-4", 2.0, 2.0);
     // A valid, signed model is not run unless this process verified it.
-    switch(&gateway.data(), "current", 4);
+    switch(&gateway.data_dir(), "current", 4);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    gateway.post("h-5", 3.0, 3.0);
+    gateway.post_reading("h-5", 3.0, 3.0);
 
-    let (telemetry, alarms) = gateway.stop().await;
+    let (telemetry, alarms) = gateway.stop_and_read_lanes().await;
     let of = |id: &str| telemetry.iter().find(|event| event.id == id).unwrap();
     assert_eq!((attribute(of("h-1"), "tgmodel"), attribute(of("h-1"), "tgscore")), (Some("anomaly@1"), Some("3.5")));
     assert_eq!(attribute(of("h-3"), "tgshadowmodel"), Some("anomaly@2"));
@@ -211,32 +188,32 @@ async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
 async fn labels(mut gateway: Gateway, file: &str) -> (Vec<Value>, Vec<Value>) {
     let test: Value = serde_json::from_str(&String::from_utf8(model(file)).unwrap().replace("NaN", "null")).unwrap();
     for (n, row) in test["inputs"].as_array().unwrap().iter().enumerate() {
-        gateway.post(&n.to_string(), &row[0], &row[1]);
+        gateway.post_reading(&n.to_string(), &row[0], &row[1]);
     }
-    let (events, _) = gateway.stop().await;
+    let (events, _) = gateway.stop_and_read_lanes().await;
     let scores = events.iter().map(|event| attribute(event, "tgscore").unwrap_or("null").parse().unwrap());
     (scores.collect(), test["outputs"]["label"].as_array().unwrap().clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_label_of_a_two_class_forest_is_that_of_scikit_learn() {
-    let (scores, trained) = labels(Gateway::scoring("forest.onnx", "output = \"label\""), "forest.json").await;
+    let (scores, trained) = labels(scoring("forest.onnx", "output = \"label\""), "forest.json").await;
     assert!(trained.contains(&json!(0)) && trained.contains(&json!(1)));
     assert_eq!(scores, trained);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_can_reach_the_rule_that_boosted_trees_have_for_it() {
-    let gateway = Gateway::scoring("boosted.onnx", "output = \"label\"\nmissing = \"nan\"");
+    let gateway = scoring("boosted.onnx", "output = \"label\"\nmissing = \"nan\"");
     let (scores, trained) = labels(gateway, "boosted.json").await;
     assert_eq!(scores, trained);
 }
 
 #[test]
 fn a_gateway_warns_when_untested_gaps_reach_a_forest() {
-    let mut gateway = Gateway::scoring("gaps-dropped.onnx", "missing = 0");
-    gateway.wait_said("the model has no self-test");
-    gateway.wait_said("the model's trees have no rule for missing values");
+    let mut gateway = scoring("gaps-dropped.onnx", "missing = 0");
+    gateway.wait_logged("the model has no self-test");
+    gateway.wait_logged("the model's trees have no rule for missing values");
 }
 
 #[test]

@@ -4,19 +4,17 @@
 //! cargo test --test end_to_end models::many_gateways -- --nocapture`
 
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
 use crate::support::fake_cloud::FakeCloud;
+use crate::support::gateway::Gateway;
 use crate::support::models::{Version, messages_out, noise};
 use crate::support::pulsar_client::client;
-use crate::support::trial::Node;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const TENANT: &str = "models-fleet";
 const MODEL_BYTES: usize = 20 << 20;
 
@@ -27,23 +25,23 @@ const OVER_IDLE_MAX_KIB: u64 = 16 << 10;
 const STARTING_MAX: usize = 4;
 
 /// A line of /proc/PID/status in KiB.
-fn memory_kib(node: &Node, line: &str) -> u64 {
+fn memory_kib(node: &Gateway, line: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", node.process.pid().unwrap())).unwrap();
     let value = status.lines().find_map(|l| l.strip_prefix(line)).unwrap_or_else(|| panic!("no {line} in {status}"));
     value.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
 /// Resets the peak resident size (proc(5), clear_refs) and returns the current one.
-fn begin_peak(node: &Node) -> u64 {
+fn begin_peak(node: &Gateway) -> u64 {
     fs::write(format!("/proc/{}/clear_refs", node.process.pid().unwrap()), "5").unwrap();
     memory_kib(node, "VmRSS:")
 }
 
-fn start(names: &[String], rest: &str) -> Vec<Node> {
+fn start(names: &[String], rest: &str) -> Vec<Gateway> {
     let per_thread = names.len().div_ceil(STARTING_MAX);
     std::thread::scope(|scope| {
-        let start = |names: &'_ [String]| -> Vec<Node> {
-            names.iter().map(|name| Node::start(Path::new(BINARY), name, rest)).collect()
+        let start = |names: &'_ [String]| -> Vec<Gateway> {
+            names.iter().map(|name| Gateway::builder().name(name).mqtt("").sections(rest).start()).collect()
         };
         let threads: Vec<_> = names.chunks(per_thread).map(|names| scope.spawn(move || start(names))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -56,7 +54,7 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
     let names: Vec<String> = (0..count).map(|n| format!("gateway-{n}")).collect();
     let refs: Vec<&str> = names.iter().map(String::as_str).collect();
-    let mut fake_cloud = FakeCloud::start(&broker, TENANT, &refs).await;
+    let fake_cloud = FakeCloud::start(&broker, TENANT, &refs).await;
     let (trusted, url) = (fake_cloud.keys.trusted("60s"), broker.service_url());
     let rest = format!("{trusted}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n");
     let begun = Instant::now();
@@ -67,7 +65,7 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let client = client(&url).await;
     model.publish(&broker, &client, TENANT).await;
     for node in &nodes {
-        let linked = || node.status()["link"]["state"].as_str().map(str::to_owned);
+        let linked = || node.downlink_status()["link"]["state"].as_str().map(str::to_owned);
         crate::support::eventually("the link", Duration::from_secs(60), linked, |state| state.as_deref() == Some("up"))
             .await;
     }
@@ -88,7 +86,7 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     }
     let took = begun.elapsed().as_secs_f64();
     for node in &nodes {
-        assert!(fs::read(node.models().join("anomaly/current/model")).unwrap() == model.file, "{}", node.name);
+        assert!(fs::read(node.models_dir().join("anomaly/current/model")).unwrap() == model.file, "{}", node.name);
     }
 
     let bytes = model.messages.iter().map(Vec::len).sum::<usize>() as u64;

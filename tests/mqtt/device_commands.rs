@@ -1,48 +1,28 @@
 //! Tests device commands and configurations over MQTT with the real binary. Commands are retained until a device
 //! publishes a result, also across kill -9.
 
-use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
-use crate::support::ports::free_port;
-use crate::support::process::Tidegate;
 use serde_json::{Value, json};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(30);
 
-struct Edge {
-    process: Tidegate,
-    mqtt: SocketAddr,
-    _dir: tempfile::TempDir,
-}
-
-impl Edge {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let data = dir.path().join("data");
-        let config = format!("[node]\ndata_dir = {data:?}\n\n[mqtt]\nlisten = \"{mqtt}\"\n");
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        process.wait_ready(SOON);
-        Self { process, mqtt, _dir: dir }
-    }
-
-    fn send(&self, command: &Value) {
+impl Gateway {
+    fn send_command(&self, command: &Value) {
         let url = format!("{}/v1/devices/d/commands", self.process.url());
         let request = ureq::post(&url).header("content-type", "application/json");
         let sent = request.header("authorization", self.process.bearer()).send(command.to_string()).unwrap();
         assert_eq!(sent.status(), 201);
     }
 
-    fn state(&self, id: &str) -> String {
+    fn command_state(&self, id: &str) -> String {
         let path = format!("/v1/devices/d/commands/{id}?wait=10s");
         self.process.get(&path).unwrap()["state"].as_str().unwrap().to_owned()
     }
 
-    async fn listen(&self, options: Options) -> Client {
+    async fn subscribe_to_commands(&self, options: Options) -> Client {
         let mut client = Client::connect(self.mqtt, options).await;
         client.subscribe("devices/d/commands/+", 1).await;
         client
@@ -79,25 +59,25 @@ async fn next(client: &mut Client) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message() {
-    let mut edge = Edge::start();
-    edge.send(&json!({ "id": "early", "name": "open", "data": { "valve": 3 } }));
+    let mut edge = Gateway::builder().mqtt("").start();
+    edge.send_command(&json!({ "id": "early", "name": "open", "data": { "valve": 3 } }));
     edge.process.kill9();
     edge.process.restart();
     edge.process.wait_ready(SOON);
-    let mut device = edge.listen(Options::new("device")).await;
+    let mut device = edge.subscribe_to_commands(Options::new("device")).await;
     let early = ("devices/d/commands/early".to_owned(), "{\"valve\":3}".to_owned());
     assert_eq!(next(&mut device).await, early);
-    edge.send(&json!({ "id": "late", "name": "reboot" }));
+    edge.send_command(&json!({ "id": "late", "name": "reboot" }));
     assert_eq!(next(&mut device).await, ("devices/d/commands/late".into(), "null".into()));
     // Unanswered commands are delivered again on reconnect, also with MQTT 3.1.1.
-    let mut old = edge.listen(Options::v311("old")).await;
+    let mut old = edge.subscribe_to_commands(Options::v311("old")).await;
     let mut found = [next(&mut old).await.0, next(&mut old).await.0];
     found.sort();
     assert_eq!(found, ["devices/d/commands/early", "devices/d/commands/late"]);
     device.publish_and_wait("devices/d/commands/early/result", r#"{"status":"failed","detail":"stuck"}"#).await;
-    assert_eq!(edge.state("early"), "failed", "it was over before it was acknowledged");
+    assert_eq!(edge.command_state("early"), "failed", "it was over before it was acknowledged");
     old.publish_and_wait("devices/d/commands/late/result", "").await;
-    assert_eq!(edge.state("late"), "done");
+    assert_eq!(edge.command_state("late"), "done");
     // Unknown or malformed results are acknowledged, because a retry would not help.
     old.publish_and_wait("devices/d/commands/none/result", "").await;
     old.publish_and_wait("devices/d/commands/late/result", "done!").await;
@@ -105,13 +85,13 @@ async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message()
     edge.process.kill9();
     edge.process.restart();
     edge.process.wait_ready(SOON);
-    let mut again = edge.listen(Options::new("again")).await;
+    let mut again = edge.subscribe_to_commands(Options::new("again")).await;
     assert!(again.within(Duration::from_millis(500)).await.is_none(), "what was answered is not retained");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_configuration_is_retained_until_it_is_another_one() {
-    let edge = Edge::start();
+    let edge = Gateway::builder().mqtt("").start();
     let url = format!("{}/v1/devices/d/config", edge.process.url());
     let token = edge.process.bearer();
     let put = |text: &str| {
@@ -138,8 +118,8 @@ async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
     use rumqttc::v5::mqttbytes::v5::Packet;
     use rumqttc::v5::{AsyncClient, Event, MqttOptions};
 
-    let edge = Edge::start();
-    edge.send(&json!({ "id": "a", "name": "open", "data": { "valve": 3 }, "expires_in": "1h" }));
+    let edge = Gateway::builder().mqtt("").start();
+    edge.send_command(&json!({ "id": "a", "name": "open", "data": { "valve": 3 }, "expires_in": "1h" }));
     let (client, mut events) = AsyncClient::new(MqttOptions::new("device", "127.0.0.1", edge.mqtt.port()), 10);
     client.subscribe("devices/d/commands/+", QoS::AtLeastOnce).await.unwrap();
     let message = loop {
@@ -160,11 +140,11 @@ async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
 /// Regression test: a client that was offline for five restarts got six copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often_the_gateway_starts() {
-    let mut edge = Edge::start();
-    let mut device = edge.listen(Options::new("device").stays()).await;
+    let mut edge = Gateway::builder().mqtt("").start();
+    let mut device = edge.subscribe_to_commands(Options::new("device").stays()).await;
     device.subscribe("devices/d/config", 1).await;
     device.disconnect().await;
-    edge.send(&json!({ "id": "a", "name": "open", "data": 1 }));
+    edge.send_command(&json!({ "id": "a", "name": "open", "data": 1 }));
     let url = format!("{}/v1/devices/d/config", edge.process.url());
     let token = edge.process.bearer();
     let put = |text: &str| {

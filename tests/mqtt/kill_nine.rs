@@ -8,15 +8,14 @@
 //! A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of faults.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, split};
 use crate::support::mqtt_devices::{DeviceLedger, Ledger, MqttDevices, Plan, name, payload, qos};
 use crate::support::mqtt_subscriber::{ReceivedMessages, Subscriber};
-use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::setup;
@@ -50,24 +49,15 @@ const FORGETFUL: u64 = 4;
 /// Retained messages slow down journal compaction, so that kills hit it.
 const RETAINED: u32 = 1500;
 
-struct Gateway {
-    process: Tidegate,
-    mqtt: SocketAddr,
+fn start_gateway(broker: &Broker) -> Gateway {
+    Gateway::builder()
+        .mqtt("max_queued = 65535\nmax_queued_bytes = \"128MiB\"\nmax_total_bytes = \"512MiB\"")
+        .sections("[[mapping]]\ntopic = \"kept/#\"\nupstream = false\n")
+        .uplink(&broker.service_url(), "tidegate")
+        .start()
 }
 
 impl Gateway {
-    fn start(dir: &Path, broker: &Broker) -> Self {
-        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let section = format!(
-            "[mqtt]\nlisten = \"{mqtt}\"\nmax_queued = 65535\nmax_queued_bytes = \"128MiB\"\nmax_total_bytes = \"512MiB\"\n\
-             [[mapping]]\ntopic = \"kept/#\"\nupstream = false\n\n"
-        );
-        let config = section + &setup::edge_toml(dir, broker);
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
-        process.wait_ready(READY);
-        Self { process, mqtt }
-    }
-
     async fn retain_something(&self) {
         let mut client = Client::connect(self.mqtt, Options::new("retainer")).await;
         for some in (0..RETAINED).collect::<Vec<_>>().chunks(50) {
@@ -101,7 +91,7 @@ async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
     let broker = Broker::start();
     setup::provision(Path::new(BINARY), dir.path(), &broker, 4);
     let witness = Witness::start(&broker.service_url(), TOPIC, &dir.path().join("seen.tsv"));
-    let mut gateway = Gateway::start(dir.path(), &broker);
+    let mut gateway = start_gateway(&broker);
     gateway.retain_something().await;
     let subscribers =
         [Subscriber::start(gateway.mqtt, "new", true).await, Subscriber::start(gateway.mqtt, "old", false).await];

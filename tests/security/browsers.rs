@@ -12,7 +12,7 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
-use crate::security::identity::harness::{BINARY, Http, SOON, Site, bearer, device, tidegate, token};
+use crate::security::identity::harness::{BINARY, Http, SOON, bearer, closed_gateway, device, tidegate, token};
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
@@ -165,12 +165,12 @@ fn a_made_up_credential_does_not_get_a_rebound_page_in() {
 
 #[test]
 fn a_rebound_page_has_no_local_rights_on_a_gateway_that_requires_credentials() {
-    let site = Site::required(&device("boss", "role = \"operator\""));
+    let gateway = closed_gateway(&device("boss", "role = \"operator\""));
     for request in ["GET /v1/status", "GET /v1/devices", "GET /metrics"] {
-        assert_eq!(send(&site.process, 1, request, REBOUND, "").0, 403, "{request}");
-        assert_eq!(send(&site.process, 1, request, &format!("{REBOUND}{}", bearer("boss")), "").0, 200, "{request}");
+        assert_eq!(send(&gateway.process, 1, request, REBOUND, "").0, 403, "{request}");
+        assert_eq!(send(&gateway.process, 1, request, &format!("{REBOUND}{}", bearer("boss")), "").0, 200, "{request}");
     }
-    assert_eq!(send(&site.process, 1, "GET /", REBOUND, "").0, 200, "the page on which the token is entered");
+    assert_eq!(send(&gateway.process, 1, "GET /", REBOUND, "").0, 200, "the page on which the token is entered");
 }
 
 #[test]
@@ -215,19 +215,19 @@ async fn listed_names_admit_browsers_and_are_the_only_ones_for_reading() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_of_another_site_cannot_use_the_browsers_certificate_or_password() {
     use base64::Engine as _;
-    let site = Site::required(&device("press", ""));
+    let gateway = closed_gateway(&device("press", ""));
     let basic = base64::engine::general_purpose::STANDARD.encode(format!("press:{}", token("press")));
-    let (basic, certificate) = (format!("authorization: Basic {basic}\r\n"), site.certificate("press"));
+    let (basic, certificate) = (format!("authorization: Basic {basic}\r\n"), gateway.certificate("press"));
     let page = "origin: https://other.example\r\nsec-fetch-site: cross-site\r\n";
     for (certificate, credential) in [(Some(&certificate), ""), (None, &*basic)] {
         for (request, body) in [("POST /v1/events", "{}"), ("GET /v1/devices/press/config", "")] {
-            let mut connection = Http::over(site.tls(site.https, certificate).await);
+            let mut connection = Http::over(gateway.tls(gateway.https, certificate).await);
             let own = connection.call(request, credential, body).await.status;
             assert!([202, 404].contains(&own), "{request}: {own}");
             assert_eq!(connection.call(request, &format!("{credential}{page}"), body).await.status, 403, "{request}");
         }
     }
-    assert_eq!(site.post("press", &format!("{}{page}", bearer("press"))).await.status, 202);
+    assert_eq!(gateway.post("press", &format!("{}{page}", bearer("press"))).await.status, 202);
 }
 
 #[test]
@@ -246,9 +246,9 @@ fn the_cloud_shows_nothing_to_a_rebound_page_on_any_machine_or_port() {
 
 #[test]
 fn clients_of_a_local_proxy_have_no_local_rights() {
-    let (site, default) = (Site::required(&device("boss", "role = \"operator\"")), Server::edge(""));
+    let (gateway, default) = (closed_gateway(&device("boss", "role = \"operator\"")), Server::edge(""));
     let local_token = format!("authorization: {}\r\n", default.process.bearer());
-    for (process, credential) in [(&site.process, bearer("boss")), (&default.process, local_token)] {
+    for (process, credential) in [(&gateway.process, bearer("boss")), (&default.process, local_token)] {
         for request in ["GET /v1/status", "GET /v1/devices", "GET /metrics"] {
             assert_eq!(send(process, 1, request, "host: localhost\r\n", "").0, 200, "{request}");
             for proxied in [

@@ -14,8 +14,10 @@ use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 
 use crate::support::broker::Broker;
 use crate::support::eventually;
-use crate::support::fake_cloud::{FakeCloud, Keys, versioned};
-use crate::support::trial::Node;
+use crate::support::fake_cloud::{FakeCloud, versioned};
+use crate::support::gateway::Gateway;
+use crate::support::keys::Keys;
+use crate::support::site::Site;
 use tidegate_downlink::trial::slots::Slots;
 use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -101,19 +103,15 @@ fn examples(is_wanted: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
 }
 
 /// Starts a tenant with one gateway of the same name.
-async fn site(name: &str) -> (Arc<Broker>, FakeCloud, Node) {
+async fn start_site(name: &str) -> Site {
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-    let fake_cloud = FakeCloud::start(&broker, name, &[name]).await;
-    let (url, downlink) = (broker.service_url(), fake_cloud.keys.trusted("80s"));
-    let local = format!("[uplink]\npulsar = [\"{url}\"]\ntenant = \"{name}\"\n{downlink}");
-    let node = Node::start(Path::new(BINARY), name, &local);
-    (broker, fake_cloud, node)
+    Site::with_fake_cloud(broker, name, "80s", "", "").await
 }
 
-async fn push(fake_cloud: &mut FakeCloud, node: &mut Node, document: &str) -> (Outcome, String) {
+async fn push(fake_cloud: &FakeCloud, node: &mut Gateway, document: &str) -> (Outcome, String) {
     let name = node.name.clone();
     let number = fake_cloud.push(&name, document).await;
-    let decided = fake_cloud.wait_report(&name, number, || node.alive()).await;
+    let decided = fake_cloud.wait_report(&name, number, || node.assert_running()).await;
     (decided.outcome, decided.detail)
 }
 
@@ -124,37 +122,39 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pushed_bridge_sends_a_file_only_after_the_local_configuration_allows_it() {
-    let (_broker, mut fake_cloud, mut node) = site("confined").await;
-    let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
+    let mut site = start_site("confined").await;
+    let (fake_cloud, node) = site.fake_cloud_and_gateway();
+    let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     for line in [format!("allowed_servers = [\"mqtt://{}\"]", other.address), format!("allowed_files = [{file:?}]")] {
-        let (outcome, detail) = push(&mut fake_cloud, &mut node, &bridge(&other, &file)).await;
+        let (outcome, detail) = push(fake_cloud, node, &bridge(&other, &file)).await;
         assert_eq!((outcome, other.heard().as_str()), (Outcome::Refused, ""), "{detail}");
         assert!(detail.contains(&line), "{detail}");
-        fs::write(node.file(), fs::read_to_string(node.file()).unwrap() + &line + "\n").unwrap();
-        node.power_cut();
+        fs::write(node.config_file(), fs::read_to_string(node.config_file()).unwrap() + &line + "\n").unwrap();
+        node.kill_and_restart();
     }
-    let (outcome, detail) = push(&mut fake_cloud, &mut node, &bridge(&other, &file)).await;
+    let (outcome, detail) = push(fake_cloud, node, &bridge(&other, &file)).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
     eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_document_that_names_a_forbidden_file_does_not_run() {
-    let (_broker, mut fake_cloud, mut node) = site("stored").await;
-    let (other, file) = (Server::start(b""), node.file().with_file_name("secret"));
+    let mut site = start_site("stored").await;
+    let (fake_cloud, node) = site.fake_cloud_and_gateway();
+    let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     let document = format!("[uplink]\ntoken_file = {file:?}\n{}", bridge(&other, &file));
     // Store it as committed, as if the local configuration had allowed the file then.
     node.process.kill9();
     let (text, number) = (versioned(&document, 2), fake_cloud.next("stored").into());
-    let (slots, digest) = (Slots::open(&node.pushed()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
+    let (slots, digest) = (Slots::open(&node.downlink_dir()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
     slots.write(Slot::A, number, digest, text.as_bytes()).unwrap();
     let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
     slots.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
 
     let line = format!("add allowed_files = [{file:?}] to [downlink]");
-    node.restart();
+    node.start_again();
     eventually("the remedy in the log", SOON, || node.process.log(), |log| log.contains(&line)).await;
     assert!(!other.heard().contains(SECRET));
 }
@@ -236,7 +236,7 @@ async fn a_token_does_not_follow_a_migration_to_an_address_without_tls() {
     let old = Server::start(&migrated_to(&format!("pulsar://{}", successor.address)));
     let downlink = Keys::usual().trusted("80s");
     let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n{downlink}", old.address);
-    let node = Node::start(Path::new(BINARY), "migrated", &local);
+    let node = Gateway::builder().name("migrated").mqtt("").sections(&local).start();
     let has_stayed = || {
         let is_refusal = |line: &str| line.contains("control link") && line.contains("with a service URL for TLS");
         node.process.log().lines().any(is_refusal)

@@ -4,7 +4,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::security::identity::harness::{BINARY, SOON, Site, bearer, device, subscribe, text, tidegate, with_token};
+use crate::security::identity::harness::{
+    BINARY, SOON, bearer, closed_gateway, device, start_gateway, subscribe, text, tidegate, with_token,
+};
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::process::run;
 
@@ -17,21 +20,21 @@ fn mapping(topic: &str, keys: &str) -> String {
     format!("[[mapping]]\ntopic = \"{topic}\"\n{keys}\n")
 }
 
-async fn connect(site: &Site, name: &str, options: Options) -> Client {
-    site.client(with_token(options, name)).await
+async fn connect(gateway: &Gateway, name: &str, options: Options) -> Client {
+    gateway.client(with_token(options, name)).await
 }
 
 /// Stops the gateway and returns the subjects of its events.
-fn subjects(mut site: Site) -> Vec<String> {
-    assert_eq!(site.process.terminate(SOON), Some(0));
-    let lines = tidegate(&["outbox", "peek", "--config", text(&site.path("edge.toml")), "--json", "-n", "1000"]);
+fn subjects(mut gateway: Gateway) -> Vec<String> {
+    assert_eq!(gateway.process.terminate(SOON), Some(0));
+    let lines = tidegate(&["outbox", "peek", "--config", text(&gateway.path("edge.toml")), "--json", "-n", "1000"]);
     let subject = |line| serde_json::from_str::<Value>(line).unwrap()["subject"].as_str().unwrap().to_owned();
     lines.lines().map(subject).collect()
 }
 
 /// Returns the warnings of `tidegate check` that mention `verify_subject`.
-fn warnings(site: &Site) -> Vec<String> {
-    let (code, _, err) = run(Path::new(BINARY), &["check", text(&site.path("edge.toml"))]);
+fn warnings(gateway: &Gateway) -> Vec<String> {
+    let (code, _, err) = run(Path::new(BINARY), &["check", text(&gateway.path("edge.toml"))]);
     assert_eq!(code, 0, "{err}");
     err.lines().filter(|line| line.contains("verify_subject = false")).map(str::to_owned).collect()
 }
@@ -46,14 +49,14 @@ async fn receive(client: &mut Client) -> String {
 #[tokio::test]
 async fn a_client_id_does_not_let_a_device_speak_as_another() {
     let by_client = mapping("devices/+/data", "subject = \"{client}\"");
-    let mut site = Site::start(REQUIRED, &(device("a", "") + &device("b", "")), &by_client);
+    let mut gateway = start_gateway(REQUIRED, &(device("a", "") + &device("b", "")), &by_client);
     for options in [Options::new("b"), Options::v311("b"), Options::new("a")] {
-        connect(&site, "a", options).await.publish_and_wait("devices/a/data", "1").await;
+        connect(&gateway, "a", options).await.publish_and_wait("devices/a/data", "1").await;
     }
-    let found = warnings(&site);
+    let found = warnings(&gateway);
     assert!(found.len() == 1 && found[0].contains("mapping.subject"), "{found:?}");
-    site.was_refused("subject", "a", "b; used the subject a/b instead");
-    assert_eq!(subjects(site), ["a/b", "a/b", "a"]);
+    gateway.was_refused("subject", "a", "b; used the subject a/b instead");
+    assert_eq!(subjects(gateway), ["a/b", "a/b", "a"]);
 }
 
 #[tokio::test]
@@ -61,8 +64,8 @@ async fn topic_levels_wills_and_decoded_lines_do_not_let_a_device_speak_as_anoth
     let mappings = mapping("devices/+/for/{who}", "subject = \"{who}\"")
         + &mapping("devices/+/lines/{device}", "payload = \"influx\"")
         + &mapping("devices/+/event/{user}", "subject = \"{user}\"\npayload = \"cloudevents\"");
-    let site = Site::start(REQUIRED, &device("a", "speaks_for = [\"mine\"]"), &mappings);
-    let mut client = connect(&site, "a", Options::new("c").will("devices/a/for/will", "gone")).await;
+    let gateway = start_gateway(REQUIRED, &device("a", "speaks_for = [\"mine\"]"), &mappings);
+    let mut client = connect(&gateway, "a", Options::new("c").will("devices/a/for/will", "gone")).await;
     for (topic, payload) in [
         ("for/b", "1"),
         ("for/mine", "1"),
@@ -71,8 +74,8 @@ async fn topic_levels_wills_and_decoded_lines_do_not_let_a_device_speak_as_anoth
     ] {
         client.publish_and_wait(&format!("devices/a/{topic}"), payload).await;
     }
-    let _successor = connect(&site, "a", Options::v311("c")).await;
-    assert_eq!(subjects(site), ["a/b", "mine", "a/c", "a/c", "a/d", "a/will"]);
+    let _successor = connect(&gateway, "a", Options::v311("c")).await;
+    assert_eq!(subjects(gateway), ["a/b", "mine", "a/c", "a/c", "a/d", "a/will"]);
 }
 
 #[tokio::test]
@@ -82,12 +85,12 @@ async fn a_wide_publish_list_does_not_let_a_device_speak_as_another() {
         + &device("a/c", "")
         + &device("hub", &format!("{wide}\nspeaks_for = [\"b\"]"))
         + &device("boss", BOSS);
-    let site = Site::required(&devices);
+    let gateway = closed_gateway(&devices);
     for (name, topic) in [("a", "b/x"), ("a", "c/x"), ("hub", "b/x"), ("boss", "b/commands/open")] {
-        connect(&site, name, Options::new(name)).await.publish_and_wait(&format!("devices/{topic}"), "1").await;
+        connect(&gateway, name, Options::new(name)).await.publish_and_wait(&format!("devices/{topic}"), "1").await;
     }
-    let found = warnings(&site);
-    assert_eq!(subjects(site), ["a/b", "a", "b", "b"]);
+    let found = warnings(&gateway);
+    assert_eq!(subjects(gateway), ["a/b", "a", "b", "b"]);
     assert!(found.len() == 1 && found[0].contains("device \"a\""), "{found:?}");
 }
 
@@ -95,46 +98,46 @@ async fn a_wide_publish_list_does_not_let_a_device_speak_as_another() {
 async fn the_lines_that_check_suggests_keep_the_subjects_of_earlier_versions() {
     let mappings = mapping("old/#", "subject = \"{client}\"\nverify_subject = false")
         + &mapping("devices/{device}/{rest...}", "type = \"{rest}\"\nverify_subject = false");
-    let site = Site::start(REQUIRED, &device("a", "publish = [\"#\"]"), &mappings);
-    let mut client = connect(&site, "a", Options::v311("serial-1")).await;
+    let gateway = start_gateway(REQUIRED, &device("a", "publish = [\"#\"]"), &mappings);
+    let mut client = connect(&gateway, "a", Options::v311("serial-1")).await;
     for topic in ["old/x", "devices/b/x"] {
         client.publish_and_wait(topic, "1").await;
     }
-    assert_eq!(warnings(&site), [""; 0]);
-    assert_eq!(subjects(site), ["serial-1", "b"]);
+    assert_eq!(warnings(&gateway), [""; 0]);
+    assert_eq!(subjects(gateway), ["serial-1", "b"]);
 }
 
 #[tokio::test]
 async fn only_devices_that_were_granted_a_group_can_take_its_jobs() {
     const JOBS: &str = "$share/workers/site/jobs";
     let devices = device("worker", &format!("subscribe = [{JOBS:?}]")) + &device("a", "") + &device("boss", BOSS);
-    let site = Site::start(&format!("{REQUIRED}\njoin_any_group = false"), &devices, "");
-    let mut other = connect(&site, "a", Options::new("a")).await;
+    let gateway = start_gateway(&format!("{REQUIRED}\njoin_any_group = false"), &devices, "");
+    let mut other = connect(&gateway, "a", Options::new("a")).await;
     for (filter, reason) in [(JOBS, 0x87), ("site/jobs", 1), ("$share/replicas/devices/a/#", 1)] {
         assert_eq!(subscribe(&mut other, filter).await, reason, "{filter}");
     }
-    let mut worker = connect(&site, "worker", Options::new("w")).await;
+    let mut worker = connect(&gateway, "worker", Options::new("w")).await;
     worker.subscribe(JOBS, 1).await;
-    connect(&site, "boss", Options::new("boss")).await.publish_and_wait("site/jobs", "1").await;
+    connect(&gateway, "boss", Options::new("boss")).await.publish_and_wait("site/jobs", "1").await;
     assert_eq!(receive(&mut worker).await, "1");
 }
 
 #[tokio::test]
 async fn the_session_of_a_disabled_device_takes_no_jobs_from_its_group() {
     let others = device("worker", "") + &device("boss", BOSS);
-    let mut site = Site::required(&(device("stolen", "") + &others));
+    let mut gateway = closed_gateway(&(device("stolen", "") + &others));
     for name in ["stolen", "worker"] {
-        let mut member = connect(&site, name, Options::new(name).stays()).await;
+        let mut member = connect(&gateway, name, Options::new(name).stays()).await;
         member.subscribe("$share/workers/site/jobs", 1).await;
         member.disconnect().await;
     }
-    site.write_devices(&(device("stolen", "disabled = true") + &others));
-    let mut boss = connect(&site, "boss", Options::new("boss")).await;
+    gateway.write_devices(&(device("stolen", "disabled = true") + &others));
+    let mut boss = connect(&gateway, "boss", Options::new("boss")).await;
     let jobs = ["1", "2", "3", "4"];
     for job in jobs {
         boss.publish_and_wait("site/jobs", job).await;
     }
-    let mut worker = connect(&site, "worker", Options::new("worker").stays()).await;
+    let mut worker = connect(&gateway, "worker", Options::new("worker").stays()).await;
     for job in jobs {
         assert_eq!(receive(&mut worker).await, job);
     }
@@ -142,8 +145,8 @@ async fn the_session_of_a_disabled_device_takes_no_jobs_from_its_group() {
 
 #[tokio::test]
 async fn thingsboard_devices_do_not_receive_each_others_calls_in_open_mode() {
-    let site = Site::start("mode = \"open\"", "", "[[mapping]]\npreset = \"thingsboard\"");
-    let (mut listener, mut caller) = (site.client(Options::new("a")).await, site.client(Options::new("b")).await);
+    let gateway = start_gateway("mode = \"open\"", "", "[[mapping]]\npreset = \"thingsboard\"");
+    let (mut listener, mut caller) = (gateway.client(Options::new("a")).await, gateway.client(Options::new("b")).await);
     listener.subscribe("#", 1).await;
     for topic in ["v1/devices/me/rpc/request/1", "v1/devices/me/attributes", "v2/r/req/1", "v1/gateway/rpc", "end"] {
         caller.publish_and_wait(topic, topic).await;
@@ -156,13 +159,14 @@ async fn one_sparkplug_node_cannot_use_up_the_rebirth_requests_of_the_others() {
     /// A payload with one metric that has only an alias and a value.
     const DATA: [u8; 6] = [0x12, 4, 0x10, 1, 0x50, 1];
     let own = "publish = [\"spBv1.0/{device}/#\"]\nsubscribe = [\"spBv1.0/{device}/#\"]";
-    let site = Site::start(REQUIRED, &(device("a", own) + &device("b", own)), "[[mapping]]\npreset = \"sparkplug-b\"");
-    let mut flooder = connect(&site, "a", Options::new("a")).await;
+    let gateway =
+        start_gateway(REQUIRED, &(device("a", own) + &device("b", own)), "[[mapping]]\npreset = \"sparkplug-b\"");
+    let mut flooder = connect(&gateway, "a", Options::new("a")).await;
     for node in 0..1100 {
         flooder.publish(&format!("spBv1.0/a/NDATA/{node}"), DATA, 0).await;
     }
     flooder.publish_and_wait("spBv1.0/a/NDATA/last", DATA).await;
-    let mut node = connect(&site, "b", Options::new("b")).await;
+    let mut node = connect(&gateway, "b", Options::new("b")).await;
     node.subscribe("spBv1.0/b/NCMD/n", 0).await;
     node.publish("spBv1.0/b/NDATA/n", DATA, 0).await;
     assert!(matches!(node.next().await, Reply::Publish { topic, .. } if topic == "spBv1.0/b/NCMD/n"));
@@ -170,20 +174,20 @@ async fn one_sparkplug_node_cannot_use_up_the_rebirth_requests_of_the_others() {
 
 #[tokio::test]
 async fn a_canceled_command_does_not_reach_a_device_that_was_offline() {
-    let site = Site::required(&(device("a", "") + &device("boss", BOSS)));
-    let mut absent = connect(&site, "a", Options::new("absent").stays()).await;
+    let gateway = closed_gateway(&(device("a", "") + &device("boss", BOSS)));
+    let mut absent = connect(&gateway, "a", Options::new("absent").stays()).await;
     absent.subscribe("devices/a/commands/+", 1).await;
     absent.disconnect().await;
-    let mut watcher = connect(&site, "a", Options::new("watcher")).await;
+    let mut watcher = connect(&gateway, "a", Options::new("watcher")).await;
     watcher.subscribe("devices/a/commands/+", 1).await;
     let boss = bearer("boss");
     for id in ["1", "2"] {
         let command = format!(r#"{{"id": "{id}", "name": "open", "data": {id}}}"#);
-        assert_eq!(site.call("POST /v1/devices/a/commands", &boss, &command).await.status, 201);
+        assert_eq!(gateway.call("POST /v1/devices/a/commands", &boss, &command).await.status, 201);
         assert_eq!(receive(&mut watcher).await, id);
         if id == "1" {
-            assert_eq!(site.call("DELETE /v1/devices/a/commands/1", &boss, "").await.status, 200);
+            assert_eq!(gateway.call("DELETE /v1/devices/a/commands/1", &boss, "").await.status, 200);
         }
     }
-    assert_eq!(receive(&mut connect(&site, "a", Options::new("absent").stays()).await).await, "2");
+    assert_eq!(receive(&mut connect(&gateway, "a", Options::new("absent").stays()).await).await, "2");
 }

@@ -7,7 +7,7 @@ use tidegate_fleet::artifact::Sha256Digest;
 use tokio::net::TcpStream;
 
 use crate::security::identity::harness::{
-    BINARY, Http, SOON, Site, bearer, device, eventually, publish, with_password, with_token,
+    BINARY, Http, SOON, bearer, closed_gateway, device, eventually, publish, start_gateway, with_password, with_token,
 };
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
@@ -96,19 +96,19 @@ fn wait_for_file(process: &mut Tidegate, dir: &Path, limits: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_17th_client_of_one_name_is_in_the_log_once_and_in_metrics_and_doctor() {
-    let mut site = Site::required(&device("fleet", ""));
-    assert_eq!(doctor(&site.process), Vec::<Value>::new());
+    let mut gateway = closed_gateway(&device("fleet", ""));
+    assert_eq!(doctor(&gateway.process), Vec::<Value>::new());
     let mut clients = Vec::new();
     for n in 0..16 {
-        clients.push(site.client(with_token(Options::new(&format!("c{n}")), "fleet")).await);
+        clients.push(gateway.client(with_token(Options::new(&format!("c{n}")), "fleet")).await);
     }
     for _ in 0..20 {
-        assert_eq!(site.connack(with_token(Options::new("c16"), "fleet")).await, 0x97);
+        assert_eq!(gateway.connack(with_token(Options::new("c16"), "fleet")).await, 0x97);
     }
-    assert_eq!(site.post("fleet", &bearer("fleet")).await.status, 429);
-    assert_reported(&mut site.process, &[("identity.max_connections", "fleet at 127.0.0.1")]);
-    assert_eq!(counted(&site.process, "identity.max_connections"), 21.0);
-    assert_eq!(lines_about(&site.process, "identity.max_connections").len(), 1);
+    assert_eq!(gateway.post("fleet", &bearer("fleet")).await.status, 429);
+    assert_reported(&mut gateway.process, &[("identity.max_connections", "fleet at 127.0.0.1")]);
+    assert_eq!(counted(&gateway.process, "identity.max_connections"), 21.0);
+    assert_eq!(lines_about(&gateway.process, "identity.max_connections").len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,22 +171,22 @@ async fn limits_of_the_mqtt_broker_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lockout_and_a_client_that_waits_for_its_quota_are_reported() {
     let devices = device("slow", "max_events_per_second = 1") + &device("typo", "");
-    let mut site = Site::start("mode = \"required\"\nlockout_after = 1", &devices, "");
-    let mut slow = site.client(with_token(Options::v311("slow"), "slow")).await;
+    let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 1", &devices, "");
+    let mut slow = gateway.client(with_token(Options::v311("slow"), "slow")).await;
     let both = [1, 2].map(|id| slow.publish_bytes("devices/slow/t", b"1", 1, false, false, id)).concat();
     slow.write(&both).await;
     slow.puback(1).await;
     let wrong = || with_password(Options::new("typo"), "typo", "wrong");
-    eventually("a lockout", async || site.connack(wrong()).await == 0x9F).await;
+    eventually("a lockout", async || gateway.connack(wrong()).await == 0x9F).await;
     let refused = [("identity.max_events_per_second", "slow at"), ("identity.lockout_after", "typo at")];
-    assert_reported(&mut site.process, &refused);
+    assert_reported(&mut gateway.process, &refused);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_influx_line_of_an_mqtt_message_counts_toward_the_quota() {
     let mapping = "[[mapping]]\ntopic = \"devices/+/influx\"\npayload = \"influx\"\n";
-    let site = Site::start("mode = \"required\"", &device("agent", "max_events_per_second = 2"), mapping);
-    let mut agent = site.client(with_token(Options::new("agent"), "agent")).await;
+    let gateway = start_gateway("mode = \"required\"", &device("agent", "max_events_per_second = 2"), mapping);
+    let mut agent = gateway.client(with_token(Options::new("agent"), "agent")).await;
     assert_eq!(publish(&mut agent, "devices/agent/influx", &"cpu load=1\n".repeat(500)).await, 0);
     assert_eq!(publish(&mut agent, "devices/agent/influx", "cpu load=1\n").await, 0x97);
 }

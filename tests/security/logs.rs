@@ -7,9 +7,12 @@ use std::process::Command;
 use serde_json::Value;
 use tidegate_common::sys::text::is_unprintable;
 
-use crate::security::identity::harness::{BINARY, SOON, Site, bearer, device, publish, text, tidegate, token};
+use crate::security::identity::harness::{
+    BINARY, SOON, bearer, closed_gateway, device, publish, start_gateway, text, tidegate, token,
+};
 use crate::security::identity::harness::{with_password, with_token};
-use crate::security::identity::http::{jwt, site};
+use crate::security::identity::http::{gateway_with_jwt, jwt};
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::Options;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
@@ -27,22 +30,22 @@ fn assert_printable(text: &str) {
     assert!(bad.is_empty(), "{bad:?}");
 }
 
-fn open_site(format: &str) -> Site {
-    Site::start("mode = \"open\"", "# none\n", &format!("[log]\nformat = \"{format}\"\n"))
+fn open_site(format: &str) -> Gateway {
+    start_gateway("mode = \"open\"", "# none\n", &format!("[log]\nformat = \"{format}\"\n"))
 }
 
 /// Connects with a will and drops the connection. A control character in `topic` makes the will unfit for an event.
-async fn leave_will(site: &Site, client: &str, topic: &str) {
-    drop(site.client(Options::new(client).will(topic, "gone")).await);
+async fn leave_will(gateway: &Gateway, client: &str, topic: &str) {
+    drop(gateway.client(Options::new(client).will(topic, "gone")).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_cannot_forge_a_log_line_in_either_format() {
     for format in ["human", "json"] {
-        let mut site = open_site(format);
-        leave_will(&site, "a", &format!("devices/a/{FORGERY}")).await;
-        site.process.wait_for("to log the will", SOON, |process| process.log().contains("FORGED"));
-        let log = site.process.log();
+        let mut gateway = open_site(format);
+        leave_will(&gateway, "a", &format!("devices/a/{FORGERY}")).await;
+        gateway.process.wait_for("to log the will", SOON, |process| process.log().contains("FORGED"));
+        let log = gateway.process.log();
         assert_printable(&log);
         if format == "json" {
             let line = log.lines().find(|line| line.contains(UNSTORED_WILL)).unwrap();
@@ -55,10 +58,10 @@ async fn a_topic_cannot_forge_a_log_line_in_either_format() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_topic_makes_a_short_log_line() {
-    let mut site = open_site("human");
-    leave_will(&site, "a", &format!("devices/a/\t{}", "x".repeat(20_000))).await;
-    site.process.wait_for("to log the will", SOON, |process| process.log().contains(UNSTORED_WILL));
-    let longest = site.process.log().lines().map(str::len).max().unwrap();
+    let mut gateway = open_site("human");
+    leave_will(&gateway, "a", &format!("devices/a/\t{}", "x".repeat(20_000))).await;
+    gateway.process.wait_for("to log the will", SOON, |process| process.log().contains(UNSTORED_WILL));
+    let longest = gateway.process.log().lines().map(str::len).max().unwrap();
     assert!(longest < 5000, "{longest} bytes");
 }
 
@@ -79,11 +82,11 @@ fn assert_throttled(process: &mut Tidegate, words: &str, times: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_cause_a_log_line_per_connection() {
-    let mut site = open_site("human");
+    let mut gateway = open_site("human");
     for n in 0..200 {
-        leave_will(&site, &format!("client-{n}"), &format!("devices/a/\t{n}")).await;
+        leave_will(&gateway, &format!("client-{n}"), &format!("devices/a/\t{n}")).await;
     }
-    assert_throttled(&mut site.process, UNSTORED_WILL, 200);
+    assert_throttled(&mut gateway.process, UNSTORED_WILL, 200);
 }
 
 #[test]
@@ -104,36 +107,36 @@ fn a_stranger_cannot_cause_a_log_line_per_request_in_the_cloud() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_cannot_control_the_terminal_of_who_reads_the_audit_log() {
-    let mut site = Site::required(&device("press-7", ""));
-    let mut client = site.client(with_token(Options::new("a"), "press-7")).await;
+    let mut gateway = closed_gateway(&device("press-7", ""));
+    let mut client = gateway.client(with_token(Options::new("a"), "press-7")).await;
     let topic = format!("other/{FORGERY}");
     assert_eq!(publish(&mut client, &topic, "{}").await, 0x87);
-    site.was_refused("publish", "press-7", &topic);
-    assert_printable(&fs::read_to_string(site.path("data/audit/refusals.ndjson")).unwrap());
+    gateway.was_refused("publish", "press-7", &topic);
+    assert_printable(&fs::read_to_string(gateway.path("data/audit/refusals.ndjson")).unwrap());
 }
 
 /// Runs `tidegate outbox` on the data of a site.
-fn outbox(site: &Site, words: &[&str]) -> String {
-    tidegate(&[&["outbox"], words, &["--config", site.process.config()]].concat())
+fn outbox(gateway: &Gateway, words: &[&str]) -> String {
+    tidegate(&[&["outbox"], words, &["--config", gateway.process.config()]].concat())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_cannot_control_the_terminal_of_who_inspects_the_outbox() {
-    let mut site = Site::required(&device("press-7", "speaks_for = [\"*\"]"));
+    let mut gateway = closed_gateway(&device("press-7", "speaks_for = [\"*\"]"));
     let data = serde_json::json!({ "note": FORGERY });
-    let answer = site.call("POST /v1/devices/a%E2%80%AEb/events", &bearer("press-7"), &data.to_string()).await;
+    let answer = gateway.call("POST /v1/devices/a%E2%80%AEb/events", &bearer("press-7"), &data.to_string()).await;
     assert_eq!(answer.status, 202, "{answer:?}");
-    let status = outbox(&site, &["status"]);
-    site.process.kill9();
-    let json = outbox(&site, &["peek", "--json"]);
+    let status = outbox(&gateway, &["status"]);
+    gateway.process.kill9();
+    let json = outbox(&gateway, &["peek", "--json"]);
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["data"], data);
-    for out in [json, status, outbox(&site, &["peek"]), outbox(&site, &["status", "--json"])] {
+    for out in [json, status, outbox(&gateway, &["peek"]), outbox(&gateway, &["status", "--json"])] {
         assert_printable(&out);
     }
-    assert!(outbox(&site, &["export"]).contains(&data.to_string()), "a file gets the exact bytes");
+    assert!(outbox(&gateway, &["export"]).contains(&data.to_string()), "a file gets the exact bytes");
     // script(1) gives the command a terminal.
-    let command = format!("'{BINARY}' outbox export --config '{}'", site.process.config());
-    let shown = Command::new("script").args(["-qec", &command, text(&site.path("typescript"))]).output().unwrap();
+    let command = format!("'{BINARY}' outbox export --config '{}'", gateway.process.config());
+    let shown = Command::new("script").args(["-qec", &command, text(&gateway.path("typescript"))]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap().replace("\r\n", "\n");
     assert!(shown.contains("FORGED"), "{shown}");
     assert_printable(&shown);
@@ -141,17 +144,17 @@ async fn an_event_cannot_control_the_terminal_of_who_inspects_the_outbox() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_in_a_denied_topic_reaches_no_log() {
-    let (mut site, key) = site();
+    let (mut gateway, key) = gateway_with_jwt();
     let signed = jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600);
-    let mut client = site.client(with_password(Options::new("c"), "press-9", &signed)).await;
+    let mut client = gateway.client(with_password(Options::new("c"), "press-9", &signed)).await;
     assert_eq!(publish(&mut client, &format!("other/{signed}"), "{}").await, 0x87);
-    site.was_refused("publish", "press-9", "other/[token]");
-    assert!(!site.process.log().contains("eyJ"), "{}", site.process.log());
+    gateway.was_refused("publish", "press-9", "other/[token]");
+    assert!(!gateway.process.log().contains("eyJ"), "{}", gateway.process.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_credential_in_a_client_id_reaches_no_log_event_or_session() {
-    let (mut site, key) = site();
+    let (mut gateway, key) = gateway_with_jwt();
     let (signed, token) = (jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600), token("press-7"));
     let logins = [
         (signed.clone(), "press-9", signed.as_str()),
@@ -161,19 +164,23 @@ async fn a_credential_in_a_client_id_reaches_no_log_event_or_session() {
     ];
     for (client_id, name, secret) in &logins {
         let options = with_password(Options::new(client_id).stays(), name, secret);
-        let mut client = site.client(options.clone()).await;
+        let mut client = gateway.client(options.clone()).await;
         assert_eq!(publish(&mut client, &format!("devices/{name}/x"), "{}").await, 0);
         assert_eq!(publish(&mut client, "other/x", "{}").await, 0x87);
         client.disconnect().await;
-        assert!(site.client(options).await.present, "the session of {name} is resumed");
+        assert!(gateway.client(options).await.present, "the session of {name} is resumed");
     }
-    site.process.kill9();
-    let events = outbox(&site, &["export"]);
+    gateway.process.kill9();
+    let events = outbox(&gateway, &["export"]);
     let source = |line| serde_json::from_str::<Value>(line).unwrap()["source"].to_string();
     assert_eq!(events.lines().map(source).collect::<std::collections::BTreeSet<_>>().len(), logins.len());
     for secret in [signed.as_str(), token.as_str(), "sesame"] {
-        assert!(!events.contains(secret) && !site.process.log().contains(secret), "{events}{}", site.process.log());
-        let found = Command::new("grep").args(["-rlF", secret]).arg(site.path("data")).output().unwrap();
+        assert!(
+            !events.contains(secret) && !gateway.process.log().contains(secret),
+            "{events}{}",
+            gateway.process.log()
+        );
+        let found = Command::new("grep").args(["-rlF", secret]).arg(gateway.path("data")).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&found.stdout), "");
     }
 }

@@ -17,40 +17,12 @@ use tidegate_fleet::report::{GatewayReport, ModelOutcome, Outcome, ReportBody, U
 use tidegate_pulsar::names;
 
 use super::broker::Broker;
+use super::keys::Keys;
 use super::provision;
 use super::pulsar_client::{Client, client, send};
 
 /// Timeout for any step, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-
-/// The signing key for each role.
-pub struct Keys {
-    pub root: SecretKey,
-    pub artifact: SecretKey,
-    pub controller: SecretKey,
-}
-
-/// Returns the deterministic test key with seed `n`.
-pub fn key(n: u8) -> SecretKey {
-    SecretKey::from_seed(&[n; 32]).unwrap()
-}
-
-impl Keys {
-    /// Returns the keys that all test gateways trust.
-    pub fn usual() -> Self {
-        Self { root: key(1), artifact: key(2), controller: key(3) }
-    }
-
-    /// `[downlink]` of a gateway that trusts these keys.
-    pub fn trusted(&self, confirm: &str) -> String {
-        let [root, artifact, controller] =
-            [&self.root, &self.artifact, &self.controller].map(|key| key.public().to_string());
-        format!(
-            "[downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n\
-             trial_timeout = \"{confirm}\"\n"
-        )
-    }
-}
 
 /// Returns the time `seconds` from now.
 pub fn in_seconds(seconds: i64) -> Timestamp {
@@ -73,7 +45,7 @@ pub struct FakeCloud {
     client: Client,
     tenant: String,
     pub keys: Keys,
-    numbers: BTreeMap<String, u64>,
+    numbers: Mutex<BTreeMap<String, u64>>,
     heard: Arc<Mutex<Vec<GatewayReport>>>,
     tasks: Tasks,
 }
@@ -114,12 +86,12 @@ impl FakeCloud {
                 let _ = reports.ack(&message).await;
             }
         });
-        let (tenant, numbers) = (tenant.to_owned(), BTreeMap::new());
+        let (tenant, numbers) = (tenant.to_owned(), Mutex::default());
         Self { client, tenant, keys: Keys::usual(), numbers, heard, tasks }
     }
 
     /// Assigns `document` (TOML without `[document]`) to `node` and returns the assignment number.
-    pub async fn push(&mut self, node: &str, document: &str) -> u64 {
+    pub async fn push(&self, node: &str, document: &str) -> u64 {
         let number = self.next(node);
         let message = self.message(node, number, Some(document));
         self.send(node, message.encode()).await;
@@ -127,7 +99,7 @@ impl FakeCloud {
     }
 
     /// Assigns the local configuration without a document.
-    pub async fn push_own_file(&mut self, node: &str) -> u64 {
+    pub async fn push_own_file(&self, node: &str) -> u64 {
         let number = self.next(node);
         let message = self.message(node, number, None);
         self.send(node, message.encode()).await;
@@ -135,7 +107,7 @@ impl FakeCloud {
     }
 
     /// Assigns models with the local configuration and returns the assignment number.
-    pub async fn push_models(&mut self, node: &str, models: Vec<ModelAssignment>) -> u64 {
+    pub async fn push_models(&self, node: &str, models: Vec<ModelAssignment>) -> u64 {
         let number = self.next(node);
         self.send(node, self.models_message(node, number, models)).await;
         number
@@ -174,8 +146,9 @@ impl FakeCloud {
     }
 
     /// Allocates the next assignment number for `node`.
-    pub fn next(&mut self, node: &str) -> u64 {
-        let number = self.numbers.entry(node.to_owned()).or_default();
+    pub fn next(&self, node: &str) -> u64 {
+        let mut numbers = self.numbers.lock().unwrap();
+        let number = numbers.entry(node.to_owned()).or_default();
         *number += 1;
         *number
     }

@@ -1,7 +1,8 @@
 //! Helpers for end-to-end tests and benchmarks: real servers, simulated devices, delivery checks, a fault-injecting
 //! proxy and seeded randomness.
 //!
-//! Each server uses free ports and its own directory, and stops when dropped.
+//! Start with [`gateway::Gateway`] for a test of one gateway, and with [`site::Site`] if it also needs a broker and a
+//! cloud. Each server uses free ports and its own directory, and stops when dropped.
 #![allow(dead_code, clippy::unwrap_used)] // a bench uses only a part
 
 pub mod broker;
@@ -13,7 +14,9 @@ pub mod control_link;
 pub mod count;
 pub mod fake_cloud;
 pub mod files;
+pub mod gateway;
 pub mod http_devices;
+pub mod keys;
 pub mod lane_producer;
 pub mod models;
 pub mod mosquitto;
@@ -38,6 +41,7 @@ pub mod resource_usage;
 pub mod s3;
 pub mod setup;
 pub mod simulated_gateway;
+pub mod site;
 pub mod tokens;
 pub mod topic;
 pub mod trial;
@@ -46,6 +50,9 @@ pub mod witness;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+/// The program under test.
+pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
 pub async fn eventually<S: std::fmt::Debug>(

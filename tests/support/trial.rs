@@ -1,18 +1,15 @@
-//! Helpers for configuration trials: a real gateway, access to its trial files, and a device that keeps posting.
+//! Helpers for configuration trials: access to a gateway's trial files, and a device that keeps posting.
 
 use std::fs;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::gateway::Gateway;
 use tidegate_downlink::trial::TrialRecord;
 use tidegate_downlink::trial::slots::Slots;
-
-use super::ports::free_port;
-use super::process::Tidegate;
 
 /// Timeout for any step, generous enough for a busy machine.
 const SOON: Duration = Duration::from_secs(90);
@@ -36,64 +33,30 @@ impl Step {
     pub const ALL: [Self; 5] = [Self::Accepted, Self::Stored, Self::OnTrial, Self::Applied, Self::Decided];
 }
 
-/// A gateway; killed when dropped.
-pub struct Node {
-    pub name: String,
-    pub process: Tidegate,
-    pub mqtt: SocketAddr,
-    file: PathBuf,
-    data: PathBuf,
-    _dir: tempfile::TempDir,
-}
-
-impl Node {
-    /// Starts a gateway with `rest` (`[uplink]`, `[downlink]`, …) in its local configuration.
-    pub fn start(binary: &Path, name: &str, rest: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let config = format!("[node]\nid = \"{name}\"\ndata_dir = {data:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{rest}");
-        let mut process = Tidegate::start(binary, "edge", dir.path(), &config);
-        process.wait_ready(SOON);
-        let file = dir.path().join("edge.toml");
-        Self { name: name.to_owned(), process, mqtt, file, data, _dir: dir }
-    }
-
-    /// Returns the path of the local configuration.
-    pub fn file(&self) -> &Path {
-        &self.file
-    }
-
-    pub fn models(&self) -> PathBuf {
-        self.data.join("models")
+impl Gateway {
+    pub fn models_dir(&self) -> PathBuf {
+        self.data_dir().join("models")
     }
 
     /// The directory of pushed configuration.
-    pub fn pushed(&self) -> PathBuf {
-        self.data.join("downlink")
-    }
-
-    /// Kills it with -9 and starts it again.
-    pub fn power_cut(&mut self) {
-        self.process.kill9();
-        self.process.restart();
-        self.process.wait_ready(SOON);
+    pub fn downlink_dir(&self) -> PathBuf {
+        self.data_dir().join("downlink")
     }
 
     /// `downlink` of its status page.
-    pub fn status(&self) -> serde_json::Value {
+    pub fn downlink_status(&self) -> serde_json::Value {
         self.process.get("/v1/status").map(|mut status| status["downlink"].take()).unwrap_or_default()
     }
 
     /// Reads the trial record from disk.
-    pub fn record(&self) -> TrialRecord {
-        let found = Slots::open(&self.pushed()).unwrap().scan().unwrap();
+    pub fn trial_record(&self) -> TrialRecord {
+        let found = Slots::open(&self.downlink_dir()).unwrap().scan().unwrap();
         found.record.unwrap().unwrap_or_default()
     }
 
     /// Whether assignment `number` has come as far as `step`.
     pub fn has_reached(&self, step: Step, number: u64) -> bool {
-        let pushed = self.pushed();
+        let pushed = self.downlink_dir();
         let found = || Slots::open(&pushed).unwrap().scan().unwrap();
         let on_trial =
             |record: &TrialRecord| record.candidate.as_ref().is_some_and(|c| c.config.number >= number.into());
@@ -138,23 +101,13 @@ impl Node {
         }
     }
 
-    pub fn restart(&mut self) {
-        self.process.restart();
-        self.process.wait_ready(SOON);
-    }
-
     /// Panics if the gateway has exited, otherwise returns its status and log tail. For
     /// [`super::fake_cloud::Central::wait_report`].
-    pub fn alive(&mut self) -> String {
+    pub fn assert_running(&mut self) -> String {
         if let Some(code) = self.process.exited() {
             panic!("it ended with code {code}\n{}", self.process.log_tail());
         }
-        format!("{}\n{}", self.status(), self.process.log_tail())
-    }
-
-    /// Sends SIGHUP to reload the local configuration.
-    pub fn hang_up(&self) {
-        self.process.signal("HUP");
+        format!("{}\n{}", self.downlink_status(), self.process.log_tail())
     }
 
     /// A device that posts until [`Device::stop`].

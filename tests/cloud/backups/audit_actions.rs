@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use super::site::Site;
+use super::site::AuditedSite;
 use super::{BINARY, require, wait_until};
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process::run;
 
-fn tidegate(site: &Site, words: &[&str]) -> (i32, String) {
-    let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", site.cloud.config()]].concat());
+fn tidegate(site: &AuditedSite, words: &[&str]) -> (i32, String) {
+    let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", site.clouds[0].config()]].concat());
     (code, out + &err)
 }
 
 #[track_caller]
-fn wait_audit(site: &Site, code: i32, text: &str) {
+fn wait_audit(site: &AuditedSite, code: i32, text: &str) {
     wait_until(|| {
         let result = tidegate(site, &["audit"]);
         require(result.0 == code && result.1.contains(text), || format!("{result:?}"))
@@ -22,8 +22,8 @@ fn wait_audit(site: &Site, code: i32, text: &str) {
 
 #[test]
 fn operator_accepts_a_forged_gap_and_closes_an_invented_stream() {
-    let mut site = Site::start();
-    site.add_gateway("press", None);
+    let mut site = AuditedSite::start();
+    site.add_machine("press", None);
     site.post(0, 5);
     site.wait_complete();
     let real = format!("press.{}.telemetry", site.gateways[0].lane()["run"].as_str().unwrap());
@@ -49,7 +49,7 @@ fn operator_accepts_a_forged_gap_and_closes_an_invented_stream() {
         require(log.contains("a forged number") && log.contains("not ours"), || log)
     });
 
-    site.cloud.kill9();
-    site.cloud.restart();
+    site.clouds[0].kill9();
+    site.clouds[0].restart();
     wait_audit(&site, 0, "1 closed stream");
 }

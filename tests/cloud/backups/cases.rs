@@ -7,31 +7,32 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::oracle::{Expectation, Fates, judge};
-use super::site::{Gateway, Site};
+use super::site::AuditedSite;
 use super::{BINARY, require, wait_until};
+use crate::support::gateway::Gateway;
 use crate::support::process::run;
 
 const DUPLICATE: &str = "two machines use this name (give one of them another node.id)";
 
 /// Starts a site whose gateway has delivered 50 events.
-fn site_with_50_events() -> Site {
-    let mut site = Site::start();
-    site.add_gateway("press", None);
+fn site_with_50_events() -> AuditedSite {
+    let mut site = AuditedSite::start();
+    site.add_machine("press", None);
     site.post(0, 50);
     site.wait_complete();
     site
 }
 
-fn copy_stopped_gateway(site: &mut Site) -> PathBuf {
+fn copy_stopped_gateway(site: &mut AuditedSite) -> PathBuf {
     site.gateways[0].stop();
     let copy = site.copy_gateway(0);
-    site.gateways[0].start();
+    site.gateways[0].start_again();
     copy
 }
 
 /// Waits until the gateway's row in `tidegate nodes` ends with `state`. Makes the gateways report every few seconds.
 #[track_caller]
-fn wait_state(site: &Site, state: &str) {
+fn wait_state(site: &AuditedSite, state: &str) {
     let mut reconnected = Instant::now();
     wait_until(|| {
         if reconnected.elapsed() > Duration::from_secs(3) {
@@ -72,7 +73,7 @@ fn gateway_loses_no_event_when_restored_over_newer_files() {
     let backup = site.copy_gateway(0);
     site.post(0, 20);
     site.gateways[0].stop();
-    site.gateways[0].start();
+    site.gateways[0].start_again();
     site.post(0, 20);
     site.wait_complete();
     site.gateways[0].restore_over(&backup);
@@ -86,14 +87,14 @@ fn clones_deliver_everything_also_after_restarts() {
     let image = copy_stopped_gateway(&mut site);
     site.post(0, 100);
     site.wait_complete();
-    site.add_gateway("press", Some(&image));
+    site.add_machine("press", Some(&image));
     site.post(1, 150);
     site.gateways[0].stop();
-    site.gateways[0].start();
+    site.gateways[0].start_again();
     site.post(0, 10);
     site.wait_complete();
     site.gateways.iter_mut().for_each(|gateway| gateway.stop());
-    site.gateways.iter_mut().for_each(|gateway| gateway.start());
+    site.gateways.iter_mut().for_each(|gateway| gateway.start_again());
     site.post(0, 10);
     site.post(1, 10);
     site.wait_complete();
@@ -106,19 +107,21 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
     let image = copy_stopped_gateway(&mut site);
     site.gateways[0].restore(&image);
     wait_state(&site, " ok");
-    site.add_gateway("press", Some(&image));
+    site.add_machine("press", Some(&image));
     wait_state(&site, DUPLICATE);
 
     // A gateway reports that it stops only while it is connected, and the last reconnect may not have finished.
     let is_up = |gateway: &Gateway| gateway.process.metric("tidegate_control_connected") > 0.0;
-    let wait_connected =
-        |site: &Site| wait_until(|| require(site.gateways.iter().all(is_up), || "a control link is down".to_owned()));
-    let wait_single =
-        |site: &Site| wait_until(|| site.node_row("press").and_then(|row| require(!row.contains(DUPLICATE), || row)));
+    let wait_connected = |site: &AuditedSite| {
+        wait_until(|| require(site.gateways.iter().all(is_up), || "a control link is down".to_owned()))
+    };
+    let wait_single = |site: &AuditedSite| {
+        wait_until(|| site.node_row("press").and_then(|row| require(!row.contains(DUPLICATE), || row)))
+    };
     wait_connected(&site);
     site.gateways.iter_mut().for_each(|gateway| gateway.stop());
     wait_single(&site);
-    site.gateways.iter_mut().for_each(|gateway| gateway.start());
+    site.gateways.iter_mut().for_each(|gateway| gateway.start_again());
     wait_state(&site, DUPLICATE);
 
     wait_connected(&site);
@@ -131,7 +134,7 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
 fn clone_delivers_while_the_original_keeps_its_connection() {
     let mut site = site_with_50_events();
     let image = site.copy_gateway(0);
-    site.add_gateway("press", Some(&image));
+    site.add_machine("press", Some(&image));
     site.post(1, 20);
     site.post(0, 20);
     site.wait_complete();
@@ -144,7 +147,7 @@ fn renamed_clone_delivers_waiting_events_under_their_first_name() {
     site.cut_link(0);
     site.post(0, 20);
     let image = copy_stopped_gateway(&mut site);
-    site.add_gateway("lathe", Some(&image));
+    site.add_machine("lathe", Some(&image));
     site.post(1, 30);
     site.wait_complete();
     site.open_link(0);
@@ -156,7 +159,7 @@ fn renamed_clone_delivers_waiting_events_under_their_first_name() {
 }
 
 /// Backs up the server at 50 events, and returns when 200 more are stored.
-fn server_backup_before_200_events() -> (Site, PathBuf, PathBuf) {
+fn server_backup_before_200_events() -> (AuditedSite, PathBuf, PathBuf) {
     let mut site = site_with_50_events();
     let (sink, broker) = (site.copy_sink(), site.copy_broker());
     site.post(0, 200);
@@ -176,7 +179,7 @@ fn restarted_gateway_still_has_events_for_a_restored_server() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
     site.restore_server(Some(&broker), Some(&sink));
-    site.gateways[0].start();
+    site.gateways[0].start_again();
     site.wait_complete();
 }
 
@@ -192,13 +195,13 @@ fn restored_sink_gets_the_brokers_events_again() {
 fn restored_server_shows_the_gap_with_the_next_report() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
-    remove_segments(&site.gateways[0].data);
+    remove_segments(&site.gateways[0].data_dir());
     site.restore_server(Some(&broker), Some(&sink));
-    site.gateways[0].start();
+    site.gateways[0].start_again();
     let expected = Expectation { stored: (0..50).collect(), reported: (0..250).collect(), ..Expectation::default() };
     let fates = wait_until(|| judge(&site.acknowledged, &expected, &site.snapshot()?));
     assert_eq!(fates, Fates { stored: 50, missing: 200, ..Fates::default() });
-    let (code, out, err) = run(Path::new(BINARY), &["audit", "--config", site.cloud.config()]);
+    let (code, out, err) = run(Path::new(BINARY), &["audit", "--config", site.clouds[0].config()]);
     assert_ne!(code, 0, "{out}{err}");
 }
 
@@ -218,14 +221,14 @@ fn running_cloud_reads_reports_after_its_broker_is_restored() {
     for node in ["a", "b", "c"] {
         site.broker.stop();
         site.broker.restart();
-        let gateway = site.add_gateway(node, None);
+        let gateway = site.add_machine(node, None);
         wait_until(|| site.node_row(node));
         site.gateways[gateway].stop();
     }
     site.restore_server(Some(&backup), None);
-    site.add_gateway("lathe", None);
+    site.add_machine("lathe", None);
     wait_until(|| {
-        let nodes = site.cloud.get("/v1/nodes").unwrap_or_default();
+        let nodes = site.clouds[0].get("/v1/nodes").unwrap_or_default();
         let items = nodes["items"].as_array().into_iter().flatten();
         let names: Vec<&Value> = items.map(|item| &item["node"]).collect();
         require(names == ["lathe", "press"], || format!("the fleet is {names:?}"))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::site::Site;
+use super::site::AuditedSite;
 use super::{BINARY, PATIENCE, require, wait_until};
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
@@ -16,9 +16,9 @@ use crate::support::{setup, wait_for_count};
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 
 /// Starts another gateway, with devices that send until they are stopped.
-fn add_loaded_gateway(site: &mut Site) -> HttpDevices {
+fn add_loaded_gateway(site: &mut AuditedSite) -> HttpDevices {
     let node = format!("press-{}", site.gateways.len());
-    let gateway = site.add_gateway(&node, None);
+    let gateway = site.add_machine(&node, None);
     let (url, prefix) = (site.gateways[gateway].process.url(), format!("{node}-device"));
     HttpDevices::start(Plan {
         url,
@@ -32,7 +32,7 @@ fn add_loaded_gateway(site: &mut Site) -> HttpDevices {
 
 #[test]
 fn partitions_grow_under_load_without_loss_duplicates_or_disorder() {
-    let (mut site, mut random) = (Site::start(), Random::from_environment());
+    let (mut site, mut random) = (AuditedSite::start(), Random::from_environment());
     let mut fleets = vec![add_loaded_gateway(&mut site), add_loaded_gateway(&mut site)];
     for partitions in [3, 4, 6, 8] {
         for fleet in &fleets {
@@ -42,7 +42,7 @@ fn partitions_grow_under_load_without_loss_duplicates_or_disorder() {
         let victim = usize::try_from(random.below(fleets.len() as u64)).unwrap();
         site.gateways[victim].process.kill9();
         setup::provision(Path::new(BINARY), site.dir(), &site.broker, partitions);
-        site.gateways[victim].start();
+        site.gateways[victim].start_again();
         site.reconnect_all();
         fleets.push(add_loaded_gateway(&mut site));
     }
@@ -65,7 +65,7 @@ fn partitions_grow_under_load_without_loss_duplicates_or_disorder() {
     assert!(partitions.values().flatten().any(is_new), "{partitions:?}");
 
     wait_until(|| {
-        let audit = site.cloud.get("/v1/audit").ok_or("the audit is not available")?;
+        let audit = site.clouds[0].get("/v1/audit").ok_or("the audit is not available")?;
         let totals = &audit["totals"];
         let faults = ["missing", "reported_lost", "duplicates_removed", "order_violations", "unchecked"];
         let is_whole = totals["acknowledged"] == seen.len() && totals["delivered"] == seen.len();

@@ -9,7 +9,7 @@
 use std::path::PathBuf;
 
 use super::oracle::{Events, Expectation, Fates, judge};
-use super::site::{Site, waiting_in};
+use super::site::{AuditedSite, waiting_in};
 use super::{require, wait_until};
 use crate::support::random::Random;
 use crate::support::setting;
@@ -111,7 +111,7 @@ struct ServerCopy {
 }
 
 struct World {
-    site: Site,
+    site: AuditedSite,
     random: Random,
     machines: Vec<Machine>,
     in_broker: Events,
@@ -122,8 +122,8 @@ struct World {
 
 impl World {
     fn start(random: Random) -> Self {
-        let mut site = Site::start();
-        site.add_gateway("press", None);
+        let mut site = AuditedSite::start();
+        site.add_machine("press", None);
         let (in_broker, in_sink, machines) = (Events::new(), Events::new(), vec![Machine::default()]);
         Self { site, random, machines, in_broker, in_sink, gateway_copies: Vec::new(), server_copies: Vec::new() }
     }
@@ -174,15 +174,15 @@ impl World {
             }
             Step::KillGateway { gateway } => {
                 self.site.gateways[gateway].process.kill9();
-                self.site.gateways[gateway].start();
+                self.site.gateways[gateway].start_again();
             }
             Step::KillBroker => {
                 self.site.broker.kill9();
                 self.site.broker.restart();
             }
             Step::KillCloud => {
-                self.site.cloud.kill9();
-                self.site.cloud.restart();
+                self.site.clouds[0].kill9();
+                self.site.clouds[0].restart();
             }
             Step::CopyGateway { gateway, is_stopped } => self.copy_gateway(gateway, is_stopped),
             Step::RestoreGateway { gateway, copy, keeps_other_files } => {
@@ -196,7 +196,7 @@ impl World {
             Step::CloneGateway { copy, is_renamed } => {
                 let copy = &self.gateway_copies[copy];
                 let node = if is_renamed { format!("press-{}", self.machines.len()) } else { copy.node.clone() };
-                self.site.add_gateway(&node, Some(&copy.dir));
+                self.site.add_machine(&node, Some(&copy.dir));
                 self.machines.push(Machine { disk: copy.disk.clone(), is_cut: false });
             }
             Step::CopyServer => self.copy_server(),
@@ -231,9 +231,9 @@ impl World {
         }
         let dir = self.site.copy_gateway(gateway);
         if is_stopped {
-            self.site.gateways[gateway].start();
+            self.site.gateways[gateway].start_again();
         }
-        let (node, waiting) = (self.site.gateways[gateway].node.clone(), waiting_in(&dir));
+        let (node, waiting) = (self.site.gateways[gateway].name.clone(), waiting_in(&dir));
         let mut disk = self.machines[gateway].disk.clone();
         disk.safe.extend(&waiting);
         self.gateway_copies.push(GatewayCopy { dir, node, disk, waiting });
@@ -283,7 +283,7 @@ impl World {
         let mut expected = Expectation { stored: self.in_sink.clone(), ..Expectation::default() };
         for (machine, gateway) in self.machines.iter().zip(&self.site.gateways) {
             // A gateway's key speaks only for its own name.
-            let own = machine.disk.accepted.iter().filter(|event| acknowledged[**event].node == gateway.node);
+            let own = machine.disk.accepted.iter().filter(|event| acknowledged[**event].node == gateway.name);
             expected.reported.extend(own);
         }
         self.gateway_copies.iter().for_each(|copy| expected.waiting.extend(&copy.waiting));

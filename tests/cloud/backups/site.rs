@@ -3,49 +3,55 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use super::oracle::{self, Identity, Snapshot};
-use super::{BINARY, PATIENCE, require, wait_until};
+use super::{BINARY, require, wait_until};
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::files_in;
+use crate::support::gateway::Gateway;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use crate::support::proxy::Proxy;
 use crate::support::setup;
+use crate::support::site::Site;
 
-pub struct Site {
-    pub gateways: Vec<Gateway>,
-    pub cloud: Tidegate,
-    pub broker: Broker,
+/// A [`Site`] that records every acknowledged event, to compare them with the sink and the audit.
+pub struct AuditedSite {
     /// The identity of each acknowledged event. An event's payload is its index here.
     pub acknowledged: Vec<Identity>,
     copies: u32,
-    dir: TempDir,
+    site: Site,
+    /// Each gateway connects to its own proxy here, which continues at the broker's proxy.
+    links: Vec<Proxy>,
 }
 
-pub struct Gateway {
-    pub process: Tidegate,
-    pub node: String,
-    pub data: PathBuf,
-    /// Every connection attempt of this gateway starts here, and continues at the broker's own proxy.
-    gate: Proxy,
+impl Deref for AuditedSite {
+    type Target = Site;
+
+    fn deref(&self) -> &Site {
+        &self.site
+    }
 }
 
-impl Site {
+impl DerefMut for AuditedSite {
+    fn deref_mut(&mut self) -> &mut Site {
+        &mut self.site
+    }
+}
+
+impl AuditedSite {
     /// Starts the broker and the cloud process.
     pub fn start() -> Self {
-        let dir = tempfile::Builder::new().prefix("copies-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
-        setup::provision(Path::new(BINARY), dir.path(), &broker, 2);
-        let config = setup::cloud_toml(&broker, &["telemetry"], 2) + &files_in(&dir.path().join("events"));
-        let cloud = Tidegate::start(Path::new(BINARY), "cloud", &dir.path().join("cloud"), &config);
-        Self { gateways: Vec::new(), cloud, broker, acknowledged: Vec::new(), copies: 0, dir }
+        let mut site = Site::new(Broker::start_with(Options { proxied: true, ..Options::default() }), "tidegate");
+        setup::provision(Path::new(BINARY), site.dir.path(), &site.broker, 2);
+        let config = setup::cloud_toml(&site.broker, &["telemetry"], 2) + &files_in(&site.path("events"));
+        site.clouds.push(Tidegate::start(Path::new(BINARY), "cloud", &site.path("cloud"), &config));
+        Self { acknowledged: Vec::new(), copies: 0, site, links: Vec::new() }
     }
 
     pub fn dir(&self) -> &Path {
@@ -53,28 +59,23 @@ impl Site {
     }
 
     /// Starts another machine, with an empty disk or a copy of `image`. Returns its index.
-    pub fn add_gateway(&mut self, node: &str, image: Option<&Path>) -> usize {
+    pub fn add_machine(&mut self, node: &str, image: Option<&Path>) -> usize {
         let dir = self.dir().join(format!("gateway-{}", self.gateways.len()));
-        let data = dir.join("data");
         if let Some(image) = image {
-            copy_over(image, &data);
+            copy_over(image, &dir.join("data"));
         }
-        let gate = Proxy::start(free_port(), self.broker.proxy().port());
-        let config = format!(
-            "[node]\nid = {node:?}\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
-             [uplink]\npulsar = [\"pulsar://127.0.0.1:{}\"]\nretry_max = \"200ms\"\nbusy_timeout = \"1s\"\n",
-            gate.port()
-        );
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", &dir, &config);
-        process.wait_ready(PATIENCE);
-        self.gateways.push(Gateway { process, node: node.to_owned(), data, gate });
+        let link = Proxy::start(free_port(), self.broker.proxy().port());
+        let gateway =
+            Gateway::builder_in(&dir).name(node).uplink(&format!("pulsar://127.0.0.1:{}", link.port()), "tidegate");
+        self.gateways.push(gateway.sections("retry_max = \"200ms\"\nbusy_timeout = \"1s\"\n").start());
+        self.links.push(link);
         self.gateways.len() - 1
     }
 
     /// Posts `count` events, each with a payload of its own, and returns their indexes.
     pub fn post(&mut self, gateway: usize, count: usize) -> Range<usize> {
-        let Gateway { process, node, .. } = &self.gateways[gateway];
-        let (url, first) = (format!("{}/v1/devices/sensor/events", process.url()), self.acknowledged.len());
+        let gateway = &self.site.gateways[gateway];
+        let (url, first) = (format!("{}/v1/devices/sensor/events", gateway.url()), self.acknowledged.len());
         let agent = ureq::agent();
         let post = |event: usize| {
             let mut response =
@@ -83,19 +84,23 @@ impl Site {
             response.body_mut().read_json::<Value>().unwrap()["first"].as_u64().unwrap()
         };
         let numbers: Vec<u64> = (first..first + count).map(post).collect();
-        let run = text(&self.gateways[gateway].lane()["run"]);
-        self.acknowledged.extend(numbers.into_iter().map(|seq| Identity { node: node.clone(), run: run.clone(), seq }));
+        let run = text(&gateway.lane()["run"]);
+        self.acknowledged.extend(numbers.into_iter().map(|seq| Identity {
+            node: gateway.name.clone(),
+            run: run.clone(),
+            seq,
+        }));
         first..first + count
     }
 
     /// Cuts the link of one gateway. All other clients of the broker reconnect.
     pub fn cut_link(&self, gateway: usize) {
-        self.gateways[gateway].gate.close();
+        self.links[gateway].close();
         self.reconnect_all();
     }
 
     pub fn open_link(&self, gateway: usize) {
-        self.gateways[gateway].gate.open();
+        self.links[gateway].open();
     }
 
     /// Makes every client of the broker reconnect. Gateways then report at once, instead of within a minute.
@@ -105,8 +110,8 @@ impl Site {
 
     /// Copies a gateway's directory, whether it runs or not.
     pub fn copy_gateway(&mut self, gateway: usize) -> PathBuf {
-        let Gateway { process, data, .. } = &self.gateways[gateway];
-        self.copy(&data.clone(), process.pid())
+        let gateway = &self.gateways[gateway];
+        self.copy(&gateway.data_dir(), gateway.pid())
     }
 
     pub fn copy_broker(&mut self) -> PathBuf {
@@ -114,7 +119,7 @@ impl Site {
     }
 
     pub fn copy_sink(&mut self) -> PathBuf {
-        self.copy(&self.sink_dir(), self.cloud.pid())
+        self.copy(&self.sink_dir(), self.clouds[0].pid())
     }
 
     /// Copies `dir` while the process that writes it is frozen, like a snapshot of the file system.
@@ -131,7 +136,7 @@ impl Site {
     /// Kills the broker or the cloud process or both, replaces their directories, and starts them again.
     pub fn restore_server(&mut self, broker: Option<&Path>, sink: Option<&Path>) {
         if let Some(copy) = sink {
-            self.cloud.kill9();
+            self.clouds[0].kill9();
             replace(copy, &self.sink_dir());
         }
         if let Some(copy) = broker {
@@ -140,7 +145,7 @@ impl Site {
             self.broker.restart();
         }
         if sink.is_some() {
-            self.cloud.restart();
+            self.clouds[0].restart();
         }
     }
 
@@ -150,7 +155,7 @@ impl Site {
 
     /// Reads the sink's files and the audit. Fails unless they agree on the number of stored events.
     pub fn snapshot(&self) -> Result<Snapshot, String> {
-        let audit = self.cloud.get("/v1/audit").ok_or("the audit is not available")?;
+        let audit = self.clouds[0].get("/v1/audit").ok_or("the audit is not available")?;
         let event = |line: &Value| {
             let (node, run, seq) = (text(&line["node"]), text(&line["run"]), line["seq"].as_u64().unwrap());
             (payload(line), Identity { node, run, seq })
@@ -174,21 +179,8 @@ impl Site {
 
     /// Returns the row of `node` in the output of `tidegate nodes`.
     pub fn node_row(&self, node: &str) -> Result<String, String> {
-        let (code, out, err) = run(Path::new(BINARY), &["nodes", node, "--config", self.cloud.config()]);
+        let (code, out, err) = run(Path::new(BINARY), &["nodes", node, "--config", self.clouds[0].config()]);
         if code == 0 { Ok(out) } else { Err(err) }
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for (index, gateway) in self.gateways.iter().enumerate() {
-                println!("the end of the log of gateway {index}:\n{}", gateway.process.log_tail());
-            }
-            println!("the end of the cloud's log:\n{}", self.cloud.log_tail());
-            println!("the directories stay in {}", self.dir().display());
-            self.dir.disable_cleanup(true);
-        }
     }
 }
 
@@ -198,27 +190,18 @@ impl Gateway {
         wait_until(|| self.process.get("/v1/status").ok_or_else(|| "no status".to_owned()))["lanes"][0].take()
     }
 
-    pub fn stop(&mut self) {
-        assert_eq!(self.process.terminate(PATIENCE), Some(0));
-    }
-
-    pub fn start(&mut self) {
-        self.process.restart();
-        self.process.wait_ready(PATIENCE);
-    }
-
     /// Kills the gateway, replaces its directory with `copy`, and starts it again.
     pub fn restore(&mut self, copy: &Path) {
         self.process.kill9();
-        replace(copy, &self.data);
-        self.start();
+        replace(copy, &self.data_dir());
+        self.start_again();
     }
 
     /// Like [`Gateway::restore`], but keeps the files that `copy` lacks, as unpacking an archive does.
     pub fn restore_over(&mut self, copy: &Path) {
         self.process.kill9();
-        copy_over(copy, &self.data);
-        self.start();
+        copy_over(copy, &self.data_dir());
+        self.start_again();
     }
 }
 

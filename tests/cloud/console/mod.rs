@@ -9,9 +9,9 @@ mod site;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
+use crate::support::site::Site;
 use browser::Browser;
 use serde_json::json;
-use site::Site;
 
 /// A device name that changes the page title if it is ever rendered as markup.
 const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
@@ -21,9 +21,9 @@ const REBOUND: &str = "evil.example";
 
 #[test]
 fn the_pages_show_what_is_so_and_obey_nobody_elses() {
-    let site = Site::start();
+    let site = site::start_site();
     let browser = Browser::start(REBOUND);
-    browser.open(&format!("{}/#/devices", site.cloud.url()));
+    browser.open(&format!("{}/#/devices", site.clouds[0].url()));
     browser.wait("#notes", |text| text.contains("curl") && text.contains(r#"{"temperature":21.5}"#));
     the_gateway_is_shown(&site, &browser);
     the_fleet_is_shown(&site, &browser);
@@ -40,9 +40,9 @@ fn stays_text(browser: &Browser) {
 }
 
 fn the_gateway_is_shown(site: &Site, browser: &Browser) {
-    site.post("press-1", 3);
-    site.post(EVIL, 1);
-    browser.open(&site.edge.url());
+    site.post_events("press-1", 3);
+    site.post_events(EVIL, 1);
+    browser.open(&site.gateways[0].url());
     browser.wait("h1", |text| text.starts_with("press-7"));
     browser.wait("#numbers", |text| {
         text.contains("connected") && !text.contains("disconnected") && text.contains("all delivered")
@@ -57,7 +57,7 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
 }
 
 fn the_fleet_is_shown(site: &Site, browser: &Browser) {
-    browser.open(&site.cloud.url());
+    browser.open(&site.clouds[0].url());
     let row = browser.wait("#nodes tbody", |text| text.contains("press-7") && text.contains("online"));
     assert!(row.contains("plant-7"), "{row}");
     // A search without matches shows a notice and is kept in the URL.
@@ -65,25 +65,25 @@ fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     browser.wait("#nodes", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
 
-    browser.open(&format!("{}/#/audit", site.cloud.url()));
+    browser.open(&format!("{}/#/audit", site.clouds[0].url()));
     let totals = browser.wait("#totals", |text| text.starts_with("Stored\n4\n"));
     assert!(totals.contains("Missing\nnone"), "{totals}");
 
     browser.open(&format!(
         "{}/#/events?device={}",
-        site.cloud.url(),
+        site.clouds[0].url(),
         "%3Cimg%20src%3Dx%20onerror%3D%22document.title%3D%27pwned%27%22%3E"
     ));
     browser.wait("#listening", |text| text == "listening");
-    site.post("press-1", 1);
-    site.post(EVIL, 1);
+    site.post_events("press-1", 1);
+    site.post_events(EVIL, 1);
     let log = browser.wait("#log", |text| text.contains(EVIL));
     assert!(!log.contains("press-1"), "the filter counts: {log}");
     stays_text(browser);
 }
 
 fn the_values_of_devices_are_shown(site: &Site, browser: &Browser) {
-    browser.open(&format!("{}/#/devices", site.cloud.url()));
+    browser.open(&format!("{}/#/devices", site.clouds[0].url()));
     browser.wait("#devices", |text| text.contains("press-1") && text.contains(EVIL));
     site.post_data("sensor-1", &json!({ "temperature": 21.5 }));
     browser.wait("#devices", |text| text.contains("temperature\t21.5"));
@@ -92,7 +92,7 @@ fn the_values_of_devices_are_shown(site: &Site, browser: &Browser) {
     stays_text(browser);
 
     // Another URL loads the page anew, so the history must come from the cloud.
-    browser.open(&format!("{}/?again#/devices?name=sensor", site.cloud.url()));
+    browser.open(&format!("{}/?again#/devices?name=sensor", site.clouds[0].url()));
     let shown = browser.wait("#devices", |text| text.contains("temperature\t23"));
     assert!(!shown.contains("press-1"), "the filter counts: {shown}");
     let heights = browser.run(
@@ -106,12 +106,12 @@ fn the_values_of_devices_are_shown(site: &Site, browser: &Browser) {
 
 fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     site.draft("push-1");
-    browser.open(&format!("{}/#/rollouts/push-1", site.cloud.url()));
+    browser.open(&format!("{}/#/rollouts/push-1", site.clouds[0].url()));
     browser.wait("#progress", |text| text.starts_with("not started"));
     // Local access still needs the token.
     browser.wait("#acts", |text| text.contains("local.token"));
     browser.click("#token");
-    browser.run(&format!("document.querySelector('#token-text').value = '{}'", site.cloud.token()));
+    browser.run(&format!("document.querySelector('#token-text').value = '{}'", site.clouds[0].token()));
     browser.click("#token-form [type=submit]");
     browser.wait("#acts", |text| text.contains("Start"));
     let order = |action: &str, state: &str| {
@@ -124,13 +124,13 @@ fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     };
     order("start", "running");
     order("pause", "paused");
-    let history = site.cloud.get("/v1/history").unwrap();
+    let history = site.clouds[0].get("/v1/history").unwrap();
     assert_eq!(history["lines"][0]["reason"], "a test", "{history:#}");
 }
 
 /// Sends requests from a cross-site page and from a DNS-rebound one.
 fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
-    let (edge, cloud) = (site.edge.url(), site.cloud.url());
+    let (edge, cloud) = (site.gateways[0].url(), site.clouds[0].url());
     let orders = json!([
         [format!("{cloud}/v1/rollouts/push-1/abort"), "{}"],
         [format!("{edge}/v1/devices/press-1/commands"), "{\"name\":\"reboot\"}"],
@@ -161,9 +161,9 @@ fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
         403,
         "nor does it see anything"
     );
-    let rollout = site.cloud.get("/v1/rollouts/push-1").unwrap();
+    let rollout = site.clouds[0].get("/v1/rollouts/push-1").unwrap();
     assert_eq!(rollout["stage"], "running", "{rollout:#}");
-    assert_eq!(site.edge.get("/v1/status").unwrap()["commands"]["waiting"], 0);
+    assert_eq!(site.gateways[0].get("/v1/status").unwrap()["commands"]["waiting"], 0);
 }
 
 /// Serves an unrelated page and returns its URL.
@@ -185,15 +185,15 @@ fn other_site() -> String {
 
 fn what_is_gone_is_told(mut site: Site, browser: &Browser) {
     site.broker.kill9();
-    browser.open(&site.edge.url());
+    browser.open(&site.gateways[0].url());
     browser.wait("#troubles", |text| text.contains("No connection to Pulsar for telemetry"));
-    site.post("press-1", 2);
+    site.post_events("press-1", 2);
     browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
     browser.picture("console-edge-no-broker");
-    site.edge.kill9();
+    site.gateways[0].kill9();
     browser.wait("#troubles", |text| text.contains("The gateway is not responding"));
     let fresh = browser.wait("#fresh", |text| text.contains("stale: last updated"));
     assert!(fresh.contains("no response"), "{fresh}");
-    browser.open(&site.cloud.url());
+    browser.open(&site.clouds[0].url());
     browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
 }

@@ -1,41 +1,29 @@
 //! Tests remote recovery when a gateway has accepted assignment numbers that the log never issued, after a lost log or
 //! a stolen controller key.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
-use tidegate_fleet::artifact::{Assignment, InboxMessage, SecretKey};
+use tidegate_fleet::artifact::{Assignment, InboxMessage};
 use tidegate_pulsar::names;
 
-use super::site::{Site, key};
+use super::site::start_site;
 use crate::support::fake_cloud::in_seconds;
-use crate::support::process::Tidegate;
+use crate::support::keys::CONTROLLER;
+use crate::support::keys::key;
+use crate::support::keys::write_key;
 use crate::support::pulsar_client::{client, send};
+use crate::support::site::Site;
 
-/// Seed of the controller key; `NEXT` replaces it.
-const CONTROLLER: u8 = 2;
+/// Seed of the key that replaces the controller key.
 const NEXT: u8 = 12;
 
 /// Timeout for stopping a cloud process.
 const STOP: Duration = Duration::from_secs(60);
 
-fn gateway(site: &Site) -> Tidegate {
-    let [artifact, controller, root] = [1, CONTROLLER, 3].map(|n| key(n).public().to_string());
-    let dir = site.dir.path().join("edge");
-    let toml = format!(
-        "[node]\nid = \"press-7\"\ndata_dir = {:?}\n\n[uplink]\npulsar = [\"{}\"]\ntenant = \"{}\"\n\n\
-         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n",
-        dir.join("data"),
-        site.broker.service_url(),
-        site.tenant,
-    );
-    Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", &dir, &toml)
-}
-
 fn push(site: &Site, text: &str, more: &[&str]) -> (i32, String, String) {
-    let sign = site.dir.path().join("anna.key").display().to_string();
+    let sign = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", text).display().to_string();
     site.cli(0, &[&["config", "push", &file, "--sign", &sign, "--node", "press-7"], more].concat())
 }
@@ -57,13 +45,13 @@ fn runs(site: &Site, version: u64) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arrives() {
-    let mut site = Site::start("numbers-log", 1, "");
+    let mut site = start_site("numbers-log", 1, "");
     site.wait_ready(0);
-    let edge = gateway(&site);
+    site.add_gateway("press-7", "85s", "");
     site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
     for batch in [5, 6] {
         let (code, out, err) = push(&site, &format!("[http]\nmax_batch = {batch}\n"), &["--wait"]);
-        assert_eq!(code, 0, "{out}{err}\n{}", edge.log_tail());
+        assert_eq!(code, 0, "{out}{err}");
     }
     let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
     assert!(code == 64 && err.contains("no gateway reports"), "{out}{err}");
@@ -99,12 +87,12 @@ async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arriv
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_without_a_visit() {
-    let mut site = Site::start("numbers-stolen", 1, "");
+    let mut site = start_site("numbers-stolen", 1, "");
     site.wait_ready(0);
-    let edge = gateway(&site);
+    site.add_gateway("press-7", "85s", "");
     site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 5\n", &["--wait"]);
-    assert_eq!(code, 0, "{out}{err}\n{}", edge.log_tail());
+    assert_eq!(code, 0, "{out}{err}");
 
     // The thief assigns the local configuration with the highest possible number.
     let stolen = Assignment {
@@ -128,16 +116,16 @@ async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_wit
     assert_eq!(site.cli(0, &["rollout", "raise-numbers"]).0, 64);
 
     let (old, next) = (key(CONTROLLER).public().id().to_string(), key(NEXT).public().to_string());
-    let [root, out] = ["root.key", "keyring.signed"].map(|name| site.dir.path().join(name).display().to_string());
+    let [root, out] = ["root.key", "keyring.signed"].map(|name| site.path(name).display().to_string());
     let keyring = ["config", "keyring", "--version", "1", "--epoch", "1", "--controller-key", &next, "--revoke", &old];
     let (code, out, err) = site.cli(0, &[&keyring[..], &["--key", &root, "--out", &out, "--push"]].concat());
     assert!(code == 0 && err.contains("uploaded keyring 1, epoch 1"), "{out}{err}");
     site.clouds[0].terminate(STOP);
-    std::fs::write(site.dir.path().join("controller.key"), SecretKey::pem_of_seed(&[NEXT; 32]).as_bytes()).unwrap();
+    write_key(&site.path("controller.key"), NEXT);
     site.clouds[0].restart();
     site.wait_ready(0);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
-    assert_eq!(code, 0, "{out}{err}\n{}", edge.log_tail());
+    assert_eq!(code, 0, "{out}{err}");
     let node = runs(&site, 2);
     assert_eq!((&node["accepted"]["epoch"], &node["ahead"]), (&json!(1), &json!(null)), "{node:#}");
     let status = site.get(0, "/v1/status")["control"].clone();

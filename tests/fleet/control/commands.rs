@@ -5,8 +5,11 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, TrustStore};
 use tidegate_pulsar::names;
 
-use super::fake_gateways::BAD;
-use super::site::{PATIENCE, Site, document, key};
+use super::fake_gateways::{BAD, FakeGateways};
+use super::site::{document, start_site};
+use crate::support::keys::CONTROLLER;
+use crate::support::keys::key;
+use crate::support::site::PATIENCE;
 
 fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
     let (is, out, err) = done;
@@ -18,11 +21,12 @@ fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
-    let site = Site::start("commands", 1, "");
-    site.fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
+    let site = start_site("commands", 1, "");
+    let fleet = FakeGateways::start(&site);
+    fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
     site.wait(0, "/v1/nodes", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 3));
     site.wait_ready(0);
-    let key = site.dir.path().join("anna.key").display().to_string();
+    let key = site.path("anna.key").display().to_string();
     let path = |name: &str, text: &str| site.file(name, text).display().to_string();
     let good = path("good.toml", "[http]\nmax_batch = 5\n");
 
@@ -30,7 +34,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     told(&site.cli(0, &["config", "push", &good, "--all"]), 64, &["is not signed", "--sign"]);
     let wrong = path("wrong.toml", "[http]\nmax_bach = 5\n");
     told(&site.cli(0, &["config", "push", &wrong, "--sign", &key, "--all"]), 64, &["max_bach", "max_batch"]);
-    let root = site.dir.path().join("root.key").display().to_string();
+    let root = site.path("root.key").display().to_string();
     told(
         &site.cli(0, &["config", "push", &good, "--sign", &root, "--all"]),
         64,
@@ -43,7 +47,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     told(&done, 0, &["stored as version 1", "wave 1 of 2", "completed: 3 of 3 gateways"]);
     let done = push(&path("next.toml", "[http]\nmax_batch = 6\n"), &["--node", "press-2", "--node", "press-3"]);
     told(&done, 0, &["stored as version 2", "completed: 2 of 2"]);
-    assert_eq!((site.fleet.running(Some(1)), site.fleet.running(Some(2))), (1, 2));
+    assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (1, 2));
 
     let done = push(&path("bad.toml", &document(3, BAD)), &["--node", "press-2"]);
     told(&done, 1, &["aborted", "1 failed", "failed: press-2: not-connected"]);
@@ -60,10 +64,10 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
 
     let done = site.cli(0, &["config", "rollback", "--node", "press-3", "--wait"]);
     told(&done, 0, &["press-3: rolling back to version 1", "completed: 1 of 1"]);
-    assert_eq!((site.fleet.running(Some(1)), site.fleet.running(Some(2))), (2, 1));
+    assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (2, 1));
     let done = site.cli(0, &["config", "rollback", "--all", "--to", "local", "--wait"]);
     told(&done, 0, &["local, completed: 3 of 3"]);
-    assert_eq!(site.fleet.running(None), 3);
+    assert_eq!(fleet.running(None), 3);
     told(&site.cli(0, &["config", "rollback", "--all", "--to", "99"]), 64, &["no such document"]);
 
     let push = ["config", "push", &good, "--sign", &key, "--version", "1", "--group", "plant-7"];
@@ -90,7 +94,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_for_a_device_lies_signed_in_its_gateways_topic() {
-    let site = Site::start("devices", 1, "");
+    let site = start_site("devices", 1, "");
     site.wait_ready(0);
     let send =
         |more: &[&str]| site.cli(0, &[&["command", "send", "sensor-3", "reboot", "--node", "press-7"], more].concat());
@@ -110,7 +114,7 @@ async fn a_command_for_a_device_lies_signed_in_its_gateways_topic() {
         }
     };
     let envelope = Envelope::decode(&entry.payload.unwrap()).unwrap();
-    let verified = TrustStore::of_controller(key(2).public()).verify(envelope, PayloadKind::Command).unwrap();
+    let verified = TrustStore::of_controller(key(CONTROLLER).public()).verify(envelope, PayloadKind::Command).unwrap();
     let command = Command::of(&verified).unwrap();
     assert_eq!(
         (&*command.node, &*command.device, &*command.id, &*command.name),
@@ -131,9 +135,9 @@ async fn with_an_operators_file_the_token_says_who_it_was() {
     std::fs::write(&token, "anna-s3cret\n").unwrap();
     let hash = super::site::sha256("anna-s3cret");
     std::fs::write(&operators, format!("anna = \"{hash}\"\n")).unwrap();
-    let site = Site::start("operators", 1, &format!("operators_file = {operators:?}"));
+    let site = start_site("operators", 1, &format!("operators_file = {operators:?}"));
     site.wait_ready(0);
-    let key = site.dir.path().join("anna.key").display().to_string();
+    let key = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", "[http]\nmax_batch = 5\n").display().to_string();
     let push = ["config", "push", &file, "--sign", &key, "--node", "press-1", "--id", "one"];
     told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);

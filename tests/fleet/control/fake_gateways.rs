@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::support::keys::Keys;
+use crate::support::site::Site;
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -61,7 +63,8 @@ pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
 }
 
 impl FakeGateways {
-    pub fn start(cluster: &Cluster, tenant: &str, trust: TrustStore) -> Self {
+    pub fn start(site: &Site) -> Self {
+        let (cluster, tenant, trust) = (site.cluster(), &site.tenant, Keys::usual().trust_store());
         let tasks = Tasks::new();
         let topic = names::reports_topic(tenant);
         let (writer, work) = Writer::new(cluster.clone(), topic, Clock::system(), tasks.stopping().clone());
@@ -81,7 +84,7 @@ impl FakeGateways {
             }
         });
         let gateways = Arc::new(Mutex::new(BTreeMap::new()));
-        Self { tasks, trust, tenant: tenant.to_owned(), gateways, reports, replaced, cluster: cluster.clone() }
+        Self { tasks, trust, tenant: tenant.clone(), gateways, reports, replaced, cluster }
     }
 
     /// Adds gateways in `group`.

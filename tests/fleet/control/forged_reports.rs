@@ -9,8 +9,8 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
 
-use super::fake_gateways::{BAD, key_of};
-use super::site::{Site, document, plan};
+use super::fake_gateways::{BAD, FakeGateways, key_of};
+use super::site::{document, plan, start_site};
 use crate::support::provision::config_for;
 
 const TENANT: &str = "forged";
@@ -33,9 +33,10 @@ pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an_operator_says_so() {
-    let mut site = Site::start(TENANT, 1, "");
+    let mut site = start_site(TENANT, 1, "");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["press-7".to_owned()], "plant-7");
+    fleet.install(["press-7".to_owned()], "plant-7");
     let heard = site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
     assert_eq!(heard["key"], json!(key_of("press-7", false).public().id().to_string()));
     let config = config_for(&site.broker, TENANT);
@@ -48,7 +49,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
     };
 
     // With the gateway offline, only the forger sends reports.
-    site.fleet.online(&["press-7"], false);
+    fleet.online(&["press-7"], false);
     let bad = site.store(0, &document(1, BAD));
     site.push(0, "one", Some(&bad), &json!({ "nodes": ["press-7"] }), &plan(&[100], 0));
     let node = site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == true);
@@ -87,14 +88,14 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
 
     // A validly signed number that was never assigned: the gateway belonged to another cloud or is compromised.
     send(decided("press-7", u64::MAX, Outcome::Superseded).message(Some(&key_of("press-7", false)))).await;
-    site.fleet.online(&["press-7"], true);
+    fleet.online(&["press-7"], true);
     let done = site.wait(0, "/v1/rollouts/one", |r| r["stage"].get("aborted").is_some());
     assert_eq!(done["failed"], 1, "what the gateway itself says counts: {done:#}");
     assert_eq!(dropped("ahead"), 1.0);
 
     // After a disk replacement the old key stays pinned, also across cloud restarts.
     site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == false);
-    site.fleet.replace_disk("press-7");
+    fleet.replace_disk("press-7");
     site.clouds[0].kill9();
     site.clouds[0].restart();
     site.wait_ready(0);
@@ -113,7 +114,7 @@ const TALKERS: usize = 400;
 #[tokio::test(flavor = "multi_thread")]
 async fn gateways_that_say_much_come_in_more_pages() {
     let tenant = "talkers";
-    let site = Site::start(tenant, 1, "");
+    let site = start_site(tenant, 1, "");
     site.wait_ready(0);
     let config = config_for(&site.broker, tenant);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());

@@ -2,13 +2,15 @@
 
 use serde_json::json;
 
-use super::site::{Site, document, plan};
+use super::fake_gateways::FakeGateways;
+use super::site::{document, plan, start_site};
 use crate::support::openapi;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_is_one_that_the_description_names() {
-    let site = Site::start("openapi", 1, "");
-    site.fleet.install(["press-7".to_owned()], "plant-7");
+    let site = start_site("openapi", 1, "");
+    let fleet = FakeGateways::start(&site);
+    fleet.install(["press-7".to_owned()], "plant-7");
     site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
     site.wait_ready(0);
     let digest = site.store(0, &document(1, "max_batch = 5"));
@@ -16,5 +18,5 @@ async fn every_answer_is_one_that_the_description_names() {
     site.wait(0, "/readyz", |ready| ready["status"] == "ready");
     // The stream never ends; `tests/cloud/live_stream` covers it.
     let token = format!("authorization: {}", site.clouds[0].bearer());
-    openapi::check(&site.url(0), &["--exclude-path", "/v1/stream", "--header", &token]);
+    openapi::check(&site.clouds[0].url(), &["--exclude-path", "/v1/stream", "--header", &token]);
 }

@@ -5,37 +5,44 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::site::{Site, document, plan, sha256, signed};
+use super::site::{document, plan, sha256, start_site};
+use crate::support::keys::ARTIFACT;
+use crate::support::keys::CONTROLLER;
+use crate::support::keys::signed_document;
+use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let policy = dir.path().join("policy.rego");
     std::fs::write(&policy, include_str!("../../../config/policy.rego")).unwrap();
-    let site = Site::start("orders-documents", 1, &format!("policy = {policy:?}"));
+    let site = start_site("orders-documents", 1, &format!("policy = {policy:?}"));
     site.wait_ready(0);
-    let post = |body: &str| site.ask(0, "POST", "/v1/documents", body);
+    let post = |body: &str| site.request(0, "POST", "/v1/documents", body);
     let refused = |body: &str, words: &str| {
         let (status, answer) = post(body);
         assert_eq!(status, 422, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains(words), "{answer:#}");
     };
     let good = document(7, "max_batch = 5");
-    let (status, answer) = post(&signed(&good, 1));
+    let (status, answer) = post(&signed_document(&good, ARTIFACT));
     assert_eq!((status, &answer["version"], answer["sha256"].as_str()), (201, &json!(7), Some(&*sha256(&good))));
-    let (status, again) = post(&signed(&good, 1));
+    let (status, again) = post(&signed_document(&good, ARTIFACT));
     assert_eq!((status, again["sha256"].as_str()), (200, answer["sha256"].as_str()));
-    refused(&signed(&good, 9), "unknown-key");
-    refused(&signed(&good, 2), "wrong-role");
-    refused(&signed(&good, 1).replacen("\"payload\":\"", "\"payload\":\"AAAA", 1), "bad-signature");
-    refused(&signed("[http]\nmax_batch = 5\n", 1), "no [document] version");
-    refused(&signed(&document(8, "max_batch = \"five\"\nmax_bach = 5"), 1), "max_bach");
-    refused(&signed("[node]\nid = \"x\"\n[document]\nversion = 9\n", 1), "is a local setting");
-    refused(&signed("[document]\nversion = 9\nexpires = \"2020-01-01T00:00:00Z\"\n", 1), "expired");
-    refused(&signed("[uplink]\npulsar = [\"pulsar://evil.example\"]\n[document]\nversion = 9\n", 1), "has no TLS");
+    refused(&signed_document(&good, 9), "unknown-key");
+    refused(&signed_document(&good, CONTROLLER), "wrong-role");
+    refused(&signed_document(&good, 1).replacen("\"payload\":\"", "\"payload\":\"AAAA", ARTIFACT), "bad-signature");
+    refused(&signed_document("[http]\nmax_batch = 5\n", ARTIFACT), "no [document] version");
+    refused(&signed_document(&document(8, "max_batch = \"five\"\nmax_bach = 5"), ARTIFACT), "max_bach");
+    refused(&signed_document("[node]\nid = \"x\"\n[document]\nversion = 9\n", ARTIFACT), "is a local setting");
+    refused(&signed_document("[document]\nversion = 9\nexpires = \"2020-01-01T00:00:00Z\"\n", ARTIFACT), "expired");
+    refused(
+        &signed_document("[uplink]\npulsar = [\"pulsar://evil.example\"]\n[document]\nversion = 9\n", ARTIFACT),
+        "has no TLS",
+    );
     refused("{}", "not a signed document");
     let other = document(7, "max_batch = 6");
-    let (status, answer) = post(&signed(&other, 1));
+    let (status, answer) = post(&signed_document(&other, ARTIFACT));
     assert_eq!(status, 201);
     assert!(answer["warnings"][0].as_str().unwrap().contains("also has version 7"), "{answer:#}");
     let list = site.get(0, "/v1/documents?limit=1");
@@ -43,18 +50,18 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
     assert_eq!(list["items"][0]["by"], "anna (unverified)");
     let list = site.get(0, &format!("/v1/documents?after={}", list["next"].as_str().unwrap()));
     assert_eq!((list["items"].as_array().unwrap().len(), &list["next"]), (1, &json!(null)));
-    let (_, envelope) = site.ask(0, "GET", &format!("/v1/documents/{}", sha256(&good)), "");
+    let (_, envelope) = site.request(0, "GET", &format!("/v1/documents/{}", sha256(&good)), "");
     assert_eq!(envelope["payloadType"], "application/vnd.tidegate.config.v1+toml");
 
     // The current policy applies, even to a draft that an earlier one allowed.
     let order = |id: &str, node: &str| {
         let order = json!({ "id": id, "document": sha256(&good), "nodes": [node], "plan": plan(&[100], 0) });
-        site.ask(0, "POST", "/v1/rollouts", &order.to_string())
+        site.request(0, "POST", "/v1/rollouts", &order.to_string())
     };
     assert_eq!(order("draft", "press-7").0, 201);
     let veto = "package tidegate\n\ndeny contains \"not today\" if { input.http.max_batch == 5 }\n";
     std::fs::write(&policy, veto).unwrap();
-    for (status, answer) in [order("another", "press-8"), site.ask(0, "POST", "/v1/rollouts/draft/start", "{}")] {
+    for (status, answer) in [order("another", "press-8"), site.request(0, "POST", "/v1/rollouts/draft/start", "{}")] {
         assert!(status == 422 && answer["detail"].as_str().unwrap().contains("not today"), "{answer:#}");
     }
     assert_eq!(site.get(0, "/v1/rollouts/draft")["stage"], "draft");
@@ -62,7 +69,7 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_is_taken_once_and_refused_in_words() {
-    let mut site = Site::start("orders-rollouts", 1, "");
+    let mut site = start_site("orders-rollouts", 1, "");
     site.wait_ready(0);
     let text = document(1, "max_batch = 5");
     let digest = site.store(0, &text);
@@ -71,7 +78,7 @@ async fn an_order_is_taken_once_and_refused_in_words() {
         for (name, value) in change.as_object().unwrap() {
             order[name] = value.clone();
         }
-        site.ask(0, "POST", "/v1/rollouts", &order.to_string())
+        site.request(0, "POST", "/v1/rollouts", &order.to_string())
     };
     let refused = |change: serde_json::Value, status: u16, words: &str| {
         let (is, answer) = order(change);
@@ -90,15 +97,15 @@ async fn an_order_is_taken_once_and_refused_in_words() {
     assert!(answer["warnings"][0].as_str().unwrap().contains("never reported"), "{answer:#}");
     assert_eq!(order(json!({})).0, 200, "the same again");
     refused(json!({ "plan": plan(&[10, 100], 0) }), 409, "choose another ID");
-    let act = |action: &str, body: &str| site.ask(0, "POST", &format!("/v1/rollouts/r1/{action}"), body).0;
+    let act = |action: &str, body: &str| site.request(0, "POST", &format!("/v1/rollouts/r1/{action}"), body).0;
     assert_eq!((act("start", ""), act("start", "{}")), (200, 200));
     assert_eq!((act("pause", r#"{"reason":"lunch"}"#), act("pause", "")), (200, 200));
     assert_eq!(site.get(0, "/v1/rollouts/r1")["paused"], "lunch");
     assert_eq!((act("resume", ""), act("resume", ""), act("dance", ""), act("abort", "")), (200, 200, 404, 200));
     assert_eq!((act("abort", ""), act("pause", "")), (200, 409));
-    assert_eq!(site.ask(0, "POST", "/v1/rollouts/r2/start", "{}").0, 404);
-    assert_eq!(site.ask(0, "PUT", "/v1/rollouts", "{}").0, 405);
-    assert_eq!(site.ask(0, "POST", "/v1/nodes", "{}").0, 405);
+    assert_eq!(site.request(0, "POST", "/v1/rollouts/r2/start", "{}").0, 404);
+    assert_eq!(site.request(0, "PUT", "/v1/rollouts", "{}").0, 405);
+    assert_eq!(site.request(0, "POST", "/v1/nodes", "{}").0, 405);
     // Rejected requests are logged too, with author and reason.
     let is_refused = |order: &Value| {
         (&order["by"], &order["order"], &order["status"])
@@ -131,10 +138,10 @@ const GIVEN_UP: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_whose_client_has_gone_is_carried_out_and_on_record() {
-    let site = Site::start("orders-gone", 1, "");
+    let site = start_site("orders-gone", 1, "");
     site.wait_ready(0);
     let (path, body) = ("/v1/nodes/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
-    let url = site.url(0);
+    let url = site.clouds[0].url();
     let address = url.strip_prefix("http://").unwrap();
     for _ in 0..GIVEN_UP {
         let mut client = TcpStream::connect(address).unwrap();
@@ -151,6 +158,6 @@ async fn an_order_whose_client_has_gone_is_carried_out_and_on_record() {
     let all = |orders: &Value| orders["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP);
     let orders = site.wait(0, "/v1/operator-log", all);
     assert!(orders["items"].as_array().unwrap().iter().all(|order| order["status"] == 201), "{orders:#}");
-    let (status, answer) = site.ask(0, "POST", path, body);
+    let (status, answer) = site.request(0, "POST", path, body);
     assert_eq!(status, 201, "{answer:#}");
 }

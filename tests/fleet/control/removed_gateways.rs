@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
+use tidegate_cloud::topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Outcome, ReportBody};
 use tidegate_pulsar::names;
 
 use super::forged_reports::decided;
-use super::site::{Site, document, key, plan};
-use crate::support::provision::config_for;
+use super::site::{document, plan, start_site};
+use crate::support::keys::key;
+use crate::support::site::Site;
 
 /// Seeds of the gateways' keys.
 const OLD: u8 = 11;
@@ -20,7 +21,7 @@ const IMPOSTOR: u8 = 13;
 
 /// Sends one heartbeat that is signed with the key of `seed`.
 async fn report(site: &Site, node: &str, seed: u8) {
-    let (tasks, cluster) = (Tasks::new(), Cluster::of(&config_for(&site.broker, &site.tenant).pulsar).unwrap());
+    let (tasks, cluster) = (Tasks::new(), site.cluster());
     let topic = names::reports_topic(&site.tenant);
     let (writer, work) = Writer::new(cluster, topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("reports", work);
@@ -45,7 +46,7 @@ fn restart(site: &mut Site) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_reset_outlasts_a_cloud_restart() {
-    let mut site = Site::start("key-reset", 1, "");
+    let mut site = start_site("key-reset", 1, "");
     site.wait_ready(0);
     report(&site, "press-7", OLD).await;
     report(&site, "press-7", IMPOSTOR).await;
@@ -65,7 +66,7 @@ async fn a_key_reset_outlasts_a_cloud_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_gateway_stays_removed_until_it_reports_again() {
-    let mut site = Site::start("removal", 1, "");
+    let mut site = start_site("removal", 1, "");
     site.wait_ready(0);
     for node in ["press-7", "press-8"] {
         report(&site, node, OLD).await;
@@ -73,13 +74,13 @@ async fn a_removed_gateway_stays_removed_until_it_reports_again() {
     site.wait(0, "/v1/nodes/press-8", |node| node["key"] == id(OLD));
     let stored = site.store(0, &document(1, "max_batch = 7"));
     site.push(0, "all", Some(&stored), &json!({ "all": true }), &plan(&[100], 0));
-    assert_eq!(site.ask(0, "DELETE", "/v1/nodes/press-7", "").0, 200);
+    assert_eq!(site.request(0, "DELETE", "/v1/nodes/press-7", "").0, 200);
 
     restart(&mut site);
     // Once the leader has enrolled a later gateway, it has handled all earlier reports.
     report(&site, "press-9", OLD).await;
     site.wait(0, "/v1/nodes/press-9", |node| node["assignment"].is_object());
-    assert_eq!(site.ask(0, "GET", "/v1/nodes/press-7", "").0, 404);
+    assert_eq!(site.request(0, "GET", "/v1/nodes/press-7", "").0, 404);
 
     report(&site, "press-7", OLD).await;
     site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);

@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
-use super::fake_gateways::BAD;
-use super::site::{PATIENCE, Site, document, plan};
+use super::fake_gateways::{BAD, FakeGateways};
+use super::site::{document, plan, start_site};
 use crate::support::eventually;
+use crate::support::site::PATIENCE;
 
 fn names(n: usize) -> Vec<String> {
     (0..n).map(|n| format!("press-{n}")).collect()
@@ -16,23 +17,24 @@ fn is(stage: &'static str) -> impl Fn(&serde_json::Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come_along() {
-    let site = Site::start("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
-    site.fleet.install(names(10), "plant-7");
+    let site = start_site("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
+    let fleet = FakeGateways::start(&site);
+    fleet.install(names(10), "plant-7");
     site.wait(0, "/v1/nodes?group=plant-7", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
-    site.fleet.online(&["press-3"], false);
+    fleet.online(&["press-3"], false);
 
     let first = site.store(0, &document(1, "max_batch = 5"));
     let to = json!({ "groups": ["plant-7"] });
     site.push(0, "one", Some(&first), &to, &plan(&[10, 50, 100], 500));
     let done = site.wait(0, "/v1/rollouts/one", is("completed"));
     assert_eq!((&done["members"], &done["failed"]), (&json!(10), &json!(0)), "{done:#}");
-    eventually("the nine", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 9).await;
+    eventually("the nine", PATIENCE, || fleet.running(Some(1)), |n| *n == 9).await;
     // An offline gateway reads its inbox when it comes back online.
-    site.fleet.online(&["press-3"], true);
-    eventually("the tenth", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 10).await;
+    fleet.online(&["press-3"], true);
+    eventually("the tenth", PATIENCE, || fleet.running(Some(1)), |n| *n == 10).await;
     // A gateway that joins the group later gets the completed rollout.
-    site.fleet.install(["press-new".to_owned()], "plant-7");
-    eventually("the new one", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 11).await;
+    fleet.install(["press-new".to_owned()], "plant-7");
+    eventually("the new one", PATIENCE, || fleet.running(Some(1)), |n| *n == 11).await;
 
     let bad = site.store(0, &document(2, BAD));
     site.push(0, "two", Some(&bad), &to, &plan(&[20, 100], 500));
@@ -40,11 +42,11 @@ async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come
     assert!(aborted["failures"][0][1].as_str().unwrap().contains("not-connected"), "{aborted:#}");
     assert_eq!(aborted["wave"], 0, "{aborted:#}");
     let tried = |version| {
-        let all = site.fleet.all();
+        let all = fleet.all();
         all.values().filter(|g| g.decided.iter().any(|(_, v, _)| *v == Some(version))).count()
     };
     assert_eq!(tried(2), 3, "the first wave of 11");
-    assert_eq!(site.fleet.running(Some(1)), 11);
+    assert_eq!(fleet.running(Some(1)), 11);
     // The three gateways were rolled back under a higher number, and report it.
     site.wait(0, "/v1/nodes?limit=1000", |nodes| {
         nodes["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
@@ -55,13 +57,14 @@ async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come
     let history = site.get(0, &format!("/v1/history?node={}", node["node"].as_str().unwrap()));
     let outcomes: Vec<_> = history["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
     assert_eq!(outcomes, [json!("success"), json!("failure"), json!("success")], "{history:#}");
-    assert!(site.fleet.all().values().all(|g| g.refused.iter().all(|code| code == "replayed")));
+    assert!(fleet.all().values().all(|g| g.refused.iter().all(|code| code == "replayed")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
-    let mut site = Site::start("failover", 2, "");
-    site.fleet.install(names(10), "plant-7");
+    let mut site = start_site("failover", 2, "");
+    let fleet = FakeGateways::start(&site);
+    fleet.install(names(10), "plant-7");
     for n in 0..2 {
         site.wait_ready(n);
         site.wait(n, "/v1/nodes", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
@@ -82,7 +85,7 @@ async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
         let done = site.wait(n, "/v1/rollouts/one", is("completed"));
         assert_eq!((&done["members"], &done["failed"], &done["held"]), (&json!(10), &json!(0), &json!(0)), "{done:#}");
     }
-    eventually("all run it", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 10).await;
+    eventually("all run it", PATIENCE, || fleet.running(Some(1)), |n| *n == 10).await;
     let history = site.get(0, "/v1/history?limit=1000");
     let lines = history["lines"].as_array().unwrap();
     let counted = |what: &str| {
@@ -92,7 +95,7 @@ async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
     assert_eq!(counted("advanced"), [json!(3), json!(2), json!(1)], "each once: {lines:#?}");
     assert_eq!(counted("completed").len(), 1);
     assert!(counted("claimed").len() > waves.len(), "the lead went to and fro");
-    for (name, gateway) in site.fleet.all() {
+    for (name, gateway) in fleet.all() {
         assert_eq!(gateway.decided.len(), 1, "{name} was told once: {gateway:?}");
         assert!(gateway.refused.iter().all(|code| code == "replayed"), "{name}: {:?}", gateway.refused);
     }

@@ -3,13 +3,12 @@
 use std::time::Instant;
 
 use serde_json::json;
-use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
+use tidegate_cloud::topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::names;
 
-use super::site::Site;
-use crate::support::provision::config_for;
+use super::site::start_site;
 use crate::support::setting;
 
 /// Number of concurrent writers, each of which waits for its receipt.
@@ -19,11 +18,11 @@ const WRITERS: usize = 64;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_starts_has_read_all_of_the_log_before_it_says_so() {
     let entries = usize::try_from(setting("TIDEGATE_TEST_LOG", 2_000)).unwrap();
-    let mut site = Site::start("startup", 1, "");
+    let mut site = start_site("startup", 1, "");
     site.wait_ready(0);
     site.leader();
     site.clouds[0].kill9();
-    let cluster = Cluster::of(&config_for(&site.broker, "startup").pulsar).unwrap();
+    let cluster = site.cluster();
     let (tasks, topic) = (Tasks::new(), names::rollouts_topic("startup"));
     let reports: Vec<_> =
         (0..5).map(|n| json!({ "node": format!("press-{n}"), "number": 4, "verdict": "success" })).collect();

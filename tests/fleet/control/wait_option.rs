@@ -5,9 +5,11 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use super::fake_gateways::BAD;
-use super::site::{PATIENCE, Site, document, plan};
+use super::fake_gateways::{BAD, FakeGateways};
+use super::site::{document, plan, start_site};
 use crate::support::eventually;
+use crate::support::site::PATIENCE;
+use crate::support::site::Site;
 
 impl Site {
     /// Pushes `text` as a document of `version`, and waits.
@@ -31,15 +33,16 @@ fn created(site: &Site) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_pushes_leave_nothing_and_a_rollback_has_a_place_whatever_runs() {
-    let site = Site::start("no-room", 1, "");
+    let site = start_site("no-room", 1, "");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["press-1".to_owned()], "plant-7");
+    fleet.install(["press-1".to_owned()], "plant-7");
     site.heard(1);
     let digest = site.store(0, &document(1, "max_batch = 5"));
     let order = |id: &str, to: Value| {
         let mut order = json!({ "id": id, "document": digest, "plan": plan(&[100], 0), "start": true });
         to.as_object().unwrap().iter().for_each(|(key, value)| order[key] = value.clone());
-        site.ask(0, "POST", "/v1/rollouts", &order.to_string())
+        site.request(0, "POST", "/v1/rollouts", &order.to_string())
     };
     for n in 0..20 {
         let (status, answer) = order(&format!("typo-{n}"), json!({ "groups": ["newplant"] }));
@@ -57,18 +60,19 @@ async fn refused_pushes_leave_nothing_and_a_rollback_has_a_place_whatever_runs()
     assert!(status == 409 && answer["detail"].as_str().unwrap().contains("limit of 8 running rollouts"), "{answer:#}");
     let (code, out, err) = site.cli(0, &["config", "rollback", "--node", "press-1", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
-    assert_eq!(site.fleet.all()["press-1"].committed.version, None, "its own file");
+    assert_eq!(fleet.all()["press-1"].committed.version, None, "its own file");
     assert_eq!(created(&site), 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_ends_and_tells_what_is_not_done() {
-    let site = Site::start("waits", 1, "present_for = \"6s\"\nabsent_after = \"6s\"");
+    let site = start_site("waits", 1, "present_for = \"6s\"\nabsent_after = \"6s\"");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["good", "deaf", "busy", "away"].map(str::to_owned), "plant-7");
+    fleet.install(["good", "deaf", "busy", "away"].map(str::to_owned), "plant-7");
     site.heard(4);
-    site.fleet.distrusts("deaf");
-    site.fleet.online(&["away", "busy"], false);
+    fleet.distrusts("deaf");
+    fleet.online(&["away", "busy"], false);
 
     let (code, text) = site.push_of(1, "max_batch = 5", &["--node", "deaf"]);
     assert!(code == 1 && text.contains("failed: deaf: refused: unknown-key"), "{code} {text}");
@@ -82,9 +86,9 @@ async fn waiting_ends_and_tells_what_is_not_done() {
 
     let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "good", "--node", "away"]);
     assert!(code == 2 && text.contains("1 offline") && text.contains("not updated: away"), "{code} {text}");
-    assert_eq!(site.fleet.all()["good"].committed.version, Some(4));
+    assert_eq!(fleet.all()["good"].committed.version, Some(4));
 
-    let args = ["rollout", "show", "held", "--wait", "--cloud", &site.url(0)];
+    let args = ["rollout", "show", "held", "--wait", "--cloud", &site.clouds[0].url()];
     let mut waits = Command::new(env!("CARGO_BIN_EXE_tidegate")).args(args).stderr(Stdio::piped()).spawn().unwrap();
     let mut heard = [0; 1];
     let mut stderr = waits.stderr.take().unwrap();
@@ -98,9 +102,10 @@ async fn waiting_ends_and_tells_what_is_not_done() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
-    let site = Site::start("rollbacks", 1, "");
+    let site = start_site("rollbacks", 1, "");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["gate-a".to_owned()], "gg");
+    fleet.install(["gate-a".to_owned()], "gg");
     site.heard(1);
     for version in [1, 2] {
         let (code, text) =
@@ -109,10 +114,10 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
     }
     let (code, out, err) = site.cli(0, &["config", "rollback", "--group", "gg", "--wait"]);
     assert!(code == 0 && err.contains("closed rollout"), "{out}{err}");
-    assert_eq!(site.fleet.running(Some(1)), 1);
-    site.fleet.install(["gate-b".to_owned()], "gg");
-    eventually("the late joiner", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 2).await;
-    assert_eq!(site.fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
+    assert_eq!(fleet.running(Some(1)), 1);
+    fleet.install(["gate-b".to_owned()], "gg");
+    eventually("the late joiner", PATIENCE, || fleet.running(Some(1)), |n| *n == 2).await;
+    assert_eq!(fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
 
     // Two gateways that roll back to different documents; the first rollout's gateway is offline.
     let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "gate-a"]);
@@ -120,12 +125,12 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
     let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "gate-a", "--node", "gate-b"]);
     assert_eq!(code, 0, "{text}");
     for (away, there, version) in [("gate-a", "gate-b", 1), ("gate-b", "gate-a", 3)] {
-        site.fleet.online(&[away], false);
+        fleet.online(&[away], false);
         let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "8s"];
         let (code, out, err) = site.cli(0, &[&["config", "rollback"], &nodes[..]].concat());
         assert!(code == 75 && err.contains("the rollout continues"), "{code} {out}{err}");
-        assert_eq!(site.fleet.all()[there].committed.version, Some(version));
-        site.fleet.online(&[away], true);
+        assert_eq!(fleet.all()[there].committed.version, Some(version));
+        fleet.online(&[away], true);
         eventually(
             "both",
             PATIENCE,
@@ -142,9 +147,10 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_joiners_do_not_get_what_was_rolled_back_after_an_abort() {
-    let site = Site::start("aborted-before", 1, "");
+    let site = start_site("aborted-before", 1, "");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["gate-a".to_owned()], "gg");
+    fleet.install(["gate-a".to_owned()], "gg");
     site.heard(1);
     for (version, text, ended) in [(1, "max_batch = 5", 0), (2, "max_batch = 6", 0), (3, BAD, 1)] {
         let (code, text) = site.push_of(version, text, &["--group", "gg", "--waves", "100%", "--soak", "0s"]);
@@ -154,16 +160,17 @@ async fn late_joiners_do_not_get_what_was_rolled_back_after_an_abort() {
     assert_eq!(node["assignment"]["version"], 2, "{node:#}");
     let (code, out, err) = site.cli(0, &["config", "rollback", "--group", "gg", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
-    site.fleet.install(["gate-b".to_owned()], "gg");
-    eventually("the late joiner", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 2).await;
-    assert_eq!(site.fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
+    fleet.install(["gate-b".to_owned()], "gg");
+    eventually("the late joiner", PATIENCE, || fleet.running(Some(1)), |n| *n == 2).await;
+    assert_eq!(fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_abort_puts_back_what_the_gateway_ran_and_not_what_failed_there() {
-    let site = Site::start("put-back", 1, "");
+    let site = start_site("put-back", 1, "");
+    let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
-    site.fleet.install(["press-1".to_owned()], "plant-7");
+    fleet.install(["press-1".to_owned()], "plant-7");
     site.heard(1);
     let (code, text) = site.push_of(1, "max_batch = 5", &["--node", "press-1"]);
     assert_eq!(code, 0, "{text}");
@@ -173,13 +180,13 @@ async fn an_abort_puts_back_what_the_gateway_ran_and_not_what_failed_there() {
     lenient["on_failure"] = json!("pause");
     site.push(0, "bad", Some(&bad), &json!({ "nodes": ["press-1"] }), &lenient);
     site.wait(0, "/v1/rollouts/bad", |r| r["paused"].is_string());
-    assert_eq!(site.ask(0, "POST", "/v1/rollouts/bad/pass", "{}").0, 200);
-    assert_eq!(site.ask(0, "POST", "/v1/rollouts/bad/resume", "{}").0, 200);
+    assert_eq!(site.request(0, "POST", "/v1/rollouts/bad/pass", "{}").0, 200);
+    assert_eq!(site.request(0, "POST", "/v1/rollouts/bad/resume", "{}").0, 200);
     site.wait(0, "/v1/rollouts/bad", |r| r["stage"] == "completed");
     let (code, text) = site.push_of(3, BAD, &["--node", "press-1"]);
     assert!(code == 1 && text.contains("not-connected"), "{code} {text}");
     let node = site.wait(0, "/v1/nodes/press-1", |node| node["assignment"]["outstanding"] == false);
     assert_eq!(node["assignment"]["version"], 1, "{node:#}");
-    let decided: Vec<_> = site.fleet.all()["press-1"].decided.iter().map(|(_, version, _)| *version).collect();
+    let decided: Vec<_> = fleet.all()["press-1"].decided.iter().map(|(_, version, _)| *version).collect();
     assert_eq!(decided, [Some(1), Some(2), Some(3), Some(1)]);
 }

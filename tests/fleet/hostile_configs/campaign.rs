@@ -11,8 +11,8 @@ use super::devices::{self, AcknowledgedEvents, Counts, Devices, Steps};
 use super::endpoints::Endpoints;
 use super::library::{Becomes, Entry, Maker, Push, retired};
 use crate::support::fake_cloud::{FakeCloud, PATIENCE, versioned};
+use crate::support::gateway::Gateway;
 use crate::support::random::Random;
-use crate::support::trial::Node;
 use crate::support::witness::{self, Witness};
 
 /// When a gateway is killed after a push.
@@ -56,7 +56,7 @@ pub struct Campaign {
 /// A gateway and its push history.
 pub struct Worker {
     campaign: Arc<Campaign>,
-    node: Node,
+    node: Gateway,
     number: u64,
     /// The message that was committed last, and its number.
     last: (u64, String),
@@ -126,13 +126,15 @@ impl Campaign {
         let (started, called) = (own, name.clone());
         let turn = self.starting.acquire().await.unwrap();
         let node =
-            tokio::task::spawn_blocking(move || Node::start(devices::binary(), &called, &started)).await.unwrap();
+            tokio::task::spawn_blocking(move || Gateway::builder().name(&called).mqtt("").sections(&started).start())
+                .await
+                .unwrap();
         let devices = Devices::start(&node, seed);
         let last = (0, String::new());
         let mut worker = Worker { campaign: self.clone(), node, number: 0, last, random: Random::seeded(seed) };
         for which in ["first", "second"] {
             if let Err(reason) = worker.push_good(which).await {
-                panic!("{name} does not take its {which} configuration: {reason}\n{}", worker.node.alive());
+                panic!("{name} does not take its {which} configuration: {reason}\n{}", worker.node.assert_running());
             }
         }
         drop(turn);
@@ -326,7 +328,7 @@ impl Worker {
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
             if let Some(decided) = self.campaign.fake_cloud.decided(&self.node.name, number) {
-                let record = self.node.record();
+                let record = self.node.trial_record();
                 let is_committed = record.committed.number == number.into() && record.candidate.is_none();
                 let is_good = decided.reason.is_empty() && is_committed;
                 return if is_good { Ok(()) } else { Err(format!("{decided:?}, {record:?}")) };

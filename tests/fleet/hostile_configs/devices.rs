@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crate::support::gateway::Gateway;
 use crate::support::mqtt_devices::{self, MqttDevices};
-use crate::support::trial::Node;
 use crate::support::witness::WitnessedMessage;
 
 /// Every file whose change is a step of a trial.
@@ -26,8 +26,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    pub fn of(node: &Node) -> Self {
-        let mut steps = Self { dir: node.pushed(), seen: BTreeMap::new(), count: 0 };
+    pub fn of(node: &Gateway) -> Self {
+        let mut steps = Self { dir: node.downlink_dir(), seen: BTreeMap::new(), count: 0 };
         steps.look();
         steps.count = 0;
         steps
@@ -70,7 +70,7 @@ pub struct Counts {
 }
 
 impl Devices {
-    pub fn start(node: &Node, seed: u64) -> Self {
+    pub fn start(node: &Gateway, seed: u64) -> Self {
         let plan = mqtt_devices::Plan {
             address: node.mqtt,
             devices: 1,
@@ -207,9 +207,4 @@ pub fn own_file(trusted: &str, retired: &tidegate_fleet::artifact::SecretKey, ur
     let artifact = format!("artifact_keys = [\"{key}\", ");
     let trusted = trusted.replace("artifact_keys = [", &artifact);
     format!("{trusted}revoked = [\"{}\"]\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n", key.id())
-}
-
-/// The built binary.
-pub fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_tidegate"))
 }

@@ -4,7 +4,9 @@ use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, Payl
 
 use super::endpoints::Endpoints;
 use crate::support::broker::Broker;
-use crate::support::fake_cloud::{Keys, assignment, document_envelope, in_seconds, key, versioned};
+use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
+use crate::support::keys::Keys;
+use crate::support::keys::key;
 
 /// The payload of a push.
 pub enum Push {

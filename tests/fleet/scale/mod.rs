@@ -5,14 +5,14 @@
 //! 2,000 gateways need an optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet::scale --
 //! --nocapture`
 
-mod site;
+mod simulated_fleet;
 
 use std::time::Duration;
 
 use crate::support::setting;
 use crate::support::simulated_gateway::BAD;
 use serde_json::json;
-use site::{Site, plan};
+use simulated_fleet::{SimulatedFleet, plan};
 
 /// Whole percents of the fleet, rounded up.
 fn share(percent: usize, of: usize) -> usize {
@@ -21,49 +21,49 @@ fn share(percent: usize, of: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() {
-    let fleet = usize::try_from(setting("TIDEGATE_FLEET", 50)).unwrap();
+    let size = usize::try_from(setting("TIDEGATE_FLEET", 50)).unwrap();
     let confirm = setting("TIDEGATE_FLEET_CONFIRM", 10);
-    let mut site = Site::start(fleet, confirm);
+    let mut fleet = SimulatedFleet::start(size, confirm);
 
-    let stage = site.begin("start");
-    site.start_gateways(0..fleet);
-    site.wait_present(fleet).await;
-    site.end(stage);
-    site.tell_topics();
+    let stage = fleet.begin("start");
+    fleet.start_gateways(0..size);
+    fleet.wait_present(size).await;
+    fleet.end(stage);
+    fleet.print_topics();
 
     // To all at once.
-    let stage = site.begin("push to all");
-    let push = site.push("good", 101, &plan(&[100]));
-    let done = site.wait_rollout(&push, fleet, |p| p["stage"] == "completed").await;
-    site.end(stage);
-    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(fleet), &json!(0)), "{done:#}");
-    assert_eq!(site.kept(&push), fleet);
-    site.tell(&push);
-    site.tell_topics();
+    let stage = fleet.begin("push to all");
+    let push = fleet.push("good", 101, &plan(&[100]));
+    let done = fleet.wait_rollout(&push, size, |p| p["stage"] == "completed").await;
+    fleet.end(stage);
+    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(size), &json!(0)), "{done:#}");
+    assert_eq!(fleet.kept(&push), size);
+    fleet.print_timing(&push);
+    fleet.print_topics();
 
     // A tenth of the fleet is offline.
-    let away = share(10, fleet);
-    site.stop_gateways(0..away).await;
-    let stage = site.begin("push while a tenth is away");
-    let push = site.push("away", 102, &plan(&[100]));
-    site.wait_rollout(&push, fleet - away, |p| p["succeeded"] == json!(fleet - away)).await;
-    site.end(stage);
-    site.tell(&push);
-    let stage = site.begin("the tenth comes back");
-    let back = site.now("away", 102);
-    site.start_gateways(0..away);
-    let done = site.wait_rollout(&back, fleet, |p| p["stage"] == "completed").await;
-    site.end(stage);
-    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(fleet), &json!(0)), "{done:#}");
-    assert_eq!(site.kept(&back), fleet);
-    site.tell(&back);
+    let away = share(10, size);
+    fleet.stop_gateways(0..away).await;
+    let stage = fleet.begin("push while a tenth is away");
+    let push = fleet.push("away", 102, &plan(&[100]));
+    fleet.wait_rollout(&push, size - away, |p| p["succeeded"] == json!(size - away)).await;
+    fleet.end(stage);
+    fleet.print_timing(&push);
+    let stage = fleet.begin("the tenth comes back");
+    let back = fleet.now("away", 102);
+    fleet.start_gateways(0..away);
+    let done = fleet.wait_rollout(&back, size, |p| p["stage"] == "completed").await;
+    fleet.end(stage);
+    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(size), &json!(0)), "{done:#}");
+    assert_eq!(fleet.kept(&back), size);
+    fleet.print_timing(&back);
 
     // A document that every gateway reverts.
-    let first = share(2, fleet);
-    let stage = site.begin("bad push in waves of 2, 10, 50, 100 %");
-    let push = site.push("bad", BAD, &plan(&[2, 10, 50, 100]));
-    let done = site.wait_rollout(&push, fleet, |p| p["stage"] != "running" && p["stage"] != "draft").await;
-    site.end(stage);
+    let first = share(2, size);
+    let stage = fleet.begin("bad push in waves of 2, 10, 50, 100 %");
+    let push = fleet.push("bad", BAD, &plan(&[2, 10, 50, 100]));
+    let done = fleet.wait_rollout(&push, size, |p| p["stage"] != "running" && p["stage"] != "draft").await;
+    fleet.end(stage);
     assert!(done["stage"]["aborted"].is_object(), "{done:#}");
     assert_eq!(
         (&done["wave"], &done["exposed"], &done["succeeded"]),
@@ -72,7 +72,7 @@ async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() 
     );
     // Give any stray assignment time to arrive.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!((site.tried(&push), site.kept(&push)), (first, 0));
-    site.wait_settled(102).await;
-    site.tell(&push);
+    assert_eq!((fleet.tried(&push), fleet.kept(&push)), (first, 0));
+    fleet.wait_settled(102).await;
+    fleet.print_timing(&push);
 }

@@ -1,9 +1,5 @@
 //! Tests what a gateway without Pulsar accepts, and how `outbox peek`, `export` and `import` show it.
 
-use std::net::SocketAddr;
-use std::path::Path;
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::metrics::Metrics;
@@ -11,32 +7,19 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::Outbox;
 
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options};
-use crate::support::ports::free_port;
-use crate::support::process::{Tidegate, run};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const BATCH: &str = "application/cloudevents-batch+json";
 
-struct Site {
-    edge: Tidegate,
-    mqtt: SocketAddr,
-    dir: tempfile::TempDir,
+fn start() -> Gateway {
+    Gateway::builder().name("press-7").mqtt("").start()
 }
 
-impl Site {
-    fn start() -> Self {
-        let (dir, mqtt) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], free_port())));
-        let data = dir.path().join("data");
-        let config = format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n[mqtt]\nlisten = \"{mqtt}\"\n");
-        let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        edge.wait_ready(Duration::from_secs(60));
-        Self { edge, mqtt, dir }
-    }
-
-    fn post(&self, content_type: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
+impl Gateway {
+    fn post_events(&self, content_type: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
         let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
-        let request = agent.post(format!("{}/v1/events", self.edge.url())).header("content-type", content_type);
+        let request = agent.post(format!("{}/v1/events", self.url())).header("content-type", content_type);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let mut answer = request.send(body).unwrap();
         (answer.status().as_u16(), answer.body_mut().read_json().unwrap())
@@ -44,9 +27,8 @@ impl Site {
 
     /// Stops the gateway and runs `tidegate outbox …`.
     fn outbox(&mut self, words: &[&str]) -> String {
-        self.edge.kill9();
-        let (code, out, err) =
-            run(Path::new(BINARY), &[&["outbox"], words, &["--config", self.edge.config()]].concat());
+        self.kill9();
+        let (code, out, err) = self.cli(&[&["outbox"], words].concat());
         assert_eq!(code, 0, "{words:?}: {out}{err}");
         out
     }
@@ -57,7 +39,7 @@ impl Site {
     }
 
     fn import(&mut self, lines: &str) -> String {
-        let file = self.dir.path().join("events.ndjson");
+        let file = self.path("events.ndjson");
         std::fs::write(&file, lines).unwrap();
         self.outbox(&["import", file.to_str().unwrap()])
     }
@@ -65,32 +47,36 @@ impl Site {
 
 #[tokio::test]
 async fn peek_shows_text_as_text_and_export_keeps_every_byte() {
-    let mut site = Site::start();
-    let mut client = Client::connect(site.mqtt, Options::v311("plc")).await;
+    let mut gateway = start();
+    let mut client = Client::connect(gateway.mqtt, Options::v311("plc")).await;
     for payload in [&b"ON"[..], "21 °C".as_bytes(), b"007", b"12e4", b"21.5", b"{\"t\":\n1}\0", b"\xff"] {
         client.publish_and_wait("plant/press", payload).await;
     }
-    assert_eq!(site.peek("data"), json!(["ON", "21 °C", "007", "12e4", 21.5, {"t": 1}, null]));
-    assert_eq!(site.peek("data_base64")[6], "/w==");
-    let (exported, mut other) = (site.outbox(&["export"]), Site::start());
+    assert_eq!(gateway.peek("data"), json!(["ON", "21 °C", "007", "12e4", 21.5, {"t": 1}, null]));
+    assert_eq!(gateway.peek("data_base64")[6], "/w==");
+    let (exported, mut other) = (gateway.outbox(&["export"]), start());
     assert!(exported.contains(r#""data_base64":"eyJ0IjoKMX0A""#), "{exported}");
     other.import(&exported);
-    assert_eq!(other.outbox(&["peek", "--json"]), site.outbox(&["peek", "--json"]));
+    assert_eq!(other.outbox(&["peek", "--json"]), gateway.outbox(&["peek", "--json"]));
 }
 
 #[test]
 fn a_text_plain_body_is_json_or_text_by_its_bytes() {
-    let mut site = Site::start();
+    let mut gateway = start();
     for body in ["{\n \"t\": 1\n}\n", "{\"t\":2}\n{\"t\":3}\n", "open", "007", "{broken"] {
-        assert_eq!(site.post("text/plain; charset=utf-8", &[], body).0, 202, "{body}");
+        assert_eq!(gateway.post_events("text/plain; charset=utf-8", &[], body).0, 202, "{body}");
     }
-    assert_eq!(site.post("text/plain", &[("origin", "http://other.example")], "open").0, 403, "from a web page");
-    assert_eq!(site.peek("data"), json!([{"t": 1}, {"t": 2}, {"t": 3}, "open", "007", "{broken"]));
+    assert_eq!(
+        gateway.post_events("text/plain", &[("origin", "http://other.example")], "open").0,
+        403,
+        "from a web page"
+    );
+    assert_eq!(gateway.peek("data"), json!([{"t": 1}, {"t": 2}, {"t": 3}, "open", "007", "{broken"]));
 }
 
 #[test]
 fn json_over_http_may_end_in_a_zero_byte_or_start_with_a_byte_order_mark() {
-    let mut site = Site::start();
+    let mut gateway = start();
     let event = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":{"t":1}}"#;
     for (content_type, headers, body) in [
         ("application/json", &[][..], "{\"t\":1}\0"),
@@ -99,27 +85,27 @@ fn json_over_http_may_end_in_a_zero_byte_or_start_with_a_byte_order_mark() {
         ("application/x-ndjson", &[], "{\"t\":1}\n\0"),
         ("application/cloudevents+json", &[], &format!("{event}\0")),
     ] {
-        assert_eq!(site.post(content_type, headers, body).0, 202, "{body}");
+        assert_eq!(gateway.post_events(content_type, headers, body).0, 202, "{body}");
     }
-    assert_eq!(site.peek("data"), Value::from(vec![json!({"t": 1}); 5]));
+    assert_eq!(gateway.peek("data"), Value::from(vec![json!({"t": 1}); 5]));
 }
 
 #[test]
 fn an_empty_cloudevents_batch_is_accepted() {
-    assert_eq!(Site::start().post(BATCH, &[], "[ ]"), (202, json!({"accepted": 0})));
+    assert_eq!(start().post(BATCH, &[], "[ ]"), (202, json!({"accepted": 0})));
 }
 
 #[test]
 fn a_zero_time_keeps_no_batch_out() {
-    let mut site = Site::start();
+    let mut gateway = start();
     let times = ["0001-01-01T00:00:00Z", "2026-01-31T12:00:00Z", "0001-01-01T00:00:00", "9999-12-31T23:59:59Z"];
     let batch =
         json!(times.map(|time| json!({"specversion": "1.0", "id": time, "source": "s", "type": "t", "time": time})));
     let before = Clock::system().unix_ms();
-    assert_eq!(site.post(BATCH, &[], &batch.to_string()).1["accepted"], 4);
-    assert_eq!(site.post(BATCH, &[], &batch.to_string()).1["repeated"], 4);
-    assert_eq!(site.peek("tgsenttime"), json!([times[0], null, times[2], times[3]]));
-    let stored: Vec<Timestamp> = serde_json::from_value(site.peek("time")).unwrap();
+    assert_eq!(gateway.post_events(BATCH, &[], &batch.to_string()).1["accepted"], 4);
+    assert_eq!(gateway.post_events(BATCH, &[], &batch.to_string()).1["repeated"], 4);
+    assert_eq!(gateway.peek("tgsenttime"), json!([times[0], null, times[2], times[3]]));
+    let stored: Vec<Timestamp> = serde_json::from_value(gateway.peek("time")).unwrap();
     assert_eq!(stored[1].to_string(), times[1]);
     assert!(
         [0, 2, 3].iter().all(|i| (before..=Clock::system().unix_ms()).contains(&stored[*i].unix_ms())),
@@ -129,13 +115,13 @@ fn a_zero_time_keeps_no_batch_out() {
 
 #[test]
 fn an_attribute_named_data_is_rejected() {
-    let (status, problem) = Site::start().post("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
+    let (status, problem) = start().post("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("\"data\""), "{problem}");
 }
 
 #[tokio::test]
 async fn a_stored_attribute_named_data_stops_no_import() {
-    let mut old = Site::start();
+    let mut old = start();
     old.edge.kill9();
     let mut config = EdgeConfig::default();
     (config.node.id, config.node.data_dir) = ("press-7".into(), old.dir.path().join("data"));
@@ -157,7 +143,7 @@ async fn a_stored_attribute_named_data_stops_no_import() {
     outbox.writer("telemetry").unwrap().append(vec![odd, next]).await.unwrap();
     outbox.close().await;
     drop(outbox);
-    let mut new = Site::start();
+    let mut new = start();
     assert!(new.import(&old.outbox(&["export"])).starts_with("2 events imported"));
     assert_eq!(new.peek("tgdata"), json!(["x", null]));
     assert_eq!(new.peek("data"), json!([1, 1]));

@@ -3,7 +3,11 @@
 use serde_json::{Value, json};
 use tidegate_fleet::artifact::{Assignment, InboxMessage, Sha256Digest};
 
-use super::site::{CONTROLLER, PATIENCE, Site, key, signed, weights};
+use super::site::{signed, start_site, weights};
+use crate::support::keys::CONTROLLER;
+use crate::support::keys::key;
+use crate::support::site::PATIENCE;
+use crate::support::site::Site;
 
 fn newest(site: &Site, node: &str) -> Option<Assignment> {
     let entry = site.inbox(node).pop()?;
@@ -27,19 +31,19 @@ fn wait(site: &Site, node: &str, models: &[(&str, u64, &str)]) -> Assignment {
                 return assignment.clone();
             }
         }
-        assert!(begun.elapsed() < PATIENCE, "{wanted:?} is not in {newest:#?}\n{}", site.cloud.log_tail());
+        assert!(begun.elapsed() < PATIENCE, "{wanted:?} is not in {newest:#?}\n{}", site.clouds[0].log_tail());
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }
 
 #[test]
 fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
-    let site = Site::start("models-assigning", "");
+    let site = start_site("models-assigning", "");
     for (name, version) in [("press", 1), ("press", 2), ("saw", 1)] {
         let file = weights(50_000, version);
         assert_eq!(site.upload(name, &signed(name, version, &file), &file).0, 201);
     }
-    let assign = |args: &[&str]| site.cli(&[&["assign"], args].concat());
+    let assign = |args: &[&str]| site.model_cli(&[&["assign"], args].concat());
     let (code, _, err) = assign(&["press", "--version", "1", "--node", "press-7"]);
     assert!(code == 0 && err.contains("1 of the gateways have never reported: press-7;"), "{code} {err}");
     let first = wait(&site, "press-7", &[("press", 1, "active")]);
@@ -65,9 +69,9 @@ fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
     assert_eq!(assign(&["saw", "--off", "--node", "press-7"]).0, 0);
     wait(&site, "press-7", &[("press", 2, "active"), ("saw", 1, "off")]);
 
-    let node = site.cloud.get("/v1/nodes/press-7").unwrap();
+    let node = site.clouds[0].get("/v1/nodes/press-7").unwrap();
     assert_eq!(node["models"]["assigned"][0], json!({"name":"press","version":2,"digest":digest(2),"mode":"active"}));
-    let lines = site.cloud.get("/v1/history?node=press-7").unwrap()["lines"].clone();
+    let lines = site.clouds[0].get("/v1/history?node=press-7").unwrap()["lines"].clone();
     let reasons: Vec<&str> = lines.as_array().unwrap().iter().filter_map(|line| line["reason"].as_str()).collect();
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");
 

@@ -2,15 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use super::site::{PATIENCE, Site, post, signed, weights};
+use super::site::{signed, start_site, weights};
 use crate::support::setting;
+use crate::support::site::PATIENCE;
+use crate::support::site::Site;
+use crate::support::site::operator_request;
 
 /// Environment variable with the number of kills.
 const KILLS: &str = "TIDEGATE_TEST_KILLS";
 
 #[test]
 fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
-    let mut site = Site::start("models-killing", "");
+    let mut site = start_site("models-killing", "");
     let kills = setting(KILLS, 2);
     let (mut resumed, mut version) = (0, 0);
     while resumed < kills {
@@ -18,26 +21,28 @@ fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
         assert!(version < 20 * kills, "too seldom killed in the middle: {resumed} of {version}");
         let file = weights(8_000_000, version);
         let manifest = signed("press", version, &file);
-        let (url, token) = (site.cloud.url(), site.cloud.bearer());
+        let (url, token) = (site.clouds[0].url(), site.clouds[0].bearer());
         let body = [manifest.as_bytes(), b"\n", &file].concat();
         // It is killed at another moment every time.
         let places = |site: &Site| {
-            let shown = site.cloud.get("/v1/models/press").unwrap_or_default();
+            let shown = site.clouds[0].get("/v1/models/press").unwrap_or_default();
             shown["publishing"]["messages"].as_u64().unwrap_or(0)
         };
         let is_answered = std::thread::scope(|scope| {
             let path = "/v1/models/press/versions";
-            let sent = scope.spawn(|| post(&url, &token, path, "application/octet-stream", &body).0 == 201);
+            let sent = scope.spawn(|| {
+                operator_request("POST", &format!("{url}{path}"), &token, "application/octet-stream", &body).0 == 201
+            });
             let begun = Instant::now();
             while places(&site) <= version * 7 % 25 && !sent.is_finished() {
-                assert!(begun.elapsed() < PATIENCE, "it does not begin\n{}", site.cloud.log_tail());
+                assert!(begun.elapsed() < PATIENCE, "it does not begin\n{}", site.clouds[0].log_tail());
                 std::thread::sleep(Duration::from_millis(3));
             }
-            site.cloud.kill9();
+            site.clouds[0].kill9();
             sent.join().unwrap()
         });
-        site.cloud.restart();
-        site.wait_read();
+        site.clouds[0].restart();
+        site.wait_catalog();
         let entries = site.entries("press", version).len();
         if is_answered {
             assert_eq!(site.versions("press").first(), Some(&version), "what was answered is there");
@@ -50,15 +55,15 @@ fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
         let path = site.file("press.bin", &file);
         let signed = site.file("press.signed", manifest.as_bytes());
         let args = ["publish", "press", path.to_str().unwrap(), "--manifest", signed.to_str().unwrap()];
-        let (code, out, err) = site.cli(&args);
-        assert_eq!(code, 0, "{out}{err}\n{}", site.cloud.log_tail());
+        let (code, out, err) = site.model_cli(&args);
+        assert_eq!(code, 0, "{out}{err}\n{}", site.clouds[0].log_tail());
         assert_eq!(site.versions("press").first(), Some(&version));
         assert!(site.assemble("press", version).0 == file);
         let whole = site.entries("press", version).len();
         println!("version {version}: {entries} of {whole} messages were there");
         resumed += u64::from(entries > 0 && entries < whole);
     }
-    assert!(site.cloud.log().contains("resuming an interrupted model publication"));
+    assert!(site.clouds[0].log().contains("resuming an interrupted model publication"));
 
     // A different file cannot reuse the number of an interrupted version; it gets the next one.
     let all = site.versions("press");

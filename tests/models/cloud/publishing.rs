@@ -2,24 +2,25 @@
 
 use std::time::Instant;
 
-use super::site::{Site, weights};
+use super::site::{start_site, weights};
 use crate::support::setting;
+use crate::support::site::Site;
 
 /// Environment variable with the model size in MB; the documented target is about 50.
 const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 
 #[test]
 fn versions_travel_as_what_is_new_and_outlive_the_cloud_that_published_them() {
-    let mut site = Site::start("models-publishing", "");
+    let mut site = start_site("models-publishing", "");
     let bytes = usize::try_from(setting(SIZE, 4)).unwrap() * 1_000_000;
     let first = weights(bytes, 1);
     let file = site.file("model.bin", &first);
-    let (file, key) = (file.to_str().unwrap().to_owned(), site.dir.path().join("anna.key"));
+    let (file, key) = (file.to_str().unwrap().to_owned(), site.path("anna.key"));
     let publish = |site: &Site, more: &[&str]| {
         let begun = Instant::now();
         let args = [&["publish", "press-anomaly", &file, "--sign", key.to_str().unwrap()], more].concat();
-        let (code, out, err) = site.cli(&args);
-        assert_eq!(code, 0, "{out}{err}\n{}", site.cloud.log_tail());
+        let (code, out, err) = site.model_cli(&args);
+        assert_eq!(code, 0, "{out}{err}\n{}", site.clouds[0].log_tail());
         println!("published within {:.1} s", begun.elapsed().as_secs_f64());
     };
     publish(&site, &["--meta", "trained_on=lake/2026-10"]);
@@ -35,7 +36,7 @@ fn versions_travel_as_what_is_new_and_outlive_the_cloud_that_published_them() {
     publish(&site, &["--parent", "1", "--meta", "recall=0.91"]);
 
     site.lose_cloud();
-    let model = site.cloud.get("/v1/models/press-anomaly").unwrap();
+    let model = site.clouds[0].get("/v1/models/press-anomaly").unwrap();
     assert_eq!(site.versions("press-anomaly"), [2, 1]);
     let newest = &model["versions"][0];
     assert_eq!((newest["parent"].as_u64(), newest["metadata"]["recall"].as_str()), (Some(1), Some("0.91")));
@@ -66,8 +67,8 @@ fn versions_travel_as_what_is_new_and_outlive_the_cloud_that_published_them() {
     assert_eq!(third.messages.len(), 1);
     assert!(site.assemble("press-anomaly", 9).0 == first);
 
-    let (code, out, _) = site.cli(&["list"]);
+    let (code, out, _) = site.model_cli(&["list"]);
     assert!(code == 0 && out.contains("press-anomaly") && out.contains('9'), "{out}");
-    let (code, out, _) = site.cli(&["show", "press-anomaly"]);
+    let (code, out, _) = site.model_cli(&["show", "press-anomaly"]);
     assert!(code == 0 && out.lines().count() == 4 && out.contains("recall=0.91"), "{out}");
 }

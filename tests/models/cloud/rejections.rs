@@ -6,7 +6,9 @@ use serde_json::Value;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
 
-use super::site::{REVOKED, STRANGER, Site, TRUSTED, key, manifest, signed, weights};
+use super::site::{REVOKED, STRANGER, manifest, signed, start_site, weights};
+use crate::support::keys::ARTIFACT;
+use crate::support::keys::key;
 
 fn expect(answer: (u16, Value), status: u16, code: &str) {
     let detail = answer.1["detail"].as_str().unwrap_or_default();
@@ -15,7 +17,7 @@ fn expect(answer: (u16, Value), status: u16, code: &str) {
 
 #[test]
 fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
-    let site = Site::start("models-refusing", "max_bytes = \"1MiB\"\n");
+    let site = start_site("models-refusing", "max_bytes = \"1MiB\"\n");
     let file = weights(300_000, 1);
     let good = signed("press", 5, &file);
     let upload = |envelope: &str, file: &[u8]| site.upload("press", envelope, file);
@@ -44,9 +46,9 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
     expect(upload(&good, &file[..299_999]), 422, "wrong-size");
     expect(upload(&good, &[&file[..], b"x"].concat()), 422, "wrong-size");
     let large = Manifest { size: (1 << 20) + 1, ..manifest("press", 5, &file) };
-    expect(upload(&large.sign(&key(TRUSTED)).unwrap().encode(), &file), 413, "too-large");
+    expect(upload(&large.sign(&key(ARTIFACT)).unwrap().encode(), &file), 413, "too-large");
     let onnx = Manifest { format: Format::Onnx, ..manifest("press", 5, &file) };
-    expect(upload(&onnx.sign(&key(TRUSTED)).unwrap().encode(), &file), 422, "wrong-format");
+    expect(upload(&onnx.sign(&key(ARTIFACT)).unwrap().encode(), &file), 422, "wrong-format");
     expect(site.upload("saw", &good, &file), 422, "other-name");
     let plain = [good.as_bytes(), b"\n", &file].concat();
     expect(site.post("/v1/models/press/versions", "text/plain", &plain), 415, "a model upload requires");
@@ -62,27 +64,27 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
     assert_eq!(site.versions("press"), [5]);
     assert_eq!(site.pack("press", 5).signed.manifest().blake3, Hash::of(&file));
 
-    let metrics = site.cloud.metrics();
+    let metrics = site.clouds[0].metrics();
     for (reason, count) in [("unknown-key", 1), ("wrong-size", 2), ("version-not-higher", 2), ("wrong-digest", 1)] {
         let line = format!("tidegate_cloud_models_refused_total{{reason=\"{reason}\"}} {count}");
         assert!(metrics.contains(&line), "{line}\n{metrics}");
     }
-    assert!(site.cloud.log().contains("wrong-digest"));
+    assert!(site.clouds[0].log().contains("wrong-digest"));
 }
 
 #[test]
 fn a_version_whose_key_is_revoked_is_published_again_under_a_higher_number_and_not_silently_dropped() {
-    let mut site = Site::start("models-revoked", "");
+    let mut site = start_site("models-revoked", "");
     let file = weights(300_000, 1);
     assert_eq!(site.upload("press", &signed("press", 5, &file), &file).0, 201);
     // Revoke the key that signed it and trust the other one.
-    let path = site.dir.path().join("cloud-0/cloud.toml");
-    let [trusted, revoked] = [TRUSTED, REVOKED].map(|n| key(n).public().id().to_string());
+    let path = site.path("cloud-0/cloud.toml");
+    let [trusted, revoked] = [ARTIFACT, REVOKED].map(|n| key(n).public().id().to_string());
     let config = std::fs::read_to_string(&path).unwrap();
-    site.cloud.terminate(Duration::from_secs(60));
+    site.clouds[0].terminate(Duration::from_secs(60));
     std::fs::write(&path, config.replace(&revoked, &trusted)).unwrap();
-    site.cloud.restart();
-    site.wait_read();
+    site.clouds[0].restart();
+    site.wait_catalog();
 
     let anew = |version| manifest("press", version, &file).sign(&key(REVOKED)).unwrap().encode();
     let answer = site.upload("press", &anew(5), &file);
@@ -90,6 +92,6 @@ fn a_version_whose_key_is_revoked_is_published_again_under_a_higher_number_and_n
     expect(answer, 409, "revoked-key");
     let (status, stored) = site.upload("press", &anew(6), &file);
     assert!(status == 201 && stored["pack"]["bytes"].as_u64() < Some(100_000), "nothing travels again: {stored:#}");
-    let (code, _, err) = site.cli(&["assign", "press", "--version", "6", "--node", "press-7"]);
+    let (code, _, err) = site.model_cli(&["assign", "press", "--version", "6", "--node", "press-7"]);
     assert_eq!(code, 0, "{err}");
 }

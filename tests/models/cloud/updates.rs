@@ -10,9 +10,12 @@ use pulsar::message::proto::{CompressionType, MessageMetadata};
 use serde_json::Value;
 use tidegate_pulsar::names;
 
-use super::site::{PATIENCE, STRANGER, Site, key, manifest, signed, weights};
+use super::site::{STRANGER, manifest, signed, start_site, weights};
+use crate::support::keys::key;
 use crate::support::pulsar_client::{Client, client};
 use crate::support::raw_producer::{Checksum, RawProducer};
+use crate::support::site::PATIENCE;
+use crate::support::site::Site;
 
 /// A training pipeline's producer and its consumer of results.
 struct Pipeline {
@@ -76,7 +79,7 @@ impl Pipeline {
             }
         };
         let told = tokio::time::timeout(PATIENCE, told).await;
-        told.unwrap_or_else(|_| panic!("nothing was told of {update}\n{}", site.cloud.log_tail()))
+        told.unwrap_or_else(|_| panic!("nothing was told of {update}\n{}", site.clouds[0].log_tail()))
     }
 }
 
@@ -84,7 +87,7 @@ impl Pipeline {
 async fn an_update_is_published_or_refused_and_its_sender_is_told() {
     let sources = tempfile::tempdir().unwrap();
     let extra = format!("sources = [\"file://{}/\"]\n", sources.path().display());
-    let mut site = tokio::task::block_in_place(|| Site::start("models-updates", &extra));
+    let mut site = tokio::task::block_in_place(|| start_site("models-updates", &extra));
     let mut pipeline = Pipeline::start(&site).await;
     let good = ("published".to_owned(), String::new());
     let refused = |reason: &str| ("refused".to_owned(), reason.to_owned());
@@ -134,7 +137,7 @@ async fn an_update_is_published_or_refused_and_its_sender_is_told() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_message_that_a_broker_takes_holds_up_an_update_or_becomes_large() {
-    let site = tokio::task::block_in_place(|| Site::start("models-odd", ""));
+    let site = tokio::task::block_in_place(|| start_site("models-odd", ""));
     let mut pipeline = Pipeline::start(&site).await;
     let good = ("published".to_owned(), String::new());
     let first = weights(300_000, 1);

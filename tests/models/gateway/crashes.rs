@@ -7,18 +7,18 @@ use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 use tidegate_models::plan::FetchPlan;
 
-use super::site::{MIB, SOON, Site, active};
+use super::site::{MIB, SOON, active, start_site};
 use crate::support::eventually;
+use crate::support::gateway::Gateway;
 use crate::support::models::{Version, messages_out, noise, readers};
 use crate::support::random::Random;
 use crate::support::setting;
-use crate::support::trial::Node;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
     let kills = setting("TIDEGATE_TEST_MODEL_KILLS", 6);
     let mut random = Random::from_environment();
-    let mut site = Site::start("models-killed", "").await;
+    let mut site = start_site("models-killed", "").await;
     let (mut killed, mut n, mut versions) = (0, 0, Vec::<Version>::new());
     // Messages fetched twice: in total, and the maximum per kill.
     let (mut twice, mut twice_most) = (0, 0);
@@ -31,10 +31,10 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
         site.broker.proxy().slow(3 * MIB as u64 / 2);
         let number = site.assign(vec![version.assigned(Mode::Active)]).await;
         versions.push(version.clone());
-        let name = site.node.name.clone();
+        let name = site.gateways[0].name.clone();
         let mut of_this = 0;
         while site
-            .fake_cloud
+            .fake_cloud()
             .model(&name, number, n)
             .last()
             .is_none_or(|(outcome, _)| *outcome == ModelOutcome::Fetched)
@@ -43,23 +43,23 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(200 + random.below(1500))).await;
-            site.node.process.kill9();
+            site.gateways[0].process.kill9();
             killed += 1;
             // Requested messages may still be in flight, so count only after the reader is gone.
             let readers = || readers(&site.broker, &version.topic(&name));
             eventually("the end of the reader", SOON, readers, |readers| *readers == 0).await;
             let out = messages_out(&site.broker, &version.topic(&name));
-            let more = out.saturating_sub(on_disk(&site.node, &version) + of_this);
+            let more = out.saturating_sub(on_disk(&site.gateways[0], &version) + of_this);
             // Only the message in flight is repeated, because a slow link has no prefetch.
             assert!(more <= 1, "kill {killed} of version {n}: {more} messages come again");
             (of_this, twice_most) = (of_this + more, twice_most.max(more));
-            let seen = site.current("anomaly");
+            let seen = site.current_model("anomaly");
             let whole = seen.is_none() || versions.iter().any(|version| seen.as_ref() == Some(&version.file));
             assert!(whole, "after kill {killed}: current/model is no version that was published");
-            site.node.restart();
+            site.gateways[0].start_again();
         }
-        assert_eq!(site.outcome(number, &version).await, active());
-        assert!(site.current("anomaly").as_ref() == Some(&version.file));
+        assert_eq!(site.model_outcome(number, version.version).await, active());
+        assert!(site.current_model("anomaly").as_ref() == Some(&version.file));
         let (out, places) = (messages_out(&site.broker, &version.topic(&name)), version.messages.len() as u64);
         assert!(out <= places + of_this, "version {n}: {out} messages for {places}, {of_this} of them twice");
         twice += of_this;
@@ -73,15 +73,15 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
     let fast = site.version("fast", 1000, noise(99, megabytes as usize * 1_000_000), &[]);
     site.publish(&fast).await;
     let (number, begun) = (site.assign(vec![fast.assigned(Mode::Active)]).await, Instant::now());
-    assert_eq!(site.outcome(number, &fast).await, active());
+    assert_eq!(site.model_outcome(number, fast.version).await, active());
     let seconds = begun.elapsed().as_secs_f64();
     println!("{megabytes} MB in use after {seconds:.2} s: {:.1} MB/s", megabytes as f64 / seconds);
-    assert!(messages_out(&site.broker, &fast.topic(&site.node.name)) <= fast.messages.len() as u64);
+    assert!(messages_out(&site.broker, &fast.topic(&site.gateways[0].name)) <= fast.messages.len() as u64);
 }
 
 /// Counts the messages of a version's pack that are already on disk.
-fn on_disk(node: &Node, version: &Version) -> u64 {
-    let dir = node.models().join(version.name.as_str());
+fn on_disk(node: &Gateway, version: &Version) -> u64 {
+    let dir = node.models_dir().join(version.name.as_str());
     let read = |of: String, file: &str| fs::read(dir.join(of).join(file)).ok();
     if let Some(data) = read(format!("partial-{}", version.version), "data") {
         let placed: Vec<_> =

@@ -6,22 +6,24 @@ use pulsar::producer::Message;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
-use super::site::{MIB, Site, active};
+use super::site::{MIB, active, start_site};
 use crate::support::models::{messages_out, noise};
+use crate::support::pulsar_client::client;
 
 const RATE: u64 = 512 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
-    let mut site = Site::start("models-rate", "[models]\nrate = \"512KiB\"\n").await;
-    let name = site.node.name.clone();
+    let mut site = start_site("models-rate", "[models]\nrate = \"512KiB\"\n").await;
+    let name = site.gateways[0].name.clone();
     // The broker closes a topic's ledger when the topic moves, and begins another.
     let one = site.version("anomaly", 1, noise(500, MIB), &[]);
     let topic = one.topic(&name);
     site.broker.admin("PUT", &topic.replace("persistent://", "persistent/"), "");
     let (first, second) = one.messages.split_at(one.messages.len() / 2);
     for (n, half) in [first, second].into_iter().enumerate() {
-        let producer = site.client.producer().with_topic(&topic).with_name(format!("half-{n}"));
+        let client = client(&site.broker.service_url()).await;
+        let producer = client.producer().with_topic(&topic).with_name(format!("half-{n}"));
         let mut producer = producer.build().await.unwrap();
         for payload in half {
             let message = Message { payload: payload.clone(), ..Message::default() };
@@ -35,8 +37,8 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     let used = ledgers["ledgers"].as_array().unwrap().iter().filter(|ledger| ledger["entries"] != 0).count();
     assert_eq!(used, 2, "{ledgers}");
     let number = site.assign(vec![one.assigned(Mode::Active)]).await;
-    assert_eq!(site.outcome(number, &one).await, active());
-    assert!(site.current("anomaly").as_ref() == Some(&one.file));
+    assert_eq!(site.model_outcome(number, one.version).await, active());
+    assert!(site.current_model("anomaly").as_ref() == Some(&one.file));
     // The second message's position is unknown, so the header is read again and skipped.
     let (out, places) = (messages_out(&site.broker, &topic), one.messages.len() as u64);
     assert!(out <= places + 1, "{out} messages for {places}");
@@ -49,14 +51,14 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     let (mut sent, mut ended) = (vec![(Duration::ZERO, 0)], false);
     while !ended {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        ended = site.fake_cloud.model(&name, number, 2).last().is_some_and(|last| *last == active());
+        ended = site.fake_cloud().model(&name, number, 2).last().is_some_and(|last| *last == active());
         let (broker, path) = (site.broker.clone(), path.clone());
         let stats = tokio::task::spawn_blocking(move || broker.admin("GET", &path, "")).await.unwrap();
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
         // Pulsar 4.0.7 sometimes reports a lower count than before.
         let bytes = stats["bytesOutCounter"].as_u64().unwrap().max(sent.last().unwrap().1);
         sent.push((begun.elapsed(), bytes));
-        assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.node.alive());
+        assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.gateways[0].assert_running());
     }
     // The burst is one second's worth, and the broker may count requested messages slightly later.
     let slack = RATE + PIECE_BYTES_MAX as u64 + (PIECE_BYTES_MAX as u64 / 4);
@@ -74,7 +76,7 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
 /// Each model is a single message, which alone would fit in the burst.
 #[tokio::test(flavor = "multi_thread")]
 async fn models_that_follow_one_another_keep_to_the_rate_together() {
-    let mut site = Site::start("models-together", "[models]\nrate = \"32KiB\"\n").await;
+    let mut site = start_site("models-together", "[models]\nrate = \"32KiB\"\n").await;
     let bytes = PIECE_BYTES_MAX * 7 / 8;
     let [one, two] =
         [("press", 1), ("pump", 2)].map(|(name, version)| site.version(name, version, noise(version, bytes), &[]));
@@ -83,7 +85,7 @@ async fn models_that_follow_one_another_keep_to_the_rate_together() {
     let begun = Instant::now();
     let number = site.assign(vec![one.assigned(Mode::Active), two.assigned(Mode::Active)]).await;
     for model in [&one, &two] {
-        assert_eq!(site.outcome(number, model).await, active());
+        assert_eq!(site.model_outcome(number, model.version).await, active());
     }
     // The largest message, with its head, is a burst.
     let least = (2 * bytes - PIECE_BYTES_MAX - (8 << 10)) as f64 / f64::from(32 << 10);

@@ -3,7 +3,7 @@
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
-use super::site::{Site, active};
+use super::site::{active, start_site};
 use crate::support::models::noise;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,7 +18,7 @@ async fn a_version_whose_hook_crashes_is_killed_or_hangs_is_taken_back_with_its_
         let script = format!("case $TIDEGATE_MODEL_VERSION in *[02468]) {does};; esac");
         format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = \"1s\"\n")
     });
-    let mut site = Site::start("models-hooks", &hooks.concat()).await;
+    let mut site = start_site("models-hooks", &hooks.concat()).await;
     let (mut well, mut ill) = (Vec::new(), Vec::new());
     for (n, (name, _, _)) in (1..).zip(&cases) {
         well.push(site.version(name, 10 * n + 1, noise(300 + n, 64 << 10), &[]));
@@ -29,13 +29,17 @@ async fn a_version_whose_hook_crashes_is_killed_or_hangs_is_taken_back_with_its_
     }
     let number = site.assign(well.iter().map(|version| version.assigned(Mode::Active)).collect()).await;
     for version in &well {
-        assert_eq!(site.outcome(number, version).await, active(), "{}", version.name);
+        assert_eq!(site.model_outcome(number, version.version).await, active(), "{}", version.name);
     }
     let number = site.assign(ill.iter().map(|version| version.assigned(Mode::Active)).collect()).await;
     for ((version, before), (name, _, detail)) in ill.iter().zip(&well).zip(&cases) {
-        assert_eq!(site.outcome(number, version).await, (ModelOutcome::Reverted, "hook-failed".to_owned()), "{name}");
-        let told = site.told(number, version.version);
+        assert_eq!(
+            site.model_outcome(number, version.version).await,
+            (ModelOutcome::Reverted, "hook-failed".to_owned()),
+            "{name}"
+        );
+        let told = site.model_reports(number, version.version);
         assert_eq!(told.last().map(|(_, _, detail)| detail.as_str()), Some(*detail), "{name}");
-        assert!(site.current(name).as_ref() == Some(&before.file), "{name}");
+        assert!(site.current_model(name).as_ref() == Some(&before.file), "{name}");
     }
 }

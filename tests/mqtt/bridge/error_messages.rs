@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::harness::Gateway;
+use super::harness::start_bridge;
 use crate::support::certificates::certificates;
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
 
 fn last_error(gateway: &mut Gateway, words: &[&str]) {
     let words: Vec<String> = words.iter().map(|&w| w.to_owned()).collect();
-    gateway.wait_status(&format!("to say {words:?}"), |bridge| {
+    gateway.wait_bridge(&format!("to say {words:?}"), |bridge| {
         let said = bridge["last_error"].as_str().unwrap_or_default();
         bridge["connected"] == false && words.iter().all(|word| said.contains(word))
     });
@@ -29,7 +30,7 @@ fn wrong_password(version: &str) {
     let file = dir.path().join("password");
     std::fs::write(&file, "wrong\n").unwrap();
     let keys = format!("user_name = \"tide\"\npassword_file = {file:?}\nversion = \"{version}\"");
-    let mut gateway = Gateway::start(&broker.url(), &keys, "");
+    let mut gateway = start_bridge(&broker.url(), &keys, "");
     last_error(&mut gateway, &["rejected the connection", "NotAuthorized", "bridge.password_file"]);
     std::fs::remove_file(&file).unwrap();
     last_error(&mut gateway, &["bridge.password_file", "No such file"]);
@@ -69,7 +70,7 @@ fn wrong_authority(version: &str) {
     std::fs::copy(&stranger, &ca).unwrap();
     let keys =
         format!("ca_file = {ca:?}\ncertificate_file = {certificate:?}\nkey_file = {key:?}\nversion = \"{version}\"");
-    let mut gateway = Gateway::start(&format!("mqtts://localhost:{}", broker.port()), &keys, "");
+    let mut gateway = start_bridge(&format!("mqtts://localhost:{}", broker.port()), &keys, "");
     last_error(&mut gateway, &["TLS handshake with mqtts://localhost", "certificate", "bridge.ca_file"]);
     std::fs::write(&ca, "nothing").unwrap();
     last_error(&mut gateway, &["trusted.pem", "BEGIN CERTIFICATE"]);
@@ -93,16 +94,16 @@ fn a_wrong_authority_is_said_and_mended_in_5_0() {
 
 #[test]
 fn a_host_without_an_address_is_named() {
-    let mut gateway = Gateway::start("mqtt://no-such-host.invalid:1883", "", "");
+    let mut gateway = start_bridge("mqtt://no-such-host.invalid:1883", "", "");
     last_error(&mut gateway, &["cannot connect to mqtt://no-such-host.invalid:1883", "lookup", "bridge.url"]);
 }
 
 #[test]
 fn a_broker_that_comes_later_is_found() {
-    let mut gateway = Gateway::start(&format!("mqtt://127.0.0.1:{}", free_port()), "", "");
+    let mut gateway = start_bridge(&format!("mqtt://127.0.0.1:{}", free_port()), "", "");
     last_error(&mut gateway, &["cannot connect", "refused", "check that the broker is running"]);
     let mut broker = Mosquitto::start();
-    let mut gateway = Gateway::start(&broker.url(), "", "");
+    let mut gateway = start_bridge(&broker.url(), "", "");
     gateway.wait_connected();
     broker.stop();
     last_error(&mut gateway, &[&broker.url()]);
@@ -113,8 +114,8 @@ fn a_broker_that_comes_later_is_found() {
 #[test]
 fn a_subscription_that_is_not_granted_as_asked_is_a_warning() {
     let broker = Mosquitto::with("allow_anonymous true\nmax_qos 0\n");
-    let mut gateway = Gateway::start(&broker.url(), "topics = [\"open/#\", \"shut/a\"]", "");
-    gateway.wait_status("to warn", |bridge| {
+    let mut gateway = start_bridge(&broker.url(), "topics = [\"open/#\", \"shut/a\"]", "");
+    gateway.wait_bridge("to warn", |bridge| {
         bridge["connected"] == true
             && bridge["warning"].as_str().is_some_and(|w| w.contains("only QoS 0 for \"shut/a\""))
     });
@@ -123,7 +124,7 @@ fn a_subscription_that_is_not_granted_as_asked_is_a_warning() {
 #[test]
 fn a_broker_that_hangs_is_left_and_found_again() {
     let broker = Mosquitto::start();
-    let mut gateway = Gateway::start(&broker.url(), "keep_alive = \"5s\"", "");
+    let mut gateway = start_bridge(&broker.url(), "keep_alive = \"5s\"", "");
     gateway.wait_connected();
     broker.freeze(true);
     last_error(&mut gateway, &["received nothing from the MQTT broker", " for 1"]);

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::harness::{Gateway, PATIENCE, extension};
+use super::harness::{PATIENCE, extension, start_bridge};
 use crate::support::mosquitto::Mosquitto;
 
 #[tokio::test]
@@ -12,14 +12,14 @@ async fn a_message_becomes_the_event_that_its_topic_says() {
     let mapping = "[[mapping]]\ntopic = \"plants/{plant}/{device}/#\"\ntype = \"{topic}.{client}\"\n\
                    subject = \"{plant}.{device}\"\ncontent_type = \"text/plain\"\n\
                    [[mapping]]\ntopic = \"noise/#\"\nupstream = false\n";
-    let mut gateway = Gateway::start(&broker.url(), "", mapping);
+    let mut gateway = start_bridge(&broker.url(), "", mapping);
     gateway.wait_connected();
     broker.publish(&["-t", "noise/x", "-m", "no", "-q", "1"]);
     broker.publish(&["-t", "devices/press/motor/alarm", "-m", "{\"v\":1}", "-q", "1"]);
     broker.publish(&["-t", "plants/7/press/speed", "-m", "12", "-q", "2"]);
     broker.publish(&["-t", "anything", "-n", "-q", "0"]);
     gateway.wait_stored(3);
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     assert_eq!(events.len(), 3);
     let [alarm, speed, anything] = &events[..] else { panic!() };
     assert_eq!((alarm.ty.as_str(), alarm.subject.as_deref()), ("motor.alarm", Some("press")));
@@ -34,7 +34,7 @@ async fn a_message_becomes_the_event_that_its_topic_says() {
 #[tokio::test]
 async fn in_5_0_a_message_may_be_a_cloud_event_and_a_bad_one_is_kept_as_data() {
     let broker = Mosquitto::start();
-    let mut gateway = Gateway::start(&broker.url(), "version = \"5.0\"", "");
+    let mut gateway = start_bridge(&broker.url(), "version = \"5.0\"", "");
     gateway.wait_connected();
     let property = |text: &'static str| text.split(' ').collect::<Vec<_>>();
     let publish = |more: &str, payload: &str| {
@@ -51,7 +51,7 @@ async fn in_5_0_a_message_may_be_a_cloud_event_and_a_bad_one_is_kept_as_data() {
     publish(structured, r#"{"specversion":"1.0","id":"8","source":"urn:s","type":"z","data":2}"#);
     publish(structured, "{");
     gateway.wait_stored(3);
-    let events = gateway.events().await;
+    let events = gateway.stop_and_read_events().await;
     let [binary, structured, bad] = &events[..] else { panic!("{events:?}") };
     assert_eq!((binary.id.as_str(), binary.ty.as_str(), extension(binary, "site")), ("7", "t", Some("x")));
     assert_eq!((structured.id.as_str(), structured.ty.as_str(), &structured.data[..]), ("8", "z", &b"2"[..]));
@@ -72,7 +72,7 @@ async fn a_retained_message_is_stored_once_in_5_0() {
 async fn retained(version: &str) {
     let mut broker = Mosquitto::start();
     broker.publish(&["-t", "devices/a/mode", "-m", "auto", "-q", "1", "-r"]);
-    let mut gateway = Gateway::start(&broker.url(), &format!("version = \"{version}\""), "");
+    let mut gateway = start_bridge(&broker.url(), &format!("version = \"{version}\""), "");
     gateway.wait_stored(1);
     for _ in 0..3 {
         assert_eq!(gateway.process.terminate(PATIENCE), Some(0));
@@ -89,8 +89,8 @@ async fn retained(version: &str) {
         broker.publish(&["-t", "devices/a/mode", "-m", "manual", "-q", "1"]);
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(gateway.counter("sessions_lost"), 1, "{}", gateway.process.log_tail());
-    let events = gateway.events().await;
+    assert_eq!(gateway.bridge_counter("sessions_lost"), 1, "{}", gateway.process.log_tail());
+    let events = gateway.stop_and_read_events().await;
     let times = events.iter().filter(|e| &e.data[..] == b"auto").count();
     // Once as a retained message, and again as a live one if the bridge reconnected before the publisher.
     println!("version {version}: the retained message is there {times} times");
@@ -102,8 +102,7 @@ async fn retained(version: &str) {
 fn with_local_our_own_subscribers_get_what_comes_from_there() {
     let broker = Mosquitto::start();
     let port = crate::support::ports::free_port();
-    let mut gateway =
-        Gateway::start(&broker.url(), "local = true", &format!("[mqtt]\nlisten = \"127.0.0.1:{port}\"\n"));
+    let mut gateway = start_bridge(&broker.url(), "local = true", &format!("[mqtt]\nlisten = \"127.0.0.1:{port}\"\n"));
     gateway.wait_connected();
     let subscriber = Command::new("mosquitto_sub")
         .args(["-h", "127.0.0.1", "-p", &port.to_string(), "-t", "devices/#", "-q", "1", "-v", "-C", "1", "-W", "30"])

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidegate_common::event::Event;
 use tidegate_common::sys::tasks::thread;
 
-use super::harness::{Gateway, PATIENCE};
+use super::harness::{PATIENCE, start_bridge};
 use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
@@ -55,7 +55,7 @@ async fn with_qos_2_nothing_comes_twice_while_the_gateway_lives_in_5_0() {
 #[test]
 fn stops_under_load_bring_nothing_twice() {
     let broker = Mosquitto::start();
-    let mut gateway = Gateway::start(&broker.url(), "", "");
+    let mut gateway = start_bridge(&broker.url(), "", "");
     gateway.wait_connected();
     let publishers = Publishers::start(broker.port(), 1);
     for _ in 0..8 {
@@ -133,7 +133,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     let mut random = Random::from_environment();
     let mut broker = Mosquitto::start();
     let proxy = Proxy::start(free_port(), broker.port());
-    let mut gateway = Gateway::start(&format!("mqtt://127.0.0.1:{}", proxy.port()), keys, "");
+    let mut gateway = start_bridge(&format!("mqtt://127.0.0.1:{}", proxy.port()), keys, "");
     gateway.wait_connected();
     let publishers = Publishers::start(broker.port(), qos);
     let mut kills = 0;
@@ -168,7 +168,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     }
     let sent = publishers.finish();
     for _ in 0..200 {
-        if gateway.stored() >= sent.iter().sum() && gateway.status()["unacknowledged"] == 0 {
+        if gateway.stored() >= sent.iter().sum() && gateway.bridge_status()["unacknowledged"] == 0 {
             break;
         }
         std::thread::sleep(Duration::from_millis(100));
@@ -179,9 +179,9 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     loop {
         gateway.wait_connected();
         gateway.wait_quiet();
-        let (stored, connects) = (gateway.stored(), gateway.counter("connects"));
+        let (stored, connects) = (gateway.stored(), gateway.bridge_counter("connects"));
         proxy.cut();
-        gateway.wait_counter("connects", connects);
+        gateway.wait_bridge_counter("connects", connects);
         gateway.wait_connected();
         gateway.wait_quiet();
         if gateway.stored() == stored {
@@ -189,8 +189,8 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
         }
         println!("{} more came with another connection", gateway.stored() - stored);
     }
-    let recognised = gateway.counter("repeated");
-    let verdict = Verdict::of(&sent, &gateway.events().await);
+    let recognised = gateway.bridge_counter("repeated");
+    let verdict = Verdict::of(&sent, &gateway.stop_and_read_events().await);
     let published: u64 = sent.iter().sum();
     println!(
         "{keys:?}: {published} published, {verdict:?}; {rounds} faults, {kills} of them kills; the last process recognised {recognised} repetitions"

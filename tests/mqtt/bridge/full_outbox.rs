@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::harness::{BINARY, Gateway, PATIENCE};
+use super::harness::{BINARY, PATIENCE, start_bridge};
 use crate::support::broker::Broker;
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::setup;
 
@@ -26,8 +27,8 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
     // QoS 0 messages that do not fit are dropped and counted, without blocking others.
     publish(mosquitto, "0", "devices/a/t", MESSAGE_BYTES, FILLING);
     let begun = Instant::now();
-    while gateway.stored() + gateway.counter("given_up") < FILLING {
-        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.counter("given_up"));
+    while gateway.stored() + gateway.bridge_counter("given_up") < FILLING {
+        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.bridge_counter("given_up"));
         std::thread::sleep(Duration::from_millis(50));
     }
     let full = gateway.stored();
@@ -43,24 +44,24 @@ fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
     pulsar.stop();
     let sections = format!("[outbox]\nmax_bytes = \"16MiB\"\n[uplink]\npulsar = [\"{}\"]\n", pulsar.service_url());
     // The shortest keep-alive: the connection outlives several of them.
-    let mut gateway = Gateway::start(&mosquitto.url(), "keep_alive = \"5s\"", &sections);
+    let mut gateway = start_bridge(&mosquitto.url(), "keep_alive = \"5s\"", &sections);
     gateway.wait_connected();
     let full = fill(&mosquitto, &gateway);
     publish(&mosquitto, "1", "devices/a/t", MESSAGE_BYTES, WAITING);
     // Depending on the last messages, either the lane is full or the bridge has used its share.
     let says_why = |why: &str| why.contains("is full") || why.contains("its share of the disk");
-    gateway.wait_status("to say that it waits", |b| b["waiting"].as_str().is_some_and(says_why));
+    gateway.wait_bridge("to say that it waits", |b| b["waiting"].as_str().is_some_and(says_why));
     std::thread::sleep(Duration::from_secs(12));
-    let status = gateway.status();
+    let status = gateway.bridge_status();
     assert_eq!((&status["connected"], status["waiting"].is_string()), (&true.into(), true), "{status}");
     assert!(status["unacknowledged"].as_u64().unwrap() > 0);
-    assert_eq!(gateway.counter("connects"), 1, "{}", gateway.process.log_tail());
+    assert_eq!(gateway.bridge_counter("connects"), 1, "{}", gateway.process.log_tail());
     assert!(gateway.stored() < full + WAITING);
     pulsar.restart();
     gateway.wait_stored(full + WAITING);
     gateway.process.wait_drained(PATIENCE);
     assert_eq!(gateway.stored(), full + WAITING, "each once");
-    assert!(gateway.status()["waiting"].is_null());
+    assert!(gateway.bridge_status()["waiting"].is_null());
 }
 
 /// With its default limit, mosquitto drops outgoing packets beyond 1000 unread ones, even with QoS 1 and 2, and
@@ -69,25 +70,26 @@ fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
 fn what_mosquitto_throws_away_while_the_outbox_is_full_comes_when_there_is_room() {
     let mosquitto = Mosquitto::with("allow_anonymous true\nmax_queued_messages 1000\n");
     let sections = "[outbox]\nmax_bytes = \"16MiB\"\n[[mapping]]\ntopic = \"unstored/#\"\nupstream = false\n";
-    let mut gateway = Gateway::start(&mosquitto.url(), "in_flight = 1", sections);
+    let mut gateway = start_bridge(&mosquitto.url(), "in_flight = 1", sections);
     gateway.wait_connected();
     let full = fill(&mosquitto, &gateway);
     publish(&mosquitto, "1", "devices/a/t", MESSAGE_BYTES, 3);
-    gateway.wait_status("to take no more", |b| b["waiting"].is_string() && b["unacknowledged"] == 1);
+    gateway.wait_bridge("to take no more", |b| b["waiting"].is_string() && b["unacknowledged"] == 1);
     publish(&mosquitto, "0", "unstored/a", 10 << 10, 6000);
     // mosquitto sends the first 20 immediately, which is its in-flight limit.
     publish(&mosquitto, "1", "devices/a/t", 10, 200);
-    gateway.reload("16MiB", "1GiB");
+    gateway.edit_config("16MiB", "1GiB");
+    gateway.signal("HUP");
     gateway.wait_stored(full + 3 + 200);
 }
 
 #[test]
 fn short_pauses_cost_no_connection() {
     let mosquitto = Mosquitto::start();
-    let mut gateway = Gateway::start(&mosquitto.url(), "in_flight = 1", "");
+    let mut gateway = start_bridge(&mosquitto.url(), "in_flight = 1", "");
     gateway.wait_connected();
     publish(&mosquitto, "1", "devices/a/t", 10, 200);
     gateway.wait_stored(200);
     gateway.wait_quiet();
-    assert_eq!(gateway.counter("connects"), 1, "{}", gateway.process.log_tail());
+    assert_eq!(gateway.bridge_counter("connects"), 1, "{}", gateway.process.log_tail());
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::harness::{Gateway, PATIENCE};
+use super::harness::{PATIENCE, start_bridge};
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
 
@@ -15,7 +16,7 @@ fn both_ways(theirs: &str, ours: &str) -> Gateway {
          restart_timeout 1\nbridge_protocol_version {theirs}\n"
     ));
     let listen = format!("[mqtt]\nlisten = \"127.0.0.2:{port}\"\n");
-    let mut gateway = Gateway::start(&broker.url(), &format!("local = true\nversion = \"{ours}\""), &listen);
+    let mut gateway = start_bridge(&broker.url(), &format!("local = true\nversion = \"{ours}\""), &listen);
     gateway.wait_connected();
     gateway.process.wait_for("mosquitto to subscribe", PATIENCE, |p| p.metric("tidegate_mqtt_subscriptions") >= 1.0);
     for n in 0..5 {
@@ -32,12 +33,12 @@ fn both_ways(theirs: &str, ours: &str) -> Gateway {
 #[test]
 fn nothing_goes_round_in_3_1_1() {
     let gateway = both_ways("mqttv311", "3.1.1");
-    assert_eq!(gateway.counter("looped"), 0);
+    assert_eq!(gateway.bridge_counter("looped"), 0);
 }
 
 /// With MQTT 5.0, mosquitto does not identify itself as a bridge, but forwards user properties.
 #[test]
 fn nothing_goes_round_in_5_0() {
     let gateway = both_ways("mqttv50", "5.0");
-    assert_eq!(gateway.counter("looped"), 5);
+    assert_eq!(gateway.bridge_counter("looped"), 5);
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::harness::{Gateway, PATIENCE, extension};
+use super::harness::{PATIENCE, extension, start_bridge};
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
@@ -24,7 +25,7 @@ fn restart_without_session(gateway: &mut Gateway, broker: &Mosquitto) {
 
 /// Waits until `count` messages have come over the bridge since the start, and all are stored or dropped.
 fn wait_messages(gateway: &mut Gateway, count: u64) {
-    gateway.wait_status("to get the messages", |b| b["messages"].as_u64() >= Some(count) && b["unacknowledged"] == 0);
+    gateway.wait_bridge("to get the messages", |b| b["messages"].as_u64() >= Some(count) && b["unacknowledged"] == 0);
 }
 
 /// Stops the gateway and describes each of its events as `topic=data`, followed by ` retained` for a replay.
@@ -33,7 +34,7 @@ async fn stored(gateway: &mut Gateway) -> Vec<String> {
         let mark = if extension(event, "retained") == Some("true") { " retained" } else { "" };
         format!("{}={}{mark}", extension(event, "mqtttopic").unwrap(), String::from_utf8_lossy(&event.data))
     };
-    gateway.events().await.iter().map(describe).collect()
+    gateway.stop_and_read_events().await.iter().map(describe).collect()
 }
 
 #[tokio::test]
@@ -42,7 +43,7 @@ async fn a_replayed_value_is_marked_and_stored_once_across_restarts_and_lost_ses
         let broker = Mosquitto::start();
         retain(&broker, "t/old", "1");
         let keys = format!("version = \"{version}\"\ntopics = [\"t/#\"]");
-        let mut gateway = Gateway::start(&broker.url(), &keys, FORGETFUL);
+        let mut gateway = start_bridge(&broker.url(), &keys, FORGETFUL);
         wait_messages(&mut gateway, 1);
         for (topic, payload) in [("t/live", "2"), ("t/live", "2"), ("t/back", "on"), ("t/back", "off")] {
             retain(&broker, topic, payload);
@@ -65,7 +66,7 @@ async fn a_replayed_value_is_marked_and_stored_once_across_restarts_and_lost_ses
 async fn a_replayed_value_is_stored_once_across_kill_nine() {
     let broker = Mosquitto::start();
     retain(&broker, "t/old", "1");
-    let mut gateway = Gateway::start(&broker.url(), "topics = [\"t/#\"]", "");
+    let mut gateway = start_bridge(&broker.url(), "topics = [\"t/#\"]", "");
     wait_messages(&mut gateway, 1);
     gateway.process.kill9();
     restart_without_session(&mut gateway, &broker);
@@ -78,7 +79,7 @@ async fn a_mapping_skips_replayed_values_and_keeps_live_ones() {
     let broker = Mosquitto::start();
     retain(&broker, "skip/a", "1");
     retain(&broker, "keep/a", "2");
-    let mut gateway = Gateway::start(&broker.url(), "", "[[mapping]]\ntopic = \"skip/#\"\nretained = \"skip\"\n");
+    let mut gateway = start_bridge(&broker.url(), "", "[[mapping]]\ntopic = \"skip/#\"\nretained = \"skip\"\n");
     wait_messages(&mut gateway, 2);
     retain(&broker, "skip/a", "1");
     wait_messages(&mut gateway, 3);
@@ -101,7 +102,7 @@ async fn with_local_the_newest_retained_value_counts_and_an_empty_one_clears_it(
         retain(&broker, "t/a", "first");
         let address = SocketAddr::from(([127, 0, 0, 2], free_port()));
         let keys = format!("version = \"{version}\"\nlocal = true");
-        let mut gateway = Gateway::start(&broker.url(), &keys, &format!("[mqtt]\nlisten = \"{address}\"\n"));
+        let mut gateway = start_bridge(&broker.url(), &keys, &format!("[mqtt]\nlisten = \"{address}\"\n"));
         wait_messages(&mut gateway, 1);
         assert_eq!(retained_locally(address).await, "first", "{version}");
         for (payload, count) in [("second", 2), ("", 3)] {
@@ -128,7 +129,7 @@ async fn no_repeated_value_from_mosquittos_own_bridge_is_dropped() {
     retain(&broker, "t/b", "2");
     broker.stop();
     let sections = format!("{FORGETFUL}[mqtt]\nlisten = \"127.0.0.2:{port}\"\n");
-    let mut gateway = Gateway::start(&broker.url(), "topics = [\"nothing\"]", &sections);
+    let mut gateway = start_bridge(&broker.url(), "topics = [\"nothing\"]", &sections);
     let answered = |process: &crate::support::process::Tidegate| -> u64 {
         let text = process.metrics();
         let lines = text.lines().filter(|line| line.starts_with("tidegate_mqtt_messages_total{"));

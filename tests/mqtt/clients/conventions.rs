@@ -4,15 +4,16 @@ use std::process::Command;
 
 use tidegate_common::event::Event;
 
-use super::harness::{ClientProcess, Gate, PATIENCE, TOKEN, succeeds};
+use super::harness::{ClientProcess, PATIENCE, TOKEN, closed_gateway, open_gateway, succeeds};
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::{Mosquitto, publish};
 use crate::support::python::python;
 
 /// Runs a mosquitto client against the gateway, and returns its exit code and output.
-fn run(gate: &Gate, program: &str, arguments: &[&str]) -> (i32, String) {
+fn run(gateway: &Gateway, program: &str, arguments: &[&str]) -> (i32, String) {
     let mut command = Command::new(program);
-    command.args(["-h", "127.0.0.1", "-p", &gate.tcp.to_string()]).args(arguments);
-    ClientProcess::start(&mut command, gate.dir.path(), program).ends(PATIENCE)
+    command.args(["-h", "127.0.0.1", "-p", &gateway.mqtt.port().to_string()]).args(arguments);
+    ClientProcess::start(&mut command, gateway.dir(), program).ends(PATIENCE)
 }
 
 fn topic(event: &Event) -> &str {
@@ -20,10 +21,10 @@ fn topic(event: &Event) -> &str {
 }
 
 /// Waits until the audit log contains `words`, and returns the log.
-fn audit_log(gate: &mut Gate, words: &str) -> String {
-    let path = gate.dir.path().join("data/audit/refusals.ndjson");
+fn audit_log(gateway: &mut Gateway, words: &str) -> String {
+    let path = gateway.path("data/audit/refusals.ndjson");
     let read = || std::fs::read_to_string(&path).unwrap_or_default();
-    gate.process.wait_for("to write the audit log", PATIENCE, |_| read().contains(words));
+    gateway.process.wait_for("to write the audit log", PATIENCE, |_| read().contains(words));
     read()
 }
 
@@ -31,17 +32,17 @@ fn audit_log(gate: &mut Gate, words: &str) -> String {
 fn dollar_topics_are_stored_and_reach_the_subscribers_that_name_them() {
     let topics = ["$aws/things/a/shadow/update", "$iothub/twin/PATCH/properties/reported/?$rid=1", "plain"];
     for mappings in ["", "[[mapping]]\ntopic = \"#\""] {
-        let mut gate = Gate::with(mappings);
+        let mut gateway = open_gateway(mappings);
         for (topic, version) in topics.iter().zip(["mqttv311", "mqttv5", "mqttv311"]) {
-            publish(gate.tcp, &["-V", version, "-t", topic, "-m", "1", "-q", "1", "-r"], "");
+            publish(gateway.mqtt.port(), &["-V", version, "-t", topic, "-m", "1", "-q", "1", "-r"], "");
         }
-        gate.stores(3);
+        gateway.wait_stored_exactly(3);
         // Retained messages arrive in the order of their topics, so `$` would come first.
         for (filter, first) in [("$aws/#", topics[0]), ("#", "plain")] {
-            let (_, said) = run(&gate, "mosquitto_sub", &["-t", filter, "-C", "1", "-F", "%t"]);
+            let (_, said) = run(&gateway, "mosquitto_sub", &["-t", filter, "-C", "1", "-F", "%t"]);
             assert_eq!(said.trim(), first);
         }
-        assert_eq!(gate.stop_with_events(3).iter().map(topic).collect::<Vec<_>>(), topics);
+        assert_eq!(gateway.stop_with_events(3).iter().map(topic).collect::<Vec<_>>(), topics);
     }
 }
 
@@ -49,28 +50,28 @@ fn dollar_topics_are_stored_and_reach_the_subscribers_that_name_them() {
 fn a_bridge_stores_dollar_topics_and_reports_the_reserved_ones() {
     let broker = Mosquitto::start();
     let topics = r#"["$aws/#", "$SYS/broker/version"]"#;
-    let mut gate = Gate::with(&format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = {topics}", broker.url()));
-    gate.process.wait_for("to subscribe at mosquitto", PATIENCE, |_| broker.log().contains("Sending SUBACK"));
+    let mut gateway = open_gateway(&format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = {topics}", broker.url()));
+    gateway.process.wait_for("to subscribe at mosquitto", PATIENCE, |_| broker.log().contains("Sending SUBACK"));
     broker.publish(&["-t", "$aws/rules/a", "-m", "1", "-q", "1"]);
-    gate.process.wait_for("to report $SYS", PATIENCE, |p| p.log().contains("reserved for the gateway"));
-    assert_eq!(topic(&gate.stop_with_events(1)[0]), "$aws/rules/a");
+    gateway.process.wait_for("to report $SYS", PATIENCE, |p| p.log().contains("reserved for the gateway"));
+    assert_eq!(topic(&gateway.stop_with_events(1)[0]), "$aws/rules/a");
 }
 
 /// By default, mosquitto's bridge has a will below `$SYS`.
 #[test]
 fn a_mosquitto_bridge_connects_with_its_default_settings() {
     for version in ["mqttv31", "mqttv311"] {
-        let mut gate = Gate::start();
+        let mut gateway = open_gateway("");
         let broker = Mosquitto::with(&format!(
             "allow_anonymous true\nconnection up\naddress 127.0.0.1:{}\nremote_clientid old\ntopic plant/# out 1\n\
              bridge_protocol_version {version}\n",
-            gate.tcp
+            gateway.mqtt.port()
         ));
-        gate.stores(1);
+        gateway.wait_stored_exactly(1);
         broker.publish(&["-t", "plant/7", "-m", "1", "-q", "1"]);
-        gate.stores(2);
+        gateway.wait_stored_exactly(2);
         // The third event is the will, which the stopping gateway publishes.
-        let events = gate.stop_with_events(2);
+        let events = gateway.stop_with_events(2);
         assert_eq!([topic(&events[0]), topic(&events[1])], ["$SYS/broker/connection/old/state", "plant/7"]);
     }
 }
@@ -85,50 +86,58 @@ fn a_message_that_is_acknowledged_and_dropped_is_logged_counted_and_audited() {
         ("devices/sensor/commands/none/result", "can never be stored", "unfit"),
     ];
     for (topic, why, reason) in dropped {
-        let mut gate = Gate::required();
-        publish(gate.tcp, &["-V", "mqttv311", "-u", "any", "-P", TOKEN, "-t", topic, "-m", "{}", "-q", "1"], "");
-        assert_eq!(gate.process.metric(&format!("tidegate_mqtt_refused_total{{reason=\"{reason}\"}}")), 1.0, "{topic}");
-        assert_eq!(gate.process.metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"lost\"}"), 1.0);
+        let mut gateway = closed_gateway();
+        publish(
+            gateway.mqtt.port(),
+            &["-V", "mqttv311", "-u", "any", "-P", TOKEN, "-t", topic, "-m", "{}", "-q", "1"],
+            "",
+        );
+        assert_eq!(
+            gateway.process.metric(&format!("tidegate_mqtt_refused_total{{reason=\"{reason}\"}}")),
+            1.0,
+            "{topic}"
+        );
+        assert_eq!(gateway.process.metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"lost\"}"), 1.0);
         let start = &topic[..topic.len().min(40)];
         let is_logged = |line: &str| line.contains(why) && line.contains(start);
-        gate.process.wait_for("to log the message", PATIENCE, |p| p.log().lines().any(is_logged));
-        audit_log(&mut gate, start);
-        assert_eq!(gate.stored(), 0);
+        gateway.process.wait_for("to log the message", PATIENCE, |p| p.log().lines().any(is_logged));
+        audit_log(&mut gateway, start);
+        assert_eq!(gateway.stored(), 0);
     }
 }
 
 #[test]
 fn a_token_works_as_the_user_name_and_appears_in_no_log_or_event() {
-    let mut gate = Gate::required();
+    let mut gateway = closed_gateway();
     let message = ["-t", "devices/sensor/t", "-m", "1", "-q", "1"];
     let logins: [&[&str]; 4] = [&["-V", "mqttv31"], &["-V", "mqttv5"], &["-P", ""], &["-i", TOKEN]];
     for login in logins {
-        publish(gate.tcp, &[&message[..], &["-u", TOKEN], login].concat(), "");
+        publish(gateway.mqtt.port(), &[&message[..], &["-u", TOKEN], login].concat(), "");
     }
-    publish(gate.tcp, &["-u", TOKEN, "-i", TOKEN, "-t", "forbidden", "-m", "1", "-q", "1"], "");
+    publish(gateway.mqtt.port(), &["-u", TOKEN, "-i", TOKEN, "-t", "forbidden", "-m", "1", "-q", "1"], "");
     // The token has a typo, or comes with a password.
     let denied: [&[&str]; 2] = [&["-u", &TOKEN[..19]], &["-u", TOKEN, "-P", "x"]];
     for login in denied {
-        assert_ne!(run(&gate, "mosquitto_pub", &[&message[..], login].concat()).0, 0);
+        assert_ne!(run(&gateway, "mosquitto_pub", &[&message[..], login].concat()).0, 0);
     }
-    let audit = audit_log(&mut gate, "bad-credential");
-    let events = gate.stop_with_events(4);
+    let audit = audit_log(&mut gateway, "bad-credential");
+    let events = gateway.stop_with_events(4);
     assert_eq!(events[3].source, "/nodes/gate/mqtt/sensor");
-    for text in [audit, gate.process.log(), format!("{events:?}")] {
+    for text in [audit, gateway.process.log(), format!("{events:?}")] {
         assert!(!text.contains(&TOKEN[..6]), "{text}");
     }
 }
 
 #[test]
 fn queued_messages_have_no_dup_flag_after_a_restart() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     let session = ["-d", "-i", "reader", "-c", "-q", "1", "-t", "queue"];
-    assert_eq!(run(&gate, "mosquitto_sub", &[&session[..], &["-E"]].concat()).0, 0);
-    publish(gate.tcp, &["-t", "queue", "-q", "1", "-l"], "a\nb\nc\n");
-    assert_eq!(gate.process.terminate(PATIENCE), Some(0));
-    gate.process.restart();
-    gate.process.wait_ready(PATIENCE);
-    let (_, said) = run(&gate, "mosquitto_sub", &[&session[..], &["-C", "3"]].concat());
+    assert_eq!(run(&gateway, "mosquitto_sub", &[&session[..], &["-E"]].concat()).0, 0);
+    publish(gateway.mqtt.port(), &["-t", "queue", "-q", "1", "-l"], "a\nb\nc\n");
+    assert_eq!(gateway.process.terminate(PATIENCE), Some(0));
+    gateway.process.restart();
+    gateway.process.wait_ready(PATIENCE);
+    let (_, said) = run(&gateway, "mosquitto_sub", &[&session[..], &["-C", "3"]].concat());
     assert_eq!(said.matches("received PUBLISH (d0, q1").count(), 3, "{said}");
 }
 
@@ -145,6 +154,6 @@ client.connect('127.0.0.1', int(sys.argv[1]), properties=asked)
 client.loop_start()
 days = granted.get() / 86400
 assert days == 90, days";
-    let gate = Gate::start();
-    succeeds(Command::new(python()).args(["-c", PAHO, &gate.tcp.to_string()]), &gate, "paho");
+    let gateway = open_gateway("");
+    succeeds(Command::new(python()).args(["-c", PAHO, &gateway.mqtt.port().to_string()]), &gateway, "paho");
 }

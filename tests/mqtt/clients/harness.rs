@@ -4,17 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use tempfile::TempDir;
 use tidegate_common::event::Event;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_identity::secrets::{password_hash, token_hash};
 
 use crate::support::certificates::certificates;
-use crate::support::outbox::events_in;
-use crate::support::ports::free_port;
-use crate::support::process::{Tidegate, output_file};
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+use crate::support::gateway::Gateway;
+use crate::support::process::output_file;
 
 /// Timeout for a start or a whole client scenario on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -26,67 +22,41 @@ pub const STORY: u64 = 3 + 1 + 3 + 1 + 1;
 /// The token of the device "sensor", in the form that ThingsBoard issues.
 pub const TOKEN: &str = "Qk7vR2mXw9LpZ4tYc8Hn";
 
-/// A gateway that knows the device press-7 with the password "right", and the device "sensor" with [`TOKEN`].
-pub struct Gate {
-    pub process: Tidegate,
-    pub tcp: u16,
-    pub tls: u16,
-    pub ws: u16,
-    pub wss: u16,
-    /// CA certificate for the TLS listeners.
-    pub ca: PathBuf,
-    pub dir: TempDir,
+/// Starts a gateway that admits anonymous clients. `identity` follows the keys of its `[identity]`.
+pub fn open_gateway(identity: &str) -> Gateway {
+    start("open", identity)
 }
 
-impl Gate {
-    pub fn start() -> Self {
-        Self::with("")
-    }
+/// Starts a gateway that admits only the two known devices.
+pub fn closed_gateway() -> Gateway {
+    start("required", "")
+}
 
-    /// Admits anonymous clients, with these lines after the keys of `[identity]`.
-    pub fn with(identity: &str) -> Self {
-        Self::in_mode("open", identity)
-    }
+/// The gateway knows the device press-7 with the password "right", and the device "sensor" with [`TOKEN`]. The CA
+/// certificate of its TLS listeners is `ca.pem`.
+fn start(mode: &str, identity: &str) -> Gateway {
+    let builder = Gateway::builder().name("gate");
+    let [certificate, key, _] = certificates(builder.dir(), &["localhost", "127.0.0.1"]);
+    let devices = builder.dir().join("devices.toml");
+    let password = password_hash(b"right").unwrap();
+    let sensor =
+        format!("[[device]]\nname = \"sensor\"\ntoken_sha256 = [{:?}]\n", to_hex(&token_hash(TOKEN.as_bytes())));
+    std::fs::write(
+        &devices,
+        format!("[[device]]\nname = \"press-7\"\npassword = {password:?}\npublish = [\"#\"]\n{sensor}"),
+    )
+    .unwrap();
+    let sections = format!(
+        "[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n\
+         [identity]\nmode = {mode:?}\ndevices_file = {devices:?}\nlockout_after = 1000\n{identity}\n"
+    );
+    builder.mqtt("keep_alive_max = \"60s\"\nsys_interval = \"0s\"").mqtts().ws().wss().sections(&sections).start()
+}
 
-    /// Admits only the two known devices.
-    pub fn required() -> Self {
-        Self::in_mode("required", "")
-    }
-
-    fn in_mode(mode: &str, identity: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let [certificate, key, ca] = certificates(dir.path(), &["localhost", "127.0.0.1"]);
-        let devices = dir.path().join("devices.toml");
-        let password = password_hash(b"right").unwrap();
-        let sensor =
-            format!("[[device]]\nname = \"sensor\"\ntoken_sha256 = [{:?}]\n", to_hex(&token_hash(TOKEN.as_bytes())));
-        std::fs::write(
-            &devices,
-            format!("[[device]]\nname = \"press-7\"\npassword = {password:?}\npublish = [\"#\"]\n{sensor}"),
-        )
-        .unwrap();
-        let [tcp, tls, ws, wss] = [(); 4].map(|()| free_port());
-        let data = dir.path().join("data");
-        let config = format!(
-            "[node]\nid = \"gate\"\ndata_dir = {data:?}\n\
-             [mqtt]\nlisten = \"127.0.0.1:{tcp}\"\ntls_listen = \"127.0.0.1:{tls}\"\nws_listen = \"127.0.0.1:{ws}\"\n\
-             wss_listen = \"127.0.0.1:{wss}\"\nkeep_alive_max = \"60s\"\nsys_interval = \"0s\"\n\
-             [tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n\
-             [identity]\nmode = {mode:?}\ndevices_file = {devices:?}\nlockout_after = 1000\n{identity}\n"
-        );
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        process.wait_ready(PATIENCE);
-        Self { process, tcp, tls, ws, wss, ca, dir }
-    }
-
-    /// The last sequence in the outbox.
-    pub fn stored(&self) -> u64 {
-        self.process.get("/v1/status").unwrap()["lanes"][0]["last_seq"].as_u64().unwrap()
-    }
-
+impl Gateway {
     /// Waits until the outbox has exactly `messages` events. QoS 0 messages and wills have no acknowledgment to wait
     /// for.
-    pub fn stores(&mut self, messages: u64) {
+    pub fn wait_stored_exactly(&mut self, messages: u64) {
         self.process.wait_for("to store the messages", PATIENCE, |p| {
             p.get("/v1/status").is_some_and(|s| s["lanes"][0]["last_seq"].as_u64() >= Some(messages))
         });
@@ -95,9 +65,8 @@ impl Gate {
 
     /// Waits until the outbox has exactly `messages` events, stops the gateway, and returns the events.
     pub fn stop_with_events(&mut self, messages: u64) -> Vec<Event> {
-        self.stores(messages);
-        assert_eq!(self.process.terminate(PATIENCE), Some(0));
-        tokio::runtime::Runtime::new().unwrap().block_on(events_in(&self.dir.path().join("data"), "telemetry"))
+        self.wait_stored_exactly(messages);
+        tokio::runtime::Runtime::new().unwrap().block_on(self.stop_and_read_events())
     }
 }
 
@@ -161,7 +130,7 @@ impl Drop for ClientProcess {
 }
 
 /// Runs a client scenario and asserts that it succeeds.
-pub fn succeeds(command: &mut Command, gate: &Gate, name: &str) {
-    let (code, said) = ClientProcess::start(command, gate.dir.path(), name).ends(PATIENCE);
+pub fn succeeds(command: &mut Command, gateway: &Gateway, name: &str) {
+    let (code, said) = ClientProcess::start(command, gateway.dir(), name).ends(PATIENCE);
     assert_eq!(code, 0, "{name}:\n{said}");
 }

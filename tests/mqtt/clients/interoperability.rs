@@ -7,15 +7,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use super::harness::{ClientProcess, Gate};
+use super::harness::{ClientProcess, open_gateway};
+use crate::support::gateway::Gateway;
 
 /// One suite sleeps for two and a half minutes in all.
 const SUITE_MAX: Duration = Duration::from_secs(600);
 
-fn start(gate: &Gate, suite: &str, checkout: &std::path::Path) -> ClientProcess {
+fn start(gateway: &Gateway, suite: &str, checkout: &std::path::Path) -> ClientProcess {
     let mut command = Command::new("python3");
-    command.arg("tests/mqtt/clients/paho_suites.py").arg(checkout).args([suite, &gate.tcp.to_string()]);
-    ClientProcess::start(&mut command, gate.dir.path(), suite)
+    command.arg("tests/mqtt/clients/paho_suites.py").arg(checkout).args([suite, &gateway.mqtt.port().to_string()]);
+    ClientProcess::start(&mut command, gateway.dir(), suite)
 }
 
 #[test]
@@ -25,7 +26,7 @@ fn the_interoperability_suites_of_eclipse_paho() {
     let checkout = checkout.expect("TIDEGATE_TEST_PAHO names a checkout of eclipse/paho.mqtt.testing");
     // One gateway each: they use the same topics and client ids.
     let deny = "deny_subscribe = [\"test/nosubscribe\"]";
-    let (old, new) = (Gate::with(deny), Gate::with(deny));
+    let (old, new) = (open_gateway(deny), open_gateway(deny));
     let (first, second) = (start(&old, "client_test", &checkout), start(&new, "client_test5", &checkout));
     let last = |said: &str| said.lines().last().unwrap_or_default().to_owned();
     let (_, said) = first.ends(SUITE_MAX);

@@ -2,14 +2,15 @@
 
 use std::process::Command;
 
-use super::harness::{ClientProcess, Gate, PATIENCE};
+use super::harness::{ClientProcess, PATIENCE, open_gateway};
+use crate::support::gateway::Gateway;
 
 /// Messages to a shared subscription.
 const SHARED: usize = 20;
 
 /// One version of the protocol, at one gateway.
 struct MosquittoTools<'a> {
-    gate: &'a Gate,
+    gateway: &'a Gateway,
     version: &'static str,
     clients: usize,
 }
@@ -20,7 +21,7 @@ impl MosquittoTools<'_> {
         let mut command = Command::new("stdbuf");
         command.args(["-oL", program, "-h", "localhost", "-V", self.version]);
         if !arguments.contains(&"-p") {
-            command.args(["-p", &self.gate.tcp.to_string()]);
+            command.args(["-p", &self.gateway.mqtt.port().to_string()]);
         }
         command.args(arguments);
         command
@@ -29,7 +30,7 @@ impl MosquittoTools<'_> {
     fn start(&mut self, program: &str, arguments: &[&str]) -> ClientProcess {
         self.clients += 1;
         let name = format!("{}-{}-{}", program, self.version, self.clients);
-        ClientProcess::start(&mut self.command(program, arguments), self.gate.dir.path(), &name)
+        ClientProcess::start(&mut self.command(program, arguments), self.gateway.dir(), &name)
     }
 
     /// Starts `mosquitto_sub` and waits until it has subscribed.
@@ -59,10 +60,10 @@ fn got(said: &str) -> Vec<&str> {
 
 #[test]
 fn each_quality_of_service_arrives_and_is_stored() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
-        let (ca, tls) = (gate.ca.to_str().unwrap().to_owned(), gate.tls.to_string());
-        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        let (ca, tls) = (gateway.path("ca.pem").to_str().unwrap().to_owned(), gateway.mqtts.port().to_string());
+        let mut tools = MosquittoTools { gateway: &gateway, version, clients: 0 };
         let watcher = tools.subscribed(&["-t", "m/+/#", "-q", "2", "-C", "7"]);
         for qos in ["0", "1", "2"] {
             tools.publish(&format!("m/{qos}/tcp"), "a", qos, &[]);
@@ -79,15 +80,15 @@ fn each_quality_of_service_arrives_and_is_stored() {
         let (code, said) = tools.refused();
         assert!(said.to_lowercase().contains("bad user name or password"), "{said}");
         assert_eq!(code, if version == "mqttv5" { 134 } else { 4 }, "{said}");
-        gate.stores(7 * (n + 1));
+        gateway.wait_stored_exactly(7 * (n + 1));
     }
 }
 
 #[test]
 fn what_is_retained_or_waits_or_was_left_behind_arrives() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
-        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        let mut tools = MosquittoTools { gateway: &gateway, version, clients: 0 };
         tools.publish("m/state", "kept", "1", &["-r"]);
         let (code, said) = tools.subscribed(&["-t", "m/#", "-q", "1", "-C", "1"]).ends(PATIENCE);
         assert_eq!((code, &got(&said)[..]), (0, &["m/state kept 1 1"][..]), "{said}");
@@ -111,18 +112,18 @@ fn what_is_retained_or_waits_or_was_left_behind_arrives() {
         let (code, said) = watcher.ends(PATIENCE);
         assert_eq!((code, &got(&said)[..]), (0, &["will/mortal gone 1 0"][..]), "{said}");
         tools.publish("m/state", "", "1", &["-r"]);
-        gate.stores(6 * (n + 1));
+        gateway.wait_stored_exactly(6 * (n + 1));
     }
 }
 
 #[test]
 fn a_shared_subscription_gets_each_message_once() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {
-        let mut tools = MosquittoTools { gate: &gate, version, clients: 0 };
+        let mut tools = MosquittoTools { gateway: &gateway, version, clients: 0 };
         let mut members = [(); 2].map(|()| tools.subscribed(&["-t", "$share/g/work/#", "-q", "1"]));
         let lines = (0..SHARED).map(|n| format!("{n}\n")).collect::<String>();
-        let file = gate.dir.path().join("lines");
+        let file = gateway.path("lines");
         std::fs::write(&file, lines).unwrap();
         let mut command = tools.command("mosquitto_pub", &["-t", "work/x", "-q", "1", "-l"]);
         let status = command.stdin(std::fs::File::open(&file).unwrap()).status().unwrap();
@@ -148,6 +149,6 @@ fn a_shared_subscription_gets_each_message_once() {
         for member in &mut members {
             assert!(!got(&member.said()).is_empty(), "both have their share");
         }
-        gate.stores(SHARED as u64 * (n + 1));
+        gateway.wait_stored_exactly(SHARED as u64 * (n + 1));
     }
 }

@@ -2,35 +2,39 @@
 
 use std::process::Command;
 
-use super::harness::{Gate, STORY, succeeds};
+use super::harness::{STORY, open_gateway, succeeds};
 use crate::support::nodejs::modules;
 
 #[test]
 fn mqtt_js_in_both_versions_over_tcp_tls_ws_and_wss() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     let mut stored = 0;
     for protocol in ["4", "5"] {
-        let ways =
-            [("mqtt", gate.tcp, false), ("mqtts", gate.tls, true), ("ws", gate.ws, false), ("wss", gate.wss, true)];
+        let ways = [
+            ("mqtt", gateway.mqtt.port(), false),
+            ("mqtts", gateway.mqtts.port(), true),
+            ("ws", gateway.ws.port(), false),
+            ("wss", gateway.wss.port(), true),
+        ];
         for (scheme, port, tls) in ways {
             let name = format!("js-{protocol}-{scheme}");
-            let ca = if tls { gate.ca.as_os_str() } else { "-".as_ref() };
+            let ca = if tls { gateway.path("ca.pem") } else { "-".into() };
             let mut command = Command::new("node");
             command.arg("tests/mqtt/clients/mqttjs_story.mjs").arg(modules());
             command.args([&*format!("{scheme}://localhost:{port}"), &*name, protocol]).arg(ca);
-            succeeds(&mut command, &gate, &name);
+            succeeds(&mut command, &gateway, &name);
             stored += STORY;
-            gate.stores(stored);
+            gateway.wait_stored_exactly(stored);
         }
     }
 }
 
 #[test]
 fn mqtt_js_in_mqtt_3_1() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     let mut command = Command::new("node");
     command.arg("tests/mqtt/clients/mqttjs_story.mjs").arg(modules());
-    command.args([&*format!("mqtt://localhost:{}", gate.tcp), "old", "3", "-"]);
-    succeeds(&mut command, &gate, "old");
-    gate.stores(STORY);
+    command.args([&*format!("mqtt://localhost:{}", gateway.mqtt.port()), "old", "3", "-"]);
+    succeeds(&mut command, &gateway, "old");
+    gateway.wait_stored_exactly(STORY);
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use tidegate_common::event::Event;
 
-use super::harness::{ClientProcess, Gate, PATIENCE, succeeds};
+use super::harness::{ClientProcess, PATIENCE, open_gateway, succeeds};
 use crate::support::mosquitto::{Mosquitto, publish};
 use crate::support::nodejs::modules;
 use crate::support::python::python;
@@ -39,17 +39,27 @@ const STORED: [&str; 4] = ["mqttresponsetopic=replies/7", "mqttcorrelationdata=r
 fn properties_of_a_message_a_will_and_a_bridged_message_become_attributes() {
     let broker = Mosquitto::start();
     let bridge = format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = [\"#\"]\nversion = \"5.0\"", broker.url());
-    let mut gate = Gate::with(&bridge);
-    publish_v5(gate.tcp, "1", "1,2", &SENT);
+    let mut gateway = open_gateway(&bridge);
+    publish_v5(gateway.mqtt.port(), "1", "1,2", &SENT);
     let mut command = Command::new("stdbuf");
-    command.args(["-oL", "mosquitto_sub", "-d", "-V", "mqttv5", "-p", &gate.tcp.to_string(), "-t", "nothing"]);
+    command.args([
+        "-oL",
+        "mosquitto_sub",
+        "-d",
+        "-V",
+        "mqttv5",
+        "-p",
+        &gateway.mqtt.port().to_string(),
+        "-t",
+        "nothing",
+    ]);
     command.args(["--will-topic", "gone", "--will-payload", "1,2"]).args(options("will", &SENT));
-    let mut mortal = ClientProcess::start(&mut command, gate.dir.path(), "mortal");
+    let mut mortal = ClientProcess::start(&mut command, gateway.dir(), "mortal");
     mortal.says("Subscribed (mid:");
     mortal.kill9();
-    gate.process.wait_for("to subscribe at mosquitto", PATIENCE, |_| broker.log().contains("Sending SUBACK"));
+    gateway.process.wait_for("to subscribe at mosquitto", PATIENCE, |_| broker.log().contains("Sending SUBACK"));
     publish_v5(broker.port(), "1", "1,2", &SENT);
-    for event in gate.stop_with_events(3) {
+    for event in gateway.stop_with_events(3) {
         assert_eq!(attributes(&event), STORED, "{event:?}");
         assert_eq!(event.datacontenttype.as_deref(), Some("text/csv"));
     }
@@ -70,24 +80,24 @@ client.publish('t', 'x', 1, properties=sent).wait_for_publish()";
 const client = require(process.argv[1] + '/node_modules/mqtt').connect(process.argv[2], { protocolVersion: 5 })
 const properties = { correlationData: Buffer.from([0, 255]), userProperties: { tag: ['a', 'b'] } }
 client.publishAsync('t', 'x', { qos: 1, properties }).then(() => client.end())";
-    let mut gate = Gate::start();
-    succeeds(Command::new(python()).args(["-c", PAHO, &gate.tcp.to_string()]), &gate, "paho");
-    let url = format!("mqtt://127.0.0.1:{}", gate.tcp);
-    succeeds(Command::new("node").args(["-e", MQTT_JS]).arg(modules()).arg(url), &gate, "js");
-    for event in gate.stop_with_events(2) {
+    let mut gateway = open_gateway("");
+    succeeds(Command::new(python()).args(["-c", PAHO, &gateway.mqtt.port().to_string()]), &gateway, "paho");
+    let url = format!("mqtt://127.0.0.1:{}", gateway.mqtt.port());
+    succeeds(Command::new("node").args(["-e", MQTT_JS]).arg(modules()).arg(url), &gateway, "js");
+    for event in gateway.stop_with_events(2) {
         assert_eq!(attributes(&event), ["mqttcorrelationbase64=AP8=", "tag=a", "tag2=b"]);
     }
 }
 
 #[test]
 fn the_payload_format_indicator_sets_a_missing_content_type() {
-    let mut gate = Gate::start();
+    let mut gateway = open_gateway("");
     let (text, bytes) = (&["payload-format-indicator", "1"][..], &["payload-format-indicator", "0"][..]);
-    publish_v5(gate.tcp, "1", "42", &[text]);
-    publish_v5(gate.tcp, "1", "ON", &[bytes]);
-    publish_v5(gate.tcp, "1", "{\"t\":21}", &[text]);
-    publish_v5(gate.tcp, "1", "42", &[text, &["content-type", "application/json"]]);
-    let events = gate.stop_with_events(4);
+    publish_v5(gateway.mqtt.port(), "1", "42", &[text]);
+    publish_v5(gateway.mqtt.port(), "1", "ON", &[bytes]);
+    publish_v5(gateway.mqtt.port(), "1", "{\"t\":21}", &[text]);
+    publish_v5(gateway.mqtt.port(), "1", "42", &[text, &["content-type", "application/json"]]);
+    let events = gateway.stop_with_events(4);
     let types: Vec<_> = events.iter().map(|event| event.datacontenttype.as_deref()).collect();
     let (text, bytes) = (Some("text/plain; charset=utf-8"), Some("application/octet-stream"));
     assert_eq!(types, [text, bytes, None, Some("application/json")]);
@@ -95,16 +105,16 @@ fn the_payload_format_indicator_sets_a_missing_content_type() {
 
 #[test]
 fn a_property_neither_forges_an_attribute_nor_costs_the_event() {
-    let mut gate = Gate::with("[outbox]\nmax_event = \"64KiB\"");
+    let mut gateway = open_gateway("[outbox]\nmax_event = \"64KiB\"");
     let user = |name, value| ["user-property", name, value];
     let long = "x".repeat(2000);
     let (subject, score, topic) = (user("subject", "other"), user("tgscore", "0"), user("mqtttopic", "lie"));
-    publish_v5(gate.tcp, "1", "1", &[&subject, &score, &topic, &user("long", &long)]);
-    publish_v5(gate.tcp, "1", "2", &[&user("specversion", "1.0"), &score]);
-    publish_v5(gate.tcp, "1", &"3".repeat(65_000), &[&user("long", &long[..1000])]);
+    publish_v5(gateway.mqtt.port(), "1", "1", &[&subject, &score, &topic, &user("long", &long)]);
+    publish_v5(gateway.mqtt.port(), "1", "2", &[&user("specversion", "1.0"), &score]);
+    publish_v5(gateway.mqtt.port(), "1", &"3".repeat(65_000), &[&user("long", &long[..1000])]);
     // A QoS 0 publisher cannot be told that its CloudEvent is invalid.
-    publish_v5(gate.tcp, "0", "4", &[&user("specversion", "0.3")]);
-    let events = gate.stop_with_events(4);
+    publish_v5(gateway.mqtt.port(), "0", "4", &[&user("specversion", "0.3")]);
+    let events = gateway.stop_with_events(4);
     assert_eq!(attributes(&events[0]), ["usersubject=other", "usertgscore=0", "usermqtttopic=lie", "mqttomitted=1"]);
     assert_eq!(events[0].subject.as_deref(), Some("plant/7"));
     assert_eq!(attributes(&events[1]), ["usertgscore=0"]);

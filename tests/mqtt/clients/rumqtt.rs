@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::harness::{Gate, PATIENCE, STORY};
+use super::harness::{PATIENCE, STORY, open_gateway};
+use crate::support::gateway::Gateway;
 
 /// Topic, payload, quality of service, retain.
 type Message = (String, String, u8, bool);
@@ -20,8 +21,8 @@ macro_rules! story {
         }
 
         impl Device {
-            fn new(gate: &Gate, tag: &'static str, name: &str, change: impl FnOnce(&mut MqttOptions)) -> Self {
-                let mut options = MqttOptions::new(format!("{tag}-{name}"), "localhost", gate.tcp);
+            fn new(gateway: &Gateway, tag: &'static str, name: &str, change: impl FnOnce(&mut MqttOptions)) -> Self {
+                let mut options = MqttOptions::new(format!("{tag}-{name}"), "localhost", gateway.mqtt.port());
                 options.set_keep_alive(Duration::from_secs(30));
                 lasts(&mut options, false);
                 change(&mut options);
@@ -29,8 +30,8 @@ macro_rules! story {
                 Self { client, events, tag, messages: VecDeque::new() }
             }
 
-            async fn enter(gate: &Gate, tag: &'static str, name: &str) -> Self {
-                Self::new(gate, tag, name, |_| {}).entered(false).await
+            async fn enter(gateway: &Gateway, tag: &'static str, name: &str) -> Self {
+                Self::new(gateway, tag, name, |_| {}).entered(false).await
             }
 
             async fn entered(mut self, present: bool) -> Self {
@@ -95,10 +96,10 @@ macro_rules! story {
             }
         }
 
-        pub async fn story(gate: &Gate, tag: &'static str) {
-            let mut watcher = Device::enter(gate, tag, "watcher").await;
+        pub async fn story(gateway: &Gateway, tag: &'static str) {
+            let mut watcher = Device::enter(gateway, tag, "watcher").await;
             watcher.subscribe("+/#", QoS::ExactlyOnce).await;
-            let mut publisher = Device::enter(gate, tag, "publisher").await;
+            let mut publisher = Device::enter(gateway, tag, "publisher").await;
             for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
                 publisher.publish("qos/x", "m", qos, false).await;
                 watcher.expect("qos/x", "m", qos, false).await;
@@ -106,12 +107,12 @@ macro_rules! story {
 
             publisher.publish("state/now", "kept", QoS::AtLeastOnce, true).await;
             watcher.expect("state/now", "kept", QoS::AtLeastOnce, false).await;
-            let mut late = Device::enter(gate, tag, "late").await;
+            let mut late = Device::enter(gateway, tag, "late").await;
             late.subscribe("state/+", QoS::AtLeastOnce).await;
             late.expect("state/now", "kept", QoS::AtLeastOnce, true).await;
             late.leave().await;
 
-            let mut absent = Device::new(gate, tag, "absent", |o| lasts(o, true)).entered(false).await;
+            let mut absent = Device::new(gateway, tag, "absent", |o| lasts(o, true)).entered(false).await;
             absent.subscribe("queue/#", QoS::ExactlyOnce).await;
             absent.leave().await;
             let waiting = [
@@ -123,14 +124,14 @@ macro_rules! story {
                 publisher.publish(topic, payload, qos, false).await;
                 watcher.expect(topic, payload, qos, false).await;
             }
-            let mut absent = Device::new(gate, tag, "absent", |o| lasts(o, true)).entered(true).await;
+            let mut absent = Device::new(gateway, tag, "absent", |o| lasts(o, true)).entered(true).await;
             for (topic, payload, qos) in waiting {
                 absent.expect(topic, payload, qos, false).await;
             }
             absent.leave().await;
 
             let last = will(&format!("{tag}/will/mortal"), "gone");
-            let mortal = Device::new(gate, tag, "mortal", |o| {
+            let mortal = Device::new(gateway, tag, "mortal", |o| {
                 o.set_last_will(last);
             })
             .entered(false)
@@ -143,12 +144,12 @@ macro_rules! story {
                     o.set_credentials("press-7", password);
                 }
             };
-            let mut stranger = Device::new(gate, tag, "stranger", signed("wrong"));
+            let mut stranger = Device::new(gateway, tag, "stranger", signed("wrong"));
             match stranger.poll().await {
                 Err(ConnectionError::ConnectionRefused(ConnectReturnCode::BadUserNamePassword)) => {}
                 other => panic!("{other:?}"),
             }
-            let mut known = Device::new(gate, tag, "known", signed("right")).entered(false).await;
+            let mut known = Device::new(gateway, tag, "known", signed("right")).entered(false).await;
             known.publish("known/x", "mine", QoS::AtLeastOnce, false).await;
             watcher.expect("known/x", "mine", QoS::AtLeastOnce, false).await;
             for device in [known, publisher, watcher] {
@@ -207,9 +208,9 @@ mod v5 {
 
 #[tokio::test]
 async fn rumqttc_in_both_versions() {
-    let mut gate = Gate::start();
-    v4::story(&gate, "r4").await;
-    gate.stores(STORY);
-    v5::story(&gate, "r5").await;
-    gate.stores(2 * STORY);
+    let mut gateway = open_gateway("");
+    v4::story(&gateway, "r4").await;
+    gateway.wait_stored_exactly(STORY);
+    v5::story(&gateway, "r5").await;
+    gateway.wait_stored_exactly(2 * STORY);
 }

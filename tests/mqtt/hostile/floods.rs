@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::gateway::{Flooder, Gateway};
+use super::gateway::{Flooder, start_gateway};
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, Reply, packet, publish_bytes, text};
 
@@ -29,10 +29,10 @@ fn unsubscribe(id: u16, filter: &str) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_of_qos_0_and_a_subscriber_that_never_reads() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let (good, waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut deaf = Client::connect(tcp, Options::new("deaf").stays()).await;
             deaf.subscribe("flood/#", 1).await;
             let mut deaf0 = Client::connect(tcp, Options::new("deaf-0")).await;
@@ -64,15 +64,15 @@ async fn messages_of_qos_0_and_a_subscriber_that_never_reads() {
         })
         .await;
     assert!(good == 100 && waited < WAIT_MAX, "{waited:?}");
-    assert!(gateway.metric("dropped_total{reason=\"slow\"}") > 0.0);
+    assert!(gateway.mqtt_metric("dropped_total{reason=\"slow\"}") > 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscriptions_that_come_and_go() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let (heard, waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut flooder = Flooder::connect(tcp, Options::new("flooder").stays()).await;
             for round in 0..100 {
                 let mut bytes = Vec::new();
@@ -95,10 +95,10 @@ async fn subscriptions_that_come_and_go() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_again_and_again() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let ((), waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut flooder = Flooder::connect(tcp, Options::new("flooder")).await;
             for round in 0..30 {
                 let mut bytes = Vec::new();
@@ -111,12 +111,12 @@ async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_
         })
         .await;
     assert!(waited < WAIT_MAX, "{waited:?}");
-    let retained = gateway.metric("retained_messages");
+    let retained = gateway.mqtt_metric("retained_messages");
     assert!((5_000.0..=10_000.0).contains(&retained), "{retained}");
     // Each filter matches all retained messages.
     for qos in [0, 1] {
         let (heard, waited) = gateway
-            .under(async move {
+            .under_attack(async move {
                 let mut flooder = Flooder::connect(tcp, Options::new("flooder")).await;
                 flooder.write(&subscribe(1, &["#"; 5000], qos)).await;
                 flooder.write(&subscribe(1, &["#"], qos).repeat(300)).await;
@@ -131,10 +131,10 @@ async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_come_with_ever_new_names_and_sessions_that_stay() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let ((taken, refused), waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let waves = (0..8).map(|wave| async move {
                 let (mut taken, mut refused) = (0, 0);
                 for n in 0..200 {
@@ -161,10 +161,10 @@ async fn clients_that_come_with_ever_new_names_and_sessions_that_stay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_name_for_many_clients() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let (_, waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let storm = (0..16).map(|n| async move {
                 for i in 0..100 {
                     let options =
@@ -184,8 +184,8 @@ async fn one_name_for_many_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_aliases() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let with_alias = |topic: &str, alias: u16| {
         let mut body = text(topic);
         body.extend([3, 0x23]);
@@ -199,7 +199,7 @@ async fn topic_aliases() {
         assert_eq!(client.next().await, Reply::Disconnect { reason }, "{topic} {alias}");
     }
     let (_, waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             // Aliases are reassigned repeatedly; only the last topic is kept.
             let mut flooder = Flooder::connect(tcp, Options::new("flooder")).await;
             for round in 0..40 {
@@ -217,10 +217,10 @@ async fn topic_aliases() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledgements_of_what_was_never_sent_and_exchanges_that_are_never_ended() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let ((answered, open), waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut flooder = Flooder::connect(tcp, Options::new("flooder").stays()).await;
             for first in [0x40, 0x50, 0x62, 0x70] {
                 let bytes: Vec<u8> = (1..=10_000_u16).flat_map(|id| packet(first, &id.to_be_bytes())).collect();
@@ -254,10 +254,10 @@ async fn acknowledgements_of_what_was_never_sent_and_exchanges_that_are_never_en
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_asks_and_never_reads_the_answers() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let ((), waited) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut clients = Vec::new();
             for n in 0..20 {
                 clients.push(Client::connect(tcp, Options::new(&format!("mute-{n}"))).await);
@@ -275,8 +275,8 @@ async fn a_client_that_asks_and_never_reads_the_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_is_absent_is_given_no_more_than_may_wait() {
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let mut absent = Client::connect(tcp, Options::new("absent").stays()).await;
     absent.subscribe("flood/#", 2).await;
     drop(absent);
@@ -284,11 +284,11 @@ async fn a_session_that_is_absent_is_given_no_more_than_may_wait() {
     for id in 1..=2000_u16 {
         assert!(flooder.write(&publish_bytes(true, "flood/x", &[0; 100], 1, false, false, id % 20 + 1)).await);
         if id % 20 == 0 {
-            let done = || gateway.metric("messages_total{qos=\"1\",fate=\"local\"}");
+            let done = || gateway.mqtt_metric("messages_total{qos=\"1\",fate=\"local\"}");
             eventually("twenty are answered", WAIT_MAX, done, |n| *n >= f64::from(id)).await;
         }
     }
-    assert!(gateway.metric("queued_messages") <= 200.0);
+    assert!(gateway.mqtt_metric("queued_messages") <= 200.0);
     flooder.end().await;
-    let ((), _) = gateway.under(async {}).await;
+    let ((), _) = gateway.under_attack(async {}).await;
 }

@@ -2,10 +2,8 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
@@ -16,12 +14,8 @@ use tokio::time::timeout;
 use super::bystander::Bystander;
 use crate::support::certificates::certificates;
 use crate::support::eventually;
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Options, Reply, parse, split};
-use crate::support::ports::free_ports;
-use crate::support::process::Tidegate;
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
-const READY: Duration = Duration::from_secs(60);
 
 /// Timeout for the gateway to clean up after an attack.
 const RECOVERY: Duration = Duration::from_secs(40);
@@ -37,35 +31,22 @@ const SECTION: &str = "connect_timeout = \"2s\"\nmax_sessions = 400\nsession_exp
     max_queued_bytes = \"256KiB\"\nmax_total_bytes = \"8MiB\"\nmax_retained = 10000\nmax_retained_bytes = \"4MiB\"\n\
     receive_max = 20\n\n[outbox]\nmax_bytes = \"64MiB\"\n\n[[mapping]]\ntopic = \"flood/#\"\nupstream = false\n\n";
 
-pub struct Gateway {
-    pub process: Tidegate,
-    pub tcp: SocketAddr,
-    pub tls: SocketAddr,
-    pub ws: SocketAddr,
-    pub authority: PathBuf,
-    _dir: TempDir,
+/// Starts a gateway with small limits. The CA certificate of its TLS listener is `ca.pem`.
+pub fn start_gateway() -> Gateway {
+    let builder = Gateway::builder().mqtt(SECTION).mqtts().ws();
+    let [certificate, key, _] = certificates(builder.dir(), &["localhost"]);
+    builder.sections(&format!("[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n")).start()
 }
 
 impl Gateway {
-    pub fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let [tcp, tls, ws] = free_ports().map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let [certificate, key, authority] = certificates(dir.path(), &["localhost"]);
-        let config = format!(
-            "[node]\ndata_dir = {:?}\n\n[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n\n\
-             [mqtt]\nlisten = \"{tcp}\"\ntls_listen = \"{tls}\"\nws_listen = \"{ws}\"\n{SECTION}",
-            dir.path().join("data")
-        );
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        process.wait_ready(READY);
-        Self { process, tcp, tls, ws, authority, _dir: dir }
-    }
-
     /// Runs `attack` alongside a well-behaved client, then checks the gateway. Also returns that client's longest wait.
-    pub async fn under<T: Send + 'static>(&self, attack: impl Future<Output = T> + Send + 'static) -> (T, Duration) {
-        let mut honest = Bystander::connect(self.tcp).await;
+    pub async fn under_attack<T: Send + 'static>(
+        &self,
+        attack: impl Future<Output = T> + Send + 'static,
+    ) -> (T, Duration) {
+        let mut honest = Bystander::connect(self.mqtt).await;
         honest.exchange().await;
-        let (memory, files) = (self.process.own_bytes(), self.files());
+        let (memory, files) = (self.process.own_bytes(), self.open_files());
         let mut most = memory;
         let attack = tokio::spawn(attack);
         while !attack.is_finished() {
@@ -74,16 +55,19 @@ impl Gateway {
         }
         let result = attack.await.unwrap();
         honest.exchange().await;
-        let open = || ["tcp", "tls", "ws"].map(|kind| self.metric(&format!("connections_open{{kind=\"{kind}\"}}")));
+        let open =
+            || ["tcp", "tls", "ws"].map(|kind| self.mqtt_metric(&format!("connections_open{{kind=\"{kind}\"}}")));
         eventually("the attackers' connections are closed", RECOVERY, open, |open| *open == [1.0, 0.0, 0.0]).await;
-        let sessions = || self.metric("sessions");
+        let sessions = || self.mqtt_metric("sessions");
         eventually("the attackers' sessions have ended", RECOVERY, sessions, |n| *n == 1.0).await;
-        let queued = || (self.metric("queued_messages"), self.metric("queued_bytes"), self.metric("memory_bytes"));
+        let queued = || {
+            (self.mqtt_metric("queued_messages"), self.mqtt_metric("queued_bytes"), self.mqtt_metric("memory_bytes"))
+        };
         eventually("nothing waits any more", RECOVERY, queued, |q| *q == (0.0, 0.0, 0.0)).await;
-        assert_eq!(self.metric("subscriptions"), 1.0);
+        assert_eq!(self.mqtt_metric("subscriptions"), 1.0);
         honest.exchange().await;
         // HTTP connections and outbox segments may add a few files.
-        assert!(self.files() <= files + 8, "{} files are open, {files} before", self.files());
+        assert!(self.open_files() <= files + 8, "{} files are open, {files} before", self.open_files());
         let log = self.process.log();
         assert!(!log.contains("panicked"), "{}", self.process.log_tail());
         let grown = most.saturating_sub(memory);
@@ -93,11 +77,11 @@ impl Gateway {
     }
 
     /// The value of `tidegate_mqtt_…`.
-    pub fn metric(&self, name: &str) -> f64 {
+    pub fn mqtt_metric(&self, name: &str) -> f64 {
         self.process.metric(&format!("tidegate_mqtt_{name}"))
     }
 
-    fn files(&self) -> usize {
+    fn open_files(&self) -> usize {
         std::fs::read_dir(format!("/proc/{}/fd", self.process.pid().unwrap())).unwrap().count()
     }
 }

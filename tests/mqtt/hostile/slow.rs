@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::gateway::{CONNECT_TIMEOUT, Gateway};
+use super::gateway::{CONNECT_TIMEOUT, start_gateway};
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 use crate::support::mqtt_mutator::frame;
 
@@ -44,14 +43,14 @@ async fn tcp(address: SocketAddr) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_does_not_connect_in_time_is_ended() {
-    let gateway = Gateway::start();
-    let (plain, tls, ws) = (gateway.tcp, gateway.tls, gateway.ws);
+    let gateway = start_gateway();
+    let (plain, tls, ws) = (gateway.mqtt, gateway.mqtts, gateway.ws);
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(&gateway.authority).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(&gateway.path("ca.pem")).unwrap()).unwrap();
     let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
     let (longest, _) = gateway
-        .under(async move {
+        .under_attack(async move {
             let connect = Options::new("slow").bytes();
             let half = connect[..connect.len() / 2].to_vec();
             let slow = |n: usize| {
@@ -111,8 +110,8 @@ async fn whoever_does_not_connect_in_time_is_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_that_ask_for_a_large_message_and_never_read_it() {
     const READERS: usize = 3;
-    let gateway = Gateway::start();
-    let tcp = gateway.tcp;
+    let gateway = start_gateway();
+    let tcp = gateway.mqtt;
     let mut publisher = Client::connect(tcp, Options::new("publisher")).await;
     // More than the kernel buffers for a client that does not read.
     for topic in ["flood/1", "flood/2", "flood/3", "flood/4"] {
@@ -121,7 +120,7 @@ async fn many_that_ask_for_a_large_message_and_never_read_it() {
     }
     publisher.disconnect().await;
     let (read, _) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut mute = Vec::new();
             for n in 0..300 {
                 // A small receive window keeps the kernel from buffering much.
@@ -150,10 +149,10 @@ async fn many_that_ask_for_a_large_message_and_never_read_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_message_ends_with_the_keep_alive_and_a_subscribe_that_is_too_large_at_once() {
-    let gateway = Gateway::start();
-    let plain = gateway.tcp;
+    let gateway = start_gateway();
+    let plain = gateway.mqtt;
     let ((), _) = gateway
-        .under(async move {
+        .under_attack(async move {
             let half = |n: usize| async move {
                 let options = Options { keep_alive: 1, ..Options::new(&format!("half-{n}")) };
                 let mut client = Client::connect(plain, options).await;
@@ -178,10 +177,10 @@ async fn half_a_message_ends_with_the_keep_alive_and_a_subscribe_that_is_too_lar
 /// well-behaved clients' messages, which were then rejected.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() {
-    let gateway = Gateway::start();
-    let plain = gateway.tcp;
+    let gateway = start_gateway();
+    let plain = gateway.mqtt;
     let (busy, _) = gateway
-        .under(async move {
+        .under_attack(async move {
             let mut publish = packet(0x30, &[b"\0\x07flood/x\0", &vec![1; 1_000_000][..]].concat());
             publish.truncate(900_000);
             let (mut clients, mut busy) = (Vec::new(), 0);
@@ -209,10 +208,10 @@ async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() 
 /// Sends every prefix of a full session over TCP and WebSocket, ending with a close or a reset.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_goes_at_any_byte_leaves_nothing() {
-    let gateway = Gateway::start();
-    let (plain, ws) = (gateway.tcp, gateway.ws);
+    let gateway = start_gateway();
+    let (plain, ws) = (gateway.mqtt, gateway.ws);
     let (cuts, _) = gateway
-        .under(async move {
+        .under_attack(async move {
             let will = |v5| Options { v5, ..Options::new("goes").stays().will("flood/will", "gone") };
             let mut cuts = 0;
             for v5 in [true, false] {

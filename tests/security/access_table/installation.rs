@@ -14,7 +14,7 @@ use super::actor::{Actor, Answer};
 use super::section;
 use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
 use crate::support::broker::Broker;
-use crate::support::fake_cloud::Keys;
+use crate::support::keys::Keys;
 use crate::support::ports::free_ports;
 use crate::support::process::Tidegate;
 use crate::support::{setup, tokens};

@@ -7,7 +7,9 @@ use super::installation::Installation;
 use super::installation::Side::{self, Cloud, Gateway};
 use super::topics;
 use crate::security::identity::harness::{publish, subscribe};
-use crate::support::fake_cloud::{Keys, document_envelope, key, versioned};
+use crate::support::fake_cloud::{document_envelope, versioned};
+use crate::support::keys::Keys;
+use crate::support::keys::key;
 use Probe::*;
 
 /// MQTT reason codes from this one on are failures (5.0 §2.4).

@@ -18,7 +18,8 @@ use tidegate_pulsar::wire::{Address, Connection, Connector};
 use super::actor::Actor;
 use super::installation::{Installation, Side, TENANT};
 use crate::support::control_link::report;
-use crate::support::fake_cloud::{assignment, in_seconds, key};
+use crate::support::fake_cloud::{assignment, in_seconds};
+use crate::support::keys::key;
 use crate::support::raw_producer::{Checksum, RawProducer};
 
 /// Returns a new number, so that no probe takes the effect of an earlier one for its own.

@@ -18,61 +18,39 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Bytes, Client, Options, PATIENCE, Reply};
-use crate::support::ports::free_port;
-use crate::support::process::{Tidegate, run};
+use crate::support::process::run;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Timeout for every wait.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// A running gateway and its listener addresses.
-pub struct Site {
-    pub process: Tidegate,
-    pub https: SocketAddr,
-    pub mqtt: SocketAddr,
-    pub mqtts: SocketAddr,
-    pub wss: SocketAddr,
-    /// CA certificate that clients trust; defaults to the CA for device certificates.
-    pub trusted: Option<PathBuf>,
-    dir: tempfile::TempDir,
+/// Starts a gateway with these `[identity]` keys, this devices file and additional sections.
+pub fn start_gateway(identity: &str, devices: &str, more: &str) -> Gateway {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = Gateway::builder().name("gate").https().mqtt("").mqtts().wss();
+    let at = |name: &str| builder.dir().join(name);
+    tidegate(&["keys", "server", "--name", "localhost", "--ip", "127.0.0.1", "--dir", text(&at("tls"))]);
+    fs::write(at("devices.toml"), devices).unwrap();
+    let sections = format!(
+        "[tls]\ncertificate_file = {:?}\nkey_file = {:?}\nclient_ca_file = {:?}\nclient_certificates = \"optional\"\n\n\
+         [identity]\ndevices_file = {:?}\n{identity}\n\n{more}",
+        at("tls/server.pem"),
+        at("tls/server.key"),
+        at("tls/ca.pem"),
+        at("devices.toml"),
+    );
+    builder.sections(&sections).start()
 }
 
-impl Site {
-    /// Starts a gateway with these `[identity]` keys, this devices file and additional sections.
-    pub fn start(identity: &str, devices: &str, more: &str) -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let dir = tempfile::tempdir().unwrap();
-        let port = || SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let [https, mqtt, mqtts, wss] = [port(), port(), port(), port()];
-        let at = |name: &str| dir.path().join(name);
-        tidegate(&["keys", "server", "--name", "localhost", "--ip", "127.0.0.1", "--dir", text(&at("tls"))]);
-        fs::write(at("devices.toml"), devices).unwrap();
-        let config = format!(
-            "tls_listen = \"{https}\"\n\n[mqtt]\nlisten = \"{mqtt}\"\ntls_listen = \"{mqtts}\"\nwss_listen = \"{wss}\"\n\n\
-             [tls]\ncertificate_file = {:?}\nkey_file = {:?}\nclient_ca_file = {:?}\nclient_certificates = \"optional\"\n\n\
-             [node]\nid = \"gate\"\ndata_dir = {:?}\n\n[identity]\ndevices_file = {:?}\n{identity}\n\n{more}",
-            at("tls/server.pem"),
-            at("tls/server.key"),
-            at("tls/ca.pem"),
-            at("data"),
-            at("devices.toml"),
-        );
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
-        process.wait_ready(SOON);
-        Self { process, https, mqtt, mqtts, wss, trusted: None, dir }
-    }
+/// Starts a gateway that requires authentication.
+pub fn closed_gateway(devices: &str) -> Gateway {
+    start_gateway("mode = \"required\"", devices, "")
+}
 
-    /// Starts a gateway that requires authentication.
-    pub fn required(devices: &str) -> Self {
-        Self::start("mode = \"required\"", devices, "")
-    }
-
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
+impl Gateway {
     /// Runs `tidegate devices` on the gateway's devices file.
     pub fn devices(&self, args: &[&str]) -> String {
         let file = self.path("devices.toml");
@@ -84,18 +62,14 @@ impl Site {
         let place = self.path("devices.new");
         fs::write(&place, devices).unwrap();
         fs::rename(place, self.path("devices.toml")).unwrap();
-        self.reload("reloaded the devices file");
+        self.reload_credentials("reloaded the devices file");
     }
 
-    /// Sends SIGHUP and waits until a reload that started after this call has logged `said`.
-    pub fn reload(&mut self, said: &str) {
-        let times = |process: &Tidegate| process.log().matches(said).count();
+    /// Sends SIGHUP and waits until a reload that started after this call has logged `line`.
+    pub fn reload_credentials(&mut self, line: &str) {
         // Twice, because the first log line may come from a periodic reload that started earlier.
-        for _ in 0..2 {
-            let before = times(&self.process);
-            self.process.signal("HUP");
-            self.process.wait_for(&format!("to say {said:?}"), SOON, |process| times(process) > before);
-        }
+        self.reload(line);
+        self.reload(line);
     }
 
     /// Waits until the audit log has a line that satisfies `wanted`, and returns all lines.
@@ -120,10 +94,6 @@ impl Site {
         assert_eq!(found.unwrap()["source"], "127.0.0.1");
     }
 
-    pub fn status(&self) -> Value {
-        self.process.get("/v1/status").unwrap()
-    }
-
     fn http(&self) -> SocketAddr {
         self.process.url().strip_prefix("http://").unwrap().parse().unwrap()
     }
@@ -140,11 +110,6 @@ impl Site {
     /// Posts an event on the device's path.
     pub async fn post(&self, device: &str, credential: &str) -> Answer {
         self.call(&format!("POST /v1/devices/{device}/events"), credential, "{}").await
-    }
-
-    /// Connects an MQTT client over TCP and expects success.
-    pub async fn client(&self, options: Options) -> Client {
-        Client::connect(self.mqtt, options).await
     }
 
     /// Connects and returns the CONNACK reason code.
@@ -170,7 +135,9 @@ impl Site {
         certificate: Option<&[PathBuf; 2]>,
     ) -> std::io::Result<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
-        let trusted = self.trusted.clone().unwrap_or_else(|| self.path("tls/ca.pem"));
+        // A test that replaces the CA of the devices keeps that of the server in trusted.pem.
+        let trusted =
+            ["trusted.pem", "tls/ca.pem"].map(|name| self.path(name)).into_iter().find(|file| file.exists()).unwrap();
         roots.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
         let config = ClientConfig::builder().with_root_certificates(roots);
         let config = match certificate {

@@ -6,7 +6,8 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
 use tidegate_identity::secrets;
 
-use super::harness::{Http, Site, bearer, device, subscribe, token};
+use super::harness::{Http, bearer, device, start_gateway, subscribe, token};
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Options, Reply};
 
 /// Returns the Unix time `seconds` from now.
@@ -19,7 +20,7 @@ fn basic(user: &str, password: &str) -> String {
 }
 
 /// A site with a device for each kind of credential, and the key that signs its tokens.
-pub fn site() -> (Site, rcgen::KeyPair) {
+pub fn gateway_with_jwt() -> (Gateway, rcgen::KeyPair) {
     let key = rcgen::KeyPair::generate().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let public = dir.keep().join("jwt.pem");
@@ -30,7 +31,7 @@ pub fn site() -> (Site, rcgen::KeyPair) {
         + &format!("[[device]]\nname = \"typed\"\npassword = \"{hash}\"\n\n")
         + "[[device]]\nname = \"shown\"\n";
     let identity = format!("mode = \"required\"\njwt_key_file = {public:?}\nlockout_after = 100");
-    (Site::start(&identity, &devices, ""), key)
+    (start_gateway(&identity, &devices, ""), key)
 }
 
 pub fn jwt(key: &rcgen::KeyPair, device: &str, expires_s: i64) -> String {
@@ -40,7 +41,7 @@ pub fn jwt(key: &rcgen::KeyPair, device: &str, expires_s: i64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_credential_is_the_device_and_nobody_else() {
-    let (mut site, key) = site();
+    let (mut gateway, key) = gateway_with_jwt();
     let signed = |device: &str| format!("authorization: Bearer {}\r\n", jwt(&key, device, at(600)));
     for (name, shown) in [
         ("press-7", bearer("press-7")),
@@ -49,11 +50,11 @@ async fn every_kind_of_credential_is_the_device_and_nobody_else() {
         ("typed", signed("typed")),
         ("only-signed", signed("only-signed")),
     ] {
-        assert_eq!(site.post(name, &shown).await.status, 202, "{name}: {shown}");
-        assert_eq!(site.post("other", &shown).await.problem().0, 403, "{name}: {shown}");
+        assert_eq!(gateway.post(name, &shown).await.status, 202, "{name}: {shown}");
+        assert_eq!(gateway.post("other", &shown).await.problem().0, 403, "{name}: {shown}");
     }
-    let certificate = site.certificate("shown");
-    let mut https = Http::over(site.tls(site.https, Some(&certificate)).await);
+    let certificate = gateway.certificate("shown");
+    let mut https = Http::over(gateway.tls(gateway.https, Some(&certificate)).await);
     assert_eq!(https.call("POST /v1/devices/shown/events", "", "{}").await.status, 202);
     // Explicit credentials take precedence over the client certificate.
     assert_eq!(https.call("POST /v1/devices/press-7/events", &bearer("press-7"), "{}").await.status, 202);
@@ -71,40 +72,40 @@ async fn every_kind_of_credential_is_the_device_and_nobody_else() {
         (bearer("gone"), 403),
         (signed("gone"), 403),
     ] {
-        let answer = site.post("typed", &shown).await;
+        let answer = gateway.post("typed", &shown).await;
         assert_eq!(answer.status, status, "{shown}: {answer:?}");
         if status == 401 {
             assert!(answer.head.contains("www-authenticate: "), "{answer:?}");
         }
     }
-    site.was_refused("subject", "press-7", "other");
-    site.was_refused("disabled", "gone", "");
-    let log = site.refusals("somebody unknown", |line| line["unknown"] == "nobody");
+    gateway.was_refused("subject", "press-7", "other");
+    gateway.was_refused("disabled", "gone", "");
+    let log = gateway.refusals("somebody unknown", |line| line["unknown"] == "nobody");
     let log = serde_json::to_string(&log).unwrap();
     assert!(!log.contains("sesame") && !log.contains("tgd_"), "no secret is written down: {log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_speaks_for_itself_whatever_the_event_says() {
-    let (site, _) = site();
+    let (gateway, _) = gateway_with_jwt();
     let event =
         |subject: &str| json!({ "specversion": "1.0", "id": "1", "source": "s", "type": "t", "subject": subject });
     let shown = bearer("press-7");
     for (subject, status) in [("press-7", 202), ("press-7-left", 202), ("press-70", 403), ("typed", 403)] {
         let structured = format!("{shown}content-type: application/cloudevents+json\r\n");
-        let answer = site.call("POST /v1/events", &structured, &event(subject).to_string()).await;
+        let answer = gateway.call("POST /v1/events", &structured, &event(subject).to_string()).await;
         assert_eq!(answer.status, status, "{subject}: {answer:?}");
         // The same applies inside a batch.
         let batch = format!("{shown}content-type: application/cloudevents-batch+json\r\n");
         let two = json!([event("press-7"), event(subject)]).to_string();
-        assert_eq!(site.call("POST /v1/events", &batch, &two).await.status, status, "{subject}");
+        assert_eq!(gateway.call("POST /v1/events", &batch, &two).await.status, status, "{subject}");
         let head = format!("POST /v1/events?subject={subject}");
-        assert_eq!(site.call(&head, &shown, "{}").await.status, status, "{subject}");
+        assert_eq!(gateway.call(&head, &shown, "{}").await.status, status, "{subject}");
         let ce = format!(
             "{shown}ce-specversion: 1.0\r\nce-id: {subject}\r\nce-source: s\r\nce-type: t\r\nce-subject: {subject}\r\n"
         );
-        assert_eq!(site.call("POST /v1/events", &ce, "{}").await.status, status, "{subject}");
-        assert_eq!(site.call(&format!("POST /v1/devices/{subject}/events"), &shown, "{}").await.status, status);
+        assert_eq!(gateway.call("POST /v1/events", &ce, "{}").await.status, status, "{subject}");
+        assert_eq!(gateway.call(&format!("POST /v1/devices/{subject}/events"), &shown, "{}").await.status, status);
     }
     for (head, status) in [
         ("GET /v1/devices/press-7/commands?wait=0s", 200),
@@ -115,24 +116,24 @@ async fn a_device_speaks_for_itself_whatever_the_event_says() {
         ("PUT /v1/devices/press-7/config", 403),
         ("DELETE /v1/devices/press-7/commands/1", 403),
     ] {
-        assert_eq!(site.call(head, &shown, "{}").await.status, status, "{head}");
+        assert_eq!(gateway.call(head, &shown, "{}").await.status, status, "{head}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_open_mode_everybody_may_but_nobody_is_a_device_without_its_secret() {
     let devices = device("press-7", "");
-    let site = Site::start("mode = \"open\"\ndeny_subscribe = [\"secret/#\"]", &devices, "");
-    assert_eq!(site.post("anything", "").await.status, 202);
-    assert_eq!(site.post("anything", &basic("grafana", "whatever")).await.status, 202, "that nobody asked for");
-    assert_eq!(site.post("press-7", &bearer("press-7")).await.status, 202);
-    assert_eq!(site.post("press-7", &basic("press-7", "wrong")).await.status, 401, "it claims to be a device");
-    assert_eq!(site.status()["identity"]["mode"], "open");
+    let gateway = start_gateway("mode = \"open\"\ndeny_subscribe = [\"secret/#\"]", &devices, "");
+    assert_eq!(gateway.post("anything", "").await.status, 202);
+    assert_eq!(gateway.post("anything", &basic("grafana", "whatever")).await.status, 202, "that nobody asked for");
+    assert_eq!(gateway.post("press-7", &bearer("press-7")).await.status, 202);
+    assert_eq!(gateway.post("press-7", &basic("press-7", "wrong")).await.status, 401, "it claims to be a device");
+    assert_eq!(gateway.status()["identity"]["mode"], "open");
     // A denied filter is rejected, and its topics are excluded from wider filters: live, retained and shared.
-    let mut publisher = site.client(Options::new("p")).await;
+    let mut publisher = gateway.client(Options::new("p")).await;
     let secret = publisher.retain("secret/kept", "s").await;
     publisher.puback(secret).await;
-    let mut anybody = site.client(Options::new("a")).await;
+    let mut anybody = gateway.client(Options::new("a")).await;
     for denied in ["secret/x", "secret/#", "$share/g/secret/+"] {
         assert_eq!(subscribe(&mut anybody, denied).await, 0x80, "{denied}: the reason is not revealed");
     }

@@ -7,16 +7,18 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
 
-use super::harness::{Site, bearer, connack, device, publish, subscribe, token, with_password, with_token};
+use super::harness::{
+    bearer, closed_gateway, connack, device, publish, start_gateway, subscribe, token, with_password, with_token,
+};
 use super::http::{self, jwt};
+use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Client, Options, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_credential_is_let_in_and_the_others_are_told_why() {
-    let (mut site, key) = http::site();
+    let (mut gateway, key) = http::gateway();
     let far = chrono::Utc::now().timestamp() + 600;
     let signed = jwt(&key, "typed", far);
     let (new, old) = (|| Options::new("c"), || Options::v311("c"));
@@ -36,26 +38,26 @@ async fn every_kind_of_credential_is_let_in_and_the_others_are_told_why() {
     ] {
         // Each has a client id of its own, for a session belongs to an identity.
         let options = Options { client: format!("{:?}", options.user), ..options };
-        assert_eq!(site.connack(options.clone()).await, reason, "{options:?}");
+        assert_eq!(gateway.connack(options.clone()).await, reason, "{options:?}");
     }
-    let certificate = site.certificate("shown");
-    assert_eq!(connack(site.tls(site.mqtts, Some(&certificate)).await, Options::new("s")).await, 0);
-    assert_eq!(connack(site.tls(site.mqtts, None).await, Options::new("s")).await, 0x87);
-    let mut shown = Client::over(site.tls(site.mqtts, Some(&certificate)).await, Options::new("s")).await;
+    let certificate = gateway.certificate("shown");
+    assert_eq!(connack(gateway.tls(gateway.mqtts, Some(&certificate)).await, Options::new("s")).await, 0);
+    assert_eq!(connack(gateway.tls(gateway.mqtts, None).await, Options::new("s")).await, 0x87);
+    let mut shown = Client::over(gateway.tls(gateway.mqtts, Some(&certificate)).await, Options::new("s")).await;
     assert_eq!(publish(&mut shown, "devices/shown/x", "1").await, 0);
     assert_eq!(publish(&mut shown, "devices/typed/x", "1").await, 0x87);
-    site.was_refused("publish", "shown", "devices/typed/x");
+    gateway.was_refused("publish", "shown", "devices/typed/x");
 }
 
 /// Connects over secure WebSocket, optionally with a browser's `origin`, and returns the CONNACK.
 async fn connack_by_wss(
-    site: &Site,
+    gateway: &Gateway,
     certificate: Option<&[PathBuf; 2]>,
     origin: Option<&'static str>,
     options: Options,
 ) -> Vec<u8> {
-    let stream = site.tls(site.wss, certificate).await;
-    let mut request = format!("wss://localhost:{}/mqtt", site.wss.port()).into_client_request().unwrap();
+    let stream = gateway.tls(gateway.wss, certificate).await;
+    let mut request = format!("wss://localhost:{}/mqtt", gateway.wss.port()).into_client_request().unwrap();
     request.headers_mut().insert("sec-websocket-protocol", HeaderValue::from_static("mqtt"));
     if let Some(origin) = origin {
         request.headers_mut().insert("origin", HeaderValue::from_static(origin));
@@ -67,16 +69,16 @@ async fn connack_by_wss(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_is_taken_over_secure_websocket_too() {
-    let (site, _) = http::site();
-    let certificate = site.certificate("shown");
-    assert_eq!(connack_by_wss(&site, Some(&certificate), None, Options::v311("w")).await, [0x20, 2, 0, 0]);
+    let (gateway, _) = http::gateway();
+    let certificate = gateway.certificate("shown");
+    assert_eq!(connack_by_wss(&gateway, Some(&certificate), None, Options::v311("w")).await, [0x20, 2, 0, 0]);
 }
 
 /// A browser opens WebSockets for any page, and presents its client certificate on them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_of_another_site_comes_in_only_with_a_credential_of_its_own() {
-    let site = Site::start("mode = \"open\"", &device("a", ""), "");
-    let certificate = site.certificate("shown");
+    let gateway = start_gateway("mode = \"open\"", &device("a", ""), "");
+    let certificate = gateway.certificate("shown");
     let (evil, own) = (Some("http://evil.example"), Some("https://localhost"));
     let client = |n: u8| Options::v311(&n.to_string());
     for (certificate, origin, options, code) in [
@@ -89,15 +91,15 @@ async fn a_page_of_another_site_comes_in_only_with_a_credential_of_its_own() {
         (None, evil, with_token(client(6), "a"), 0),
     ] {
         let said = format!("{origin:?} {options:?}");
-        assert_eq!(connack_by_wss(&site, certificate, origin, options).await, [0x20, 2, 0, code], "{said}");
+        assert_eq!(connack_by_wss(&gateway, certificate, origin, options).await, [0x20, 2, 0, code], "{said}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_are_out_of_reach() {
     let devices = device("a", "") + &device("b", "");
-    let mut site = Site::required(&devices);
-    let mut a = site.client(with_token(Options::new("a1"), "a").stays()).await;
+    let mut gateway = closed_gateway(&devices);
+    let mut a = gateway.client(with_token(Options::new("a1"), "a").stays()).await;
     assert_eq!(publish(&mut a, "devices/a/x", "1").await, 0);
     for filter in ["devices/a/#", "site/+"] {
         assert_eq!(subscribe(&mut a, filter).await, 1, "{filter}");
@@ -109,26 +111,26 @@ async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_ar
         assert_eq!(publish(&mut a, topic, "1").await, 0x87, "{topic}");
     }
     assert_eq!(publish(&mut a, "$SYS/x", "1").await, 0x90);
-    site.was_refused("publish", "a", "devices/b/x");
-    site.was_refused("subscribe", "a", "#");
-    assert!(site.process.metric("tidegate_identity_refused_total{reason=\"subscribe\"}") >= 5.0);
+    gateway.was_refused("publish", "a", "devices/b/x");
+    gateway.was_refused("subscribe", "a", "#");
+    assert!(gateway.process.metric("tidegate_identity_refused_total{reason=\"subscribe\"}") >= 5.0);
     // MQTT 3.1.1 has no error code, so the message is dropped. After a disconnect the client would resend it first.
-    let mut old = site.client(with_token(Options::v311("b1"), "b")).await;
+    let mut old = gateway.client(with_token(Options::v311("b1"), "b")).await;
     old.publish_and_wait("devices/a/x", "1").await;
-    site.was_refused("publish", "b", "devices/a/x");
-    let mut other = site.client(with_token(Options::new("a1"), "b").stays()).await;
+    gateway.was_refused("publish", "b", "devices/a/x");
+    let mut other = gateway.client(with_token(Options::new("a1"), "b").stays()).await;
     assert!(!other.present, "the session is a's");
     other.ping().await;
     let will = with_token(Options::new("b2"), "b").will("devices/a/will", "gone");
-    assert_eq!(site.connack(will).await, 0x87);
+    assert_eq!(gateway.connack(will).await, 0x87);
     a.ping().await;
 }
 
 /// In MQTT 5.0, a CloudEvent names its subject in the payload or in user properties.
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
-    let mut site = Site::required(&(device("a", "speaks_for = [\"a-*\"]") + &device("b", "")));
-    let mut a = site.client(with_token(Options::new("a"), "a")).await;
+    let mut gateway = closed_gateway(&(device("a", "speaks_for = [\"a-*\"]") + &device("b", "")));
+    let mut a = gateway.client(with_token(Options::new("a"), "a")).await;
     let content_type = [&[0x03][..], &mqtt::text("application/cloudevents+json")].concat();
     let user = |name, value| [&[0x26][..], &mqtt::text(name), &mqtt::text(value)].concat();
     for (subject, expected) in [("a", 0), ("a-1", 0), ("b", 0x87)] {
@@ -146,24 +148,24 @@ async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
             );
         }
     }
-    site.was_refused("subject", "a", "b");
+    gateway.was_refused("subject", "a", "b");
 }
 
 /// MQTT 3.1.1 and QoS 0 cannot report a rejection, so the event is stored with its topic's subject.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_of_another_whose_sender_cannot_be_told_is_stored_as_one_of_its_topic() {
     let mapping = "[[mapping]]\ntopic = \"devices/#\"\npayload = \"cloudevents\"\n";
-    let mut site = Site::start("mode = \"required\"", &device("a", ""), mapping);
+    let mut gateway = start_gateway("mode = \"required\"", &device("a", ""), mapping);
     let event = |id| format!(r#"{{"specversion":"1.0","id":"{id}","source":"s","type":"t","subject":"sensor-1"}}"#);
-    let mut old = site.client(with_token(Options::v311("old"), "a")).await;
+    let mut old = gateway.client(with_token(Options::v311("old"), "a")).await;
     old.publish_and_wait("devices/a/x", event(1)).await;
-    let mut new = site.client(with_token(Options::new("new"), "a")).await;
+    let mut new = gateway.client(with_token(Options::new("new"), "a")).await;
     new.publish("devices/a/x", event(2), 0).await;
     let stored =
-        |qos: u8| site.process.metric(&format!("tidegate_mqtt_messages_total{{qos=\"{qos}\",fate=\"upstream\"}}"));
+        |qos: u8| gateway.process.metric(&format!("tidegate_mqtt_messages_total{{qos=\"{qos}\",fate=\"upstream\"}}"));
     super::harness::eventually("both events to be stored", async || [stored(0), stored(1)] == [1.0, 1.0]).await;
-    assert_eq!(site.process.get("/v1/devices?name=sensor").unwrap()["devices"], json!([]), "nothing is said for it");
-    site.was_refused("subject", "a", "sensor-1; used the topic's subject a instead");
+    assert_eq!(gateway.process.get("/v1/devices?name=sensor").unwrap()["devices"], json!([]), "nothing is said for it");
+    gateway.was_refused("subject", "a", "sensor-1; used the topic's subject a instead");
 }
 
 /// Collects the topics that `watcher` receives, up to `last`.
@@ -192,16 +194,16 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
         + &device("boss", "publish = [\"devices/#\"]\nrole = \"operator\"")
         + &device("watcher", "subscribe = [\"devices/#\"]");
     let more = "[commands]\n";
-    let mut site = Site::start("mode = \"required\"", &devices, more);
-    let mut watcher = site.client(with_token(Options::new("watcher"), "watcher")).await;
+    let mut gateway = start_gateway("mode = \"required\"", &devices, more);
+    let mut watcher = gateway.client(with_token(Options::new("watcher"), "watcher")).await;
     assert_eq!(subscribe(&mut watcher, "devices/+/commands/+").await, 1);
     assert_eq!(subscribe(&mut watcher, "devices/+/config").await, 1);
     let send = json!({ "id": "c1", "name": "open" }).to_string();
-    assert_eq!(site.call("POST /v1/devices/a/commands", &bearer("boss"), &send).await.status, 201);
-    assert_eq!(site.call("POST /v1/devices/a/commands", &bearer("a"), &send).await.status, 403);
-    site.was_refused("operator-only", "a", "a");
+    assert_eq!(gateway.call("POST /v1/devices/a/commands", &bearer("boss"), &send).await.status, 201);
+    assert_eq!(gateway.call("POST /v1/devices/a/commands", &bearer("a"), &send).await.status, 403);
+    gateway.was_refused("operator-only", "a", "a");
     for name in ["a", "wide"] {
-        let mut client = site.client(with_token(Options::new(name), name)).await;
+        let mut client = gateway.client(with_token(Options::new(name), name)).await;
         for topic in ["devices/a/commands/evil", "devices/a/commands", "devices/a/config", "devices/a/commands/c1/x"] {
             assert_eq!(publish(&mut client, topic, "evil").await, 0x87, "{name}: {topic}");
             let id = client.retain(topic, "evil").await;
@@ -214,20 +216,20 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
         client.ping().await;
     }
     let will = with_token(Options::new("a"), "a").will("devices/a/commands/evil", "evil");
-    assert_eq!(site.connack(will).await, 0x87);
-    site.was_refused("publish", "wide", "devices/a/commands/evil");
+    assert_eq!(gateway.connack(will).await, 0x87);
+    gateway.was_refused("publish", "wide", "devices/a/commands/evil");
     // A device may only answer its own commands.
-    let mut wide = site.client(with_token(Options::new("wide"), "wide")).await;
+    let mut wide = gateway.client(with_token(Options::new("wide"), "wide")).await;
     assert_eq!(publish(&mut wide, "devices/a/commands/c1/result", "").await, 0x87);
     let state = |answer: super::harness::Answer| serde_json::from_str::<serde_json::Value>(&answer.body).unwrap();
     let path = "GET /v1/devices/a/commands/c1";
-    assert_eq!(state(site.call(path, &bearer("boss"), "").await)["state"], "waiting");
-    let mut a = site.client(with_token(Options::new("a"), "a")).await;
+    assert_eq!(state(gateway.call(path, &bearer("boss"), "").await)["state"], "waiting");
+    let mut a = gateway.client(with_token(Options::new("a"), "a")).await;
     assert_eq!(publish(&mut a, "devices/a/commands/c1/result", "").await, 0);
-    assert_eq!(state(site.call(path, &bearer("boss"), "").await)["state"], "done");
+    assert_eq!(state(gateway.call(path, &bearer("boss"), "").await)["state"], "done");
     assert_eq!(publish(&mut a, "devices/a/data", "1").await, 0, "all else is as ever");
     // An operator may publish commands.
-    let mut boss = site.client(with_token(Options::new("boss"), "boss")).await;
+    let mut boss = gateway.client(with_token(Options::new("boss"), "boss")).await;
     boss.publish_and_wait("devices/a/commands/last", "1").await;
     assert_eq!(
         watched(&mut watcher, "devices/a/commands/last").await,
@@ -239,19 +241,19 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_by_http_never_comes_out_as_a_command() {
     let devices = device("a", "") + &device("watcher", "subscribe = [\"devices/#\"]");
-    let mut site = Site::start("mode = \"required\"", &devices, "");
-    site.process.kill9();
+    let mut gateway = start_gateway("mode = \"required\"", &devices, "");
+    gateway.process.kill9();
     // The harness has written the section already.
-    let file = site.path("edge.toml");
+    let file = gateway.path("edge.toml");
     let config = std::fs::read_to_string(&file).unwrap();
     let key = "[mqtt]\nhttp_topic = \"devices/{device}/{type}\"\n";
     std::fs::write(&file, config.replacen("[mqtt]\n", key, 1)).unwrap();
-    site.process.restart();
-    site.process.wait_ready(super::harness::SOON);
-    let mut watcher = site.client(with_token(Options::new("w"), "watcher")).await;
+    gateway.process.restart();
+    gateway.process.wait_ready(super::harness::SOON);
+    let mut watcher = gateway.client(with_token(Options::new("w"), "watcher")).await;
     assert_eq!(subscribe(&mut watcher, "devices/#").await, 1);
     for (ty, status) in [("config", 202), ("commands", 202), ("reading", 202)] {
-        let answer = site.call(&format!("POST /v1/devices/a/events?type={ty}"), &bearer("a"), "{}").await;
+        let answer = gateway.call(&format!("POST /v1/devices/a/events?type={ty}"), &bearer("a"), "{}").await;
         assert_eq!(answer.status, status, "an event of this type is an event like others");
     }
     assert_eq!(watched(&mut watcher, "devices/a/reading").await, ["devices/a/reading"]);
@@ -261,18 +263,19 @@ async fn an_event_by_http_never_comes_out_as_a_command() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_has_so_many_connections_and_may_take_its_own_over() {
     let devices = device("a", "") + &device("b", "");
-    let mut site = Site::start("mode = \"required\"\nmax_connections = 2", &devices, "");
-    let mut first = site.client(with_token(Options::new("1"), "a")).await;
-    let second = site.client(with_token(Options::new("2"), "a")).await;
-    assert_eq!(site.connack(with_token(Options::new("3"), "a")).await, 0x97);
-    assert_eq!(site.post("a", &bearer("a")).await.problem(), (429, "too-many-connections".to_owned()));
-    site.was_refused("too-many-connections", "a", "");
-    assert_eq!(site.post("b", &bearer("b")).await.status, 202, "others have their own");
-    let mut again = site.client(with_token(Options::new("1"), "a")).await;
+    let mut gateway = start_gateway("mode = \"required\"\nmax_connections = 2", &devices, "");
+    let mut first = gateway.client(with_token(Options::new("1"), "a")).await;
+    let second = gateway.client(with_token(Options::new("2"), "a")).await;
+    assert_eq!(gateway.connack(with_token(Options::new("3"), "a")).await, 0x97);
+    assert_eq!(gateway.post("a", &bearer("a")).await.problem(), (429, "too-many-connections".to_owned()));
+    gateway.was_refused("too-many-connections", "a", "");
+    assert_eq!(gateway.post("b", &bearer("b")).await.status, 202, "others have their own");
+    let mut again = gateway.client(with_token(Options::new("1"), "a")).await;
     assert_eq!(first.next().await, Reply::Disconnect { reason: 0x8E });
     again.ping().await;
     second.disconnect().await;
-    super::harness::eventually("a place to be free", async || site.post("a", &bearer("a")).await.status == 202).await;
+    super::harness::eventually("a place to be free", async || gateway.post("a", &bearer("a")).await.status == 202)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -280,16 +283,16 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
     let (user, devices) = ("typed", device("a", ""));
     let hash = tidegate_identity::secrets::password_hash(b"right").unwrap();
     let devices = devices + &format!("[[device]]\nname = \"{user}\"\npassword = \"{hash}\"\n");
-    let mut site = Site::start("mode = \"required\"\nlockout_after = 3\nlockout_max = \"30s\"", &devices, "");
+    let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 3\nlockout_max = \"30s\"", &devices, "");
     let guess = |n: u32| with_password(Options::new("g"), user, &format!("guess {n}"));
     for n in 0..3 {
-        assert_eq!(site.connack(guess(n)).await, 0x86);
+        assert_eq!(gateway.connack(guess(n)).await, 0x86);
     }
     // The lockout doubles from one second, so the sixth wrong guess begins one of 8 s: long enough to observe.
     let (mut wrong, mut n) = (3, 3);
     while wrong < 6 {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        match site.connack(guess(n)).await {
+        match gateway.connack(guess(n)).await {
             0x86 => wrong += 1,
             0x9F => {}
             other => panic!("{other:#x}"),
@@ -297,32 +300,32 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
         n += 1;
         assert!(n < 200, "a lockout does not end");
     }
-    assert_eq!(site.connack(guess(n)).await, 0x9F, "it is locked out");
+    assert_eq!(gateway.connack(guess(n)).await, 0x9F, "it is locked out");
     let credential = "authorization: Basic dHlwZWQ6cmlnaHQ=\r\n"; // typed:right
-    let locked = site.post(user, credential).await;
+    let locked = gateway.post(user, credential).await;
     assert_eq!(locked.problem(), (429, "locked-out".to_owned()), "also with the right password, on every way in");
     assert!((1..=30).contains(&locked.retry_after()), "{locked:?}");
-    assert_eq!(site.connack(with_token(Options::new("a"), "a")).await, 0, "a token cannot be guessed");
-    assert_eq!(site.post("a", &bearer("a")).await.status, 202);
-    site.refusals("a lock-out", |line| line["reason"] == "locked-out");
-    site.refusals("what was left out", |line| line["left_out"].as_u64().is_some());
+    assert_eq!(gateway.connack(with_token(Options::new("a"), "a")).await, 0, "a token cannot be guessed");
+    assert_eq!(gateway.post("a", &bearer("a")).await.status, 202);
+    gateway.refusals("a lock-out", |line| line["reason"] == "locked-out");
+    gateway.refusals("what was left out", |line| line["left_out"].as_u64().is_some());
 }
 
 /// Only the audit log explains why a client keeps reconnecting, or why an MQTT 3.1.1 message is missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_be_refused_each_time_is_in_the_log_of_refusals() {
-    let mut site = Site::required(&(device("a", "") + &device("b", "")));
+    let mut gateway = closed_gateway(&(device("a", "") + &device("b", "")));
     let will = Options::v311("b").will("devices/b/gone", &"x".repeat(65_530));
-    assert_eq!(site.connack(with_token(will, "b")).await, 5);
-    site.was_refused("connection", "b", "client \"b\": the will is too large");
-    let mut client = site.client(with_token(Options::v311("z2m"), "a")).await;
+    assert_eq!(gateway.connack(with_token(will, "b")).await, 5);
+    gateway.was_refused("connection", "b", "client \"b\": the will is too large");
+    let mut client = gateway.client(with_token(Options::v311("z2m"), "a")).await;
     client.publish_and_wait("devices/a/list", vec![b'x'; 5 << 20]).await;
-    site.was_refused(
+    gateway.was_refused(
         "no-event",
         "a",
         "client \"z2m\", topic \"devices/a/list\": the packet has 5242903 bytes, the limit is 4194304; split the message, or \
          raise mqtt.max_packet",
     );
-    let log = site.process.log();
+    let log = gateway.process.log();
     assert!(log.contains("dropped a message that can never be stored") && log.contains("devices/a/list"), "{log}");
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::harness::{Answer, Http, SOON, Site, bearer, device, publish, with_token};
+use super::harness::{Answer, Http, SOON, bearer, closed_gateway, device, publish, start_gateway, with_token};
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::process::Tidegate;
 
@@ -28,17 +28,17 @@ async fn by_http_too_much_is_refused_with_the_time_to_wait() {
     let devices = device("few", "max_events_per_second = 3")
         + &device("small", "max_bytes_per_second = 1000")
         + &device("free", "");
-    let mut site = Site::required(&devices);
-    let mut http = site.connect().await;
+    let mut gateway = closed_gateway(&devices);
+    let mut http = gateway.connect().await;
     let (sent, told) = until_told(&mut http, "few", "{}").await;
     check_told(&told, "this device's events");
     assert!(sent >= 3, "a second's worth at once");
-    site.was_refused("quota", "few", "this device's events per second");
+    gateway.was_refused("quota", "few", "this device's events per second");
     let body = format!("\"{}\"", "x".repeat(598));
     let (sent, told) = until_told(&mut http, "small", &body).await;
     check_told(&told, "this device's bytes");
     assert!(sent >= 1);
-    assert_eq!(site.post("free", &bearer("free")).await.status, 202);
+    assert_eq!(gateway.post("free", &bearer("free")).await.status, 202);
     tokio::time::sleep(Duration::from_secs(told.retry_after())).await;
     assert_eq!(http.call("POST /v1/devices/small/events", &bearer("small"), &body).await.status, 202, "as it was told");
 }
@@ -46,11 +46,11 @@ async fn by_http_too_much_is_refused_with_the_time_to_wait() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_devices_together_have_a_quota_too() {
     let devices = device("a", "") + &device("b", "");
-    let site = Site::start("mode = \"required\"\ntotal_events_per_second = 4", &devices, "");
-    let mut http = site.connect().await;
+    let gateway = start_gateway("mode = \"required\"\ntotal_events_per_second = 4", &devices, "");
+    let mut http = gateway.connect().await;
     let (_, told) = until_told(&mut http, "a", "{}").await;
     check_told(&told, "all devices' events");
-    let mut other = site.client(with_token(Options::new("b"), "b")).await;
+    let mut other = gateway.client(with_token(Options::new("b"), "b")).await;
     let reasons = flood(&mut other, "b", 30).await;
     assert!(reasons.contains(&0x97), "{reasons:?}");
 }
@@ -59,17 +59,17 @@ async fn all_devices_together_have_a_quota_too() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_fills_the_disk_leaves_room_for_others() {
     let devices = device("loud", "") + &device("quiet", "");
-    let site = Site::start("mode = \"required\"", &devices, "[outbox]\nmax_bytes = \"16MiB\"");
-    let mut http = site.connect().await;
+    let gateway = start_gateway("mode = \"required\"", &devices, "[outbox]\nmax_bytes = \"16MiB\"");
+    let mut http = gateway.connect().await;
     let (sent, full) = until_told(&mut http, "loud", &format!("\"{}\"", "x".repeat(100_000))).await;
     assert_eq!(full.problem(), (503, "outbox-full".to_owned()));
     assert!(full.body.contains("loud has used up its share of the disk") && sent > 100, "{sent}: {full:?}");
     for _ in 0..200 {
-        assert_eq!(site.post("quiet", &bearer("quiet")).await.status, 202);
+        assert_eq!(gateway.post("quiet", &bearer("quiet")).await.status, 202);
     }
-    let mut loud = site.client(with_token(Options::new("l"), "loud")).await;
+    let mut loud = gateway.client(with_token(Options::new("l"), "loud")).await;
     assert_eq!(publish(&mut loud, "devices/loud/x", &"x".repeat(100_000)).await, 0x97, "the share counts by MQTT too");
-    let lane = &site.status()["lanes"][0];
+    let lane = &gateway.status()["lanes"][0];
     assert_eq!((&lane["largest_devices"][0]["name"], &lane["refusing"]), (&"loud".into(), &serde_json::Value::Null));
 }
 
@@ -102,16 +102,16 @@ async fn flood(client: &mut Client, name: &str, messages: u16) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
     let devices = device("few", "max_events_per_second = 5") + &device("free", "");
-    let mut site = Site::required(&devices);
-    let mut free = site.client(with_token(Options::new("f"), "free")).await;
-    let mut few = site.client(with_token(Options::new("c"), "few")).await;
+    let mut gateway = closed_gateway(&devices);
+    let mut free = gateway.client(with_token(Options::new("f"), "free")).await;
+    let mut few = gateway.client(with_token(Options::new("c"), "few")).await;
     let reasons = flood(&mut few, "few", 60).await;
     let taken = reasons.iter().filter(|reason| **reason == 0).count();
     assert!(reasons[..5] == [0; 5] && reasons.contains(&0x97), "{reasons:?}");
-    assert_eq!(site.status()["lanes"][0]["last_seq"], taken, "what was refused was not stored");
-    let counted = site.process.metric("tidegate_mqtt_refused_total{reason=\"quota\"}");
+    assert_eq!(gateway.status()["lanes"][0]["last_seq"], taken, "what was refused was not stored");
+    let counted = gateway.process.metric("tidegate_mqtt_refused_total{reason=\"quota\"}");
     assert!(counted as usize == 60 - taken, "{counted}");
-    site.was_refused("quota", "few", "this device's events per second");
+    gateway.was_refused("quota", "few", "this device's events per second");
     for _ in 0..100 {
         free.publish_and_wait("devices/free/x", "{}").await;
     }
@@ -124,9 +124,9 @@ async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
     let devices = device("few", "max_events_per_second = 20") + &device("free", "");
-    let site = Site::required(&devices);
-    let mut free = site.client(with_token(Options::v311("f"), "free")).await;
-    let mut few = site.client(with_token(Options::v311("c"), "few")).await;
+    let gateway = closed_gateway(&devices);
+    let mut free = gateway.client(with_token(Options::v311("f"), "free")).await;
+    let mut few = gateway.client(with_token(Options::v311("c"), "few")).await;
     let begun = Instant::now();
     let (reasons, ()) = tokio::join!(flood(&mut few, "few", 100), async {
         for _ in 0..100 {
@@ -136,23 +136,23 @@ async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
     assert_eq!(reasons, [0; 100]);
     // A burst of one second's quota, then 20 per second.
     assert!(begun.elapsed() >= Duration::from_millis(3900), "{:?}", begun.elapsed());
-    assert_eq!(site.status()["lanes"][0]["last_seq"], 200);
+    assert_eq!(gateway.status()["lanes"][0]["last_seq"], 200);
 }
 
 /// Each connection sends a single unacknowledged message.
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_who_connects_anew_for_each_message_is_slowed_down_and_loses_nothing() {
     const MESSAGES: u64 = 150;
-    let mut site =
-        Site::start("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");
+    let mut gateway =
+        start_gateway("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");
     for n in 0..MESSAGES {
         let options = if n % 2 == 0 { Options::new("c") } else { Options::v311("c") };
-        let mut client = site.client(with_token(options.will("devices/few/x", "gone"), "few")).await;
+        let mut client = gateway.client(with_token(options.will("devices/few/x", "gone"), "few")).await;
         let mut last = client.publish_bytes("devices/few/x", b"{}", 0, false, false, 0);
         last.extend([0xE0, 0]);
         client.write(&last).await;
     }
     let stored = |process: &Tidegate| process.get("/v1/status").and_then(|s| s["lanes"][0]["last_seq"].as_u64());
-    site.process.wait_for("to store all", SOON, |process| stored(process) >= Some(MESSAGES));
-    assert_eq!(stored(&site.process), Some(MESSAGES));
+    gateway.process.wait_for("to store all", SOON, |process| stored(process) >= Some(MESSAGES));
+    assert_eq!(stored(&gateway.process), Some(MESSAGES));
 }

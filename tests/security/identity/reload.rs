@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::task::JoinSet;
 
-use super::harness::{SOON, Site, bearer, device, eventually, with_token};
+use super::harness::{SOON, bearer, closed_gateway, device, eventually, with_token};
 use crate::support::mqtt::{Options, Reply};
 
 const DEVICES: usize = 40;
@@ -17,13 +17,13 @@ const CHANGES: usize = 10;
 async fn devices_that_do_not_change_never_notice_that_others_do() {
     let names: Vec<String> = (0..DEVICES).map(|n| format!("d{n}")).collect();
     let devices = names.iter().map(|name| device(name, "")).collect::<String>() + &device("flip", "");
-    let mut site = Site::required(&devices);
+    let mut gateway = closed_gateway(&devices);
     let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut all = JoinSet::new();
     for name in names {
-        let mut client = site.client(with_token(Options::new(&name), &name)).await;
-        let mut http = site.connect().await;
-        let mqtt = site.mqtt;
+        let mut client = gateway.client(with_token(Options::new(&name), &name)).await;
+        let mut http = gateway.connect().await;
+        let mqtt = gateway.mqtt;
         let (stop, sent) = (stop.clone(), sent.clone());
         // Some devices reconnect for each message, and must never be denied during a reload.
         let comes_anew = all.len() % 4 == 0;
@@ -44,61 +44,61 @@ async fn devices_that_do_not_change_never_notice_that_others_do() {
     }
     for _ in 0..CHANGES {
         let before = sent.load(Ordering::Relaxed);
-        let mut flip = site.client(with_token(Options::new("flip"), "flip")).await;
-        site.devices(&["disable", "flip"]);
-        site.reload("reloaded the devices file");
+        let mut flip = gateway.client(with_token(Options::new("flip"), "flip")).await;
+        gateway.devices(&["disable", "flip"]);
+        gateway.reload_credentials("reloaded the devices file");
         assert_eq!(flip.next().await, Reply::Disconnect { reason: 0x98 });
-        site.devices(&["enable", "flip"]);
-        site.reload("reloaded the devices file");
+        gateway.devices(&["enable", "flip"]);
+        gateway.reload_credentials("reloaded the devices file");
         eventually("the others to go on", async || sent.load(Ordering::Relaxed) > before + 100).await;
     }
     stop.store(true, Ordering::Relaxed);
     while let Some(done) = all.join_next().await {
         done.unwrap();
     }
-    let stored = site.status()["lanes"][0]["last_seq"].as_u64().unwrap();
+    let stored = gateway.status()["lanes"][0]["last_seq"].as_u64().unwrap();
     assert_eq!(stored, sent.load(Ordering::Relaxed), "each of them once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_file_changes_nothing_and_is_said() {
-    let mut site = Site::required(&device("a", ""));
-    let mut client = site.client(with_token(Options::new("c"), "a")).await;
-    fs::write(site.path("devices.toml"), "[[device]]\nnam = \"s3cret\"\n").unwrap();
-    site.reload("keeping the previous list of devices");
+    let mut gateway = closed_gateway(&device("a", ""));
+    let mut client = gateway.client(with_token(Options::new("c"), "a")).await;
+    fs::write(gateway.path("devices.toml"), "[[device]]\nnam = \"s3cret\"\n").unwrap();
+    gateway.reload_credentials("keeping the previous list of devices");
     client.ping().await;
-    let status = site.status();
+    let status = gateway.status();
     let error = status["identity"]["devices_file_error"].as_str().unwrap();
     assert!(error.contains("devices.toml:2: unknown key") && !error.contains("s3cret"), "{status}");
     assert_eq!(status["identity"]["devices"], 1);
-    assert_eq!(site.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 1);
-    fs::remove_file(site.path("devices.toml")).unwrap();
-    site.reload("keeping the previous list of devices");
-    assert_eq!(site.connack(with_token(Options::new("d"), "a")).await, 0);
-    site.write_devices(&device("a", ""));
+    assert_eq!(gateway.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 1);
+    fs::remove_file(gateway.path("devices.toml")).unwrap();
+    gateway.reload_credentials("keeping the previous list of devices");
+    assert_eq!(gateway.connack(with_token(Options::new("d"), "a")).await, 0);
+    gateway.write_devices(&device("a", ""));
     client.ping().await;
-    assert!(site.status()["identity"].get("devices_file_error").is_none());
-    assert_eq!(site.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 0);
+    assert!(gateway.status()["identity"].get("devices_file_error").is_none());
+    assert_eq!(gateway.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 0);
 }
 
 /// A power cut can leave the files damaged like this.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_with_bad_files_keeps_out_whom_they_name_until_they_are_good() {
-    let mut site = Site::required(&device("a", ""));
-    let certificate = site.path("tls/server.pem");
+    let mut gateway = closed_gateway(&device("a", ""));
+    let certificate = gateway.path("tls/server.pem");
     let good = fs::read(&certificate).unwrap();
-    site.process.kill9();
+    gateway.process.kill9();
     fs::write(&certificate, "").unwrap();
-    fs::write(site.path("devices.toml"), "[[devi").unwrap();
-    site.process.restart();
-    site.process.wait_ready(SOON);
-    assert_eq!(site.post("a", &bearer("a")).await.problem(), (503, "not-ready".to_owned()));
-    assert!(site.try_tls(site.https, None).await.is_err());
-    let status = site.status();
+    fs::write(gateway.path("devices.toml"), "[[devi").unwrap();
+    gateway.process.restart();
+    gateway.process.wait_ready(SOON);
+    assert_eq!(gateway.post("a", &bearer("a")).await.problem(), (503, "not-ready".to_owned()));
+    assert!(gateway.try_tls(gateway.https, None).await.is_err());
+    let status = gateway.status();
     assert!(status["identity"]["devices_file_error"].is_string() && status["tls"]["error"].is_string(), "{status}");
 
     fs::write(&certificate, good).unwrap();
-    site.write_devices(&device("a", ""));
-    assert_eq!(site.post("a", &bearer("a")).await.status, 202);
-    eventually("TLS to be back", async || site.try_tls(site.https, None).await.is_ok()).await;
+    gateway.write_devices(&device("a", ""));
+    assert_eq!(gateway.post("a", &bearer("a")).await.status, 202);
+    eventually("TLS to be back", async || gateway.try_tls(gateway.https, None).await.is_ok()).await;
 }

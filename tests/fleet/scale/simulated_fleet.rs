@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidegate_common::sys::limits::raise_open_files;
-use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
-use crate::support::fake_cloud::key;
-use crate::support::process::Tidegate;
-use crate::support::provision::{config_for, provision};
+use crate::support::keys::Keys;
 use crate::support::resource_usage::{self, Usage};
 use crate::support::simulated_gateway::{FleetSettings, SimulatedGateway};
+use crate::support::site::CloudOptions;
+use crate::support::site::Site;
 
 const TENANT: &str = "fleet";
 
@@ -29,15 +28,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Twice the gateways' connections, because both ends may be under the same limit.
 const OPEN_FILES: u64 = 20_000;
 
-const ARTIFACT: u8 = 2;
-const CONTROLLER: u8 = 3;
-
-pub struct Site {
+pub struct SimulatedFleet {
     gateways: Vec<SimulatedGateway>,
-    place: FleetSettings,
-    cloud: Tidegate,
-    broker: Broker,
-    _dirs: [TempDir; 2],
+    site: Site,
+    _disks: TempDir,
 }
 
 /// Resource usage at the start of a stage.
@@ -58,40 +52,24 @@ pub struct Push {
     answered: Duration,
 }
 
-impl Site {
+impl SimulatedFleet {
     pub fn start(fleet: usize, confirm: u64) -> Self {
         raise_open_files(OPEN_FILES).unwrap();
         // Each topic of a broker takes tens of kilobytes, and a gateway has two.
         let heap = if fleet > 200 { Some("2g") } else { None };
         let broker = Broker::start_with(Options { heap, ..Options::default() });
-        let config = config_for(&broker, TENANT);
-        provision(&config, false).unwrap();
-        let dir = tempfile::Builder::new().prefix("fleet-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        std::fs::write(dir.path().join("controller.key"), SecretKey::pem_of_seed(&[CONTROLLER; 32]).as_bytes())
-            .unwrap();
-        let [artifact, controller] = [ARTIFACT, CONTROLLER].map(|n| key(n).public().to_string());
-        let toml = format!(
-            "[pulsar]\nservice = \"{}\"\ntenant = \"{TENANT}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
-             [[sink]]\nkind = \"files\"\ndir = {:?}\n\n[control]\ncontroller_key = {:?}\nartifact_keys = [\"{artifact}\"]\n",
-            broker.service_url(),
-            dir.path().join("events"),
-            dir.path().join("controller.key"),
-        );
-        let cloud = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "cloud", dir.path(), &toml);
+        let site = Site::with_cloud(broker, TENANT, CloudOptions::default());
         // Use memory, because a real fleet does not share one disk.
         let memory = Path::new("/dev/shm");
         let mut disks = tempfile::Builder::new();
         let disks = disks.prefix("tidegate-fleet-");
         let disks = if memory.is_dir() { disks.tempdir_in(memory) } else { disks.tempdir() }.unwrap();
-        let downlink = format!(
-            "[downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"{confirm}s\"\n\
-             health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
-        );
-        let place = FleetSettings::new(broker.service_url(), TENANT, downlink, disks.path());
-        let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &place)).collect();
-        let site = Self { gateways, place, cloud, broker, _dirs: [dir, disks] };
-        println!("{fleet} gateways, their disks in {}", site.place.dir.display());
-        site
+        let downlink = Keys::usual().trusted(&format!("{confirm}s"))
+            + "health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n";
+        let settings = FleetSettings::new(site.broker.service_url(), TENANT, downlink, disks.path());
+        let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &settings)).collect();
+        println!("{fleet} gateways, their disks in {}", disks.path().display());
+        Self { gateways, site, _disks: disks }
     }
 
     pub fn start_gateways(&mut self, which: Range<usize>) {
@@ -108,7 +86,7 @@ impl Site {
     }
 
     fn usage(&self) -> [Usage; 3] {
-        [self.broker.pid(), self.cloud.pid().unwrap(), std::process::id()].map(Usage::of)
+        [self.site.broker.pid(), self.site.clouds[0].pid().unwrap(), std::process::id()].map(Usage::of)
     }
 
     /// Prints the duration and resource usage of a stage.
@@ -129,16 +107,17 @@ impl Site {
     /// Waits until `wanted` gateways have reported to the cloud.
     pub async fn wait_present(&mut self, wanted: usize) {
         self.wait("/v1/status", |status| status["control"]["nodes"] == json!(wanted)).await;
-        let topics = self.broker.admin("GET", &format!("persistent/{TENANT}/control"), "");
+        let topics = self.site.broker.admin("GET", &format!("persistent/{TENANT}/control"), "");
         let topics: Vec<String> = serde_json::from_str(&topics).unwrap();
         println!("topics of the gateways: {}", topics.len());
     }
 
     /// Prints the size of the shared topics.
-    pub fn tell_topics(&self) {
+    pub fn print_topics(&self) {
         for topic in [names::reports_topic(TENANT), names::rollouts_topic(TENANT), names::documents_topic(TENANT)] {
             let path = topic.replace("persistent://", "persistent/");
-            let stats: Value = serde_json::from_str(&self.broker.admin("GET", &format!("{path}/stats"), "")).unwrap();
+            let stats: Value =
+                serde_json::from_str(&self.site.broker.admin("GET", &format!("{path}/stats"), "")).unwrap();
             println!("{topic}: {} messages, {} bytes", stats["msgInCounter"], stats["storageSize"]);
         }
     }
@@ -146,11 +125,13 @@ impl Site {
     /// Pushes a document with this `http.max_batch` to all gateways.
     pub fn push(&self, id: &'static str, max_batch: usize, plan: &Value) -> Push {
         let text = format!("[http]\nmax_batch = {max_batch}\n[document]\nversion = {max_batch}\n");
-        let signed = Envelope::new(PayloadKind::Config, text.into_bytes()).signed_by(&key(ARTIFACT)).encode();
         let at = Instant::now();
-        let document = self.post("/v1/documents", &signed)["sha256"].clone();
-        let order = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });
-        self.post("/v1/rollouts", &order.to_string());
+        let (status, answer) = tokio::task::block_in_place(|| {
+            let document = self.site.store(0, &text);
+            let order = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });
+            self.site.request(0, "POST", "/v1/rollouts", &order.to_string())
+        });
+        assert_eq!(status, 201, "{answer:#}");
         Push { id, max_batch, at, answered: at.elapsed() }
     }
 
@@ -159,28 +140,17 @@ impl Site {
         Push { id, max_batch, at: Instant::now(), answered: Duration::ZERO }
     }
 
-    fn post(&self, path: &str, body: &str) -> Value {
-        tokio::task::block_in_place(|| {
-            let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
-            let request = agent.post(format!("{}{path}", self.cloud.url())).header("content-type", "application/json");
-            let mut answer = request.header("authorization", self.cloud.bearer()).send(body).unwrap();
-            let value: Value = answer.body_mut().read_json().unwrap();
-            assert_eq!(answer.status().as_u16(), 201, "{path}: {value:#}");
-            value
-        })
-    }
-
     async fn wait(&mut self, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let begun = Instant::now();
         loop {
-            let answer = tokio::task::block_in_place(|| self.cloud.get(path)).unwrap_or_default();
+            let answer = tokio::task::block_in_place(|| self.site.clouds[0].get(path)).unwrap_or_default();
             if wanted(&answer) {
                 return answer;
             }
-            assert_eq!(self.cloud.exited(), None, "the cloud ended\n{}", self.cloud.log_tail());
+            assert_eq!(self.site.clouds[0].exited(), None, "the cloud ended\n{}", self.site.clouds[0].log_tail());
             let links =
                 self.gateways.iter().filter(|g| g.runs()).take(3).map(SimulatedGateway::link).collect::<Vec<_>>();
-            assert!(begun.elapsed() < PATIENCE, "{path}: {answer:#}\n{links:#?}\n{}", self.cloud.log_tail());
+            assert!(begun.elapsed() < PATIENCE, "{path}: {answer:#}\n{links:#?}\n{}", self.site.clouds[0].log_tail());
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
@@ -228,7 +198,7 @@ impl Site {
     }
 
     /// Prints how long after the request the gateways started their trial and committed.
-    pub fn tell(&self, push: &Push) {
+    pub fn print_timing(&self, push: &Push) {
         println!("push {:?}: the order was answered after {:.2} s", push.id, push.answered.as_secs_f64());
         let of = |at: fn(&SimulatedGateway, usize) -> Option<Instant>| {
             let mut all: Vec<Duration> =

@@ -1,0 +1,254 @@
+//! A running gateway with its own ports and directory.
+//!
+//! Helpers that only one area needs are in `impl Gateway` blocks beside that area's tests.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::TempDir;
+use tidegate_common::event::Event;
+
+use super::BINARY;
+use super::mqtt::{Client, Options};
+use super::outbox::events_in;
+use super::ports::free_port;
+use super::process::{Tidegate, run};
+
+/// Timeout for a start, a stop or a reload. Only a hang exceeds it.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// The address of a listener that the builder has not enabled.
+const OFF: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+
+/// A `tidegate edge` process, killed when dropped. It also has all methods of [`Tidegate`].
+pub struct Gateway {
+    /// Comes first, so that the process ends before its directory is deleted.
+    pub process: Tidegate,
+    pub name: String,
+    pub https: SocketAddr,
+    pub mqtt: SocketAddr,
+    pub mqtts: SocketAddr,
+    pub ws: SocketAddr,
+    pub wss: SocketAddr,
+    dir: PathBuf,
+    _temporary: Option<TempDir>,
+}
+
+/// The local configuration of a gateway. By default it has only an HTTP listener, and no uplink.
+pub struct GatewayBuilder {
+    name: String,
+    dir: PathBuf,
+    temporary: Option<TempDir>,
+    https: SocketAddr,
+    mqtt: SocketAddr,
+    mqtts: SocketAddr,
+    ws: SocketAddr,
+    wss: SocketAddr,
+    http_keys: String,
+    node_keys: String,
+    mqtt_keys: String,
+    sections: String,
+}
+
+impl Gateway {
+    /// Prepares a gateway in a temporary directory.
+    pub fn builder() -> GatewayBuilder {
+        let temporary = tempfile::tempdir().unwrap();
+        let builder = Self::builder_in(temporary.path());
+        GatewayBuilder { temporary: Some(temporary), ..builder }
+    }
+
+    /// Prepares a gateway in `dir`, which outlives it.
+    pub fn builder_in(dir: &Path) -> GatewayBuilder {
+        GatewayBuilder {
+            name: "edge-1".to_owned(),
+            dir: dir.to_owned(),
+            temporary: None,
+            https: OFF,
+            mqtt: OFF,
+            mqtts: OFF,
+            ws: OFF,
+            wss: OFF,
+            http_keys: String::new(),
+            node_keys: String::new(),
+            mqtt_keys: String::new(),
+            sections: String::new(),
+        }
+    }
+
+    /// Returns the directory with the configuration, the log and the data directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    pub fn data_dir(&self) -> PathBuf {
+        self.path("data")
+    }
+
+    /// Returns the path of the local configuration.
+    pub fn config_file(&self) -> &Path {
+        Path::new(self.config())
+    }
+
+    pub fn status(&self) -> Value {
+        self.get("/v1/status").unwrap_or_else(|| panic!("no status\n{}", self.log_tail()))
+    }
+
+    /// Returns the number of events that all lanes have accepted, or 0 if the gateway does not answer.
+    pub fn stored(&self) -> u64 {
+        let status = self.get("/v1/status").unwrap_or_default();
+        status["lanes"].as_array().into_iter().flatten().filter_map(|lane| lane["last_seq"].as_u64()).sum()
+    }
+
+    /// Waits until the status page satisfies `done`.
+    pub fn wait_status(&mut self, what: &str, done: impl Fn(&Value) -> bool) {
+        self.wait_for(what, PATIENCE, |process| process.get("/v1/status").is_some_and(|status| done(&status)));
+    }
+
+    /// Connects an MQTT client over TCP and expects success.
+    pub async fn client(&self, options: Options) -> Client {
+        Client::connect(self.mqtt, options).await
+    }
+
+    /// Replaces `from`, which must be there, in the local configuration. Does not reload it.
+    pub fn edit_config(&self, from: &str, to: &str) {
+        let text = fs::read_to_string(self.config()).unwrap();
+        assert!(text.contains(from), "no {from:?} in\n{text}");
+        fs::write(self.config(), text.replace(from, to)).unwrap();
+    }
+
+    /// Sends SIGHUP and waits until the log has `line` once more than before.
+    pub fn reload(&mut self, line: &str) {
+        let before = self.log().matches(line).count();
+        self.signal("HUP");
+        self.wait_for(&format!("to log {line:?}"), PATIENCE, |process| process.log().matches(line).count() > before);
+    }
+
+    /// Stops the gateway and asserts a clean shutdown.
+    pub fn stop(&mut self) {
+        assert_eq!(self.terminate(PATIENCE), Some(0), "{}", self.log_tail());
+    }
+
+    /// Starts a gateway that was stopped or killed, and waits until it is ready.
+    pub fn start_again(&mut self) {
+        self.restart();
+        self.wait_ready(PATIENCE);
+    }
+
+    pub fn kill_and_restart(&mut self) {
+        self.kill9();
+        self.start_again();
+    }
+
+    /// Stops the gateway and returns the events of the lane "telemetry", none of which may be delivered.
+    pub async fn stop_and_read_events(&mut self) -> Vec<Event> {
+        self.stop();
+        events_in(&self.data_dir(), "telemetry").await
+    }
+
+    /// Runs `tidegate` with the gateway's configuration: exit code, standard output, standard error.
+    pub fn cli(&self, args: &[&str]) -> (i32, String, String) {
+        run(Path::new(BINARY), &[args, &["--config", self.config()]].concat())
+    }
+}
+
+impl Deref for Gateway {
+    type Target = Tidegate;
+
+    fn deref(&self) -> &Tidegate {
+        &self.process
+    }
+}
+
+impl DerefMut for Gateway {
+    fn deref_mut(&mut self) -> &mut Tidegate {
+        &mut self.process
+    }
+}
+
+impl GatewayBuilder {
+    /// Returns the gateway's directory, for files that it needs at its start.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Sets `node.id`.
+    pub fn name(self, name: &str) -> Self {
+        Self { name: name.to_owned(), ..self }
+    }
+
+    pub fn group(self, group: &str) -> Self {
+        Self { node_keys: format!("groups = [{group:?}]\n"), ..self }
+    }
+
+    /// Sets keys of `[http]`.
+    pub fn http(self, keys: &str) -> Self {
+        Self { http_keys: keys.to_owned(), ..self }
+    }
+
+    /// Enables the HTTPS listener. Like the other TLS listeners, it needs a `[tls]` section.
+    pub fn https(self) -> Self {
+        Self { https: free_address(), ..self }
+    }
+
+    /// Enables the MQTT listener, with these further keys of `[mqtt]`.
+    pub fn mqtt(self, keys: &str) -> Self {
+        Self { mqtt: free_address(), mqtt_keys: keys.to_owned(), ..self }
+    }
+
+    pub fn mqtts(self) -> Self {
+        Self { mqtts: free_address(), ..self }
+    }
+
+    pub fn ws(self) -> Self {
+        Self { ws: free_address(), ..self }
+    }
+
+    pub fn wss(self) -> Self {
+        Self { wss: free_address(), ..self }
+    }
+
+    /// Appends an `[uplink]` section. The next call of [`Self::sections`] may begin with more of its keys.
+    pub fn uplink(self, url: &str, tenant: &str) -> Self {
+        self.sections(&format!("[uplink]\npulsar = [{url:?}]\ntenant = {tenant:?}\n"))
+    }
+
+    /// Appends TOML to the end of the file.
+    pub fn sections(self, toml: &str) -> Self {
+        Self { sections: format!("{}\n{toml}", self.sections), ..self }
+    }
+
+    /// Starts the gateway and waits until it is ready.
+    pub fn start(self) -> Gateway {
+        let mut gateway = self.spawn();
+        gateway.wait_ready(PATIENCE);
+        gateway
+    }
+
+    /// Starts the gateway without waiting for it.
+    pub fn spawn(self) -> Gateway {
+        let Self { name, dir, temporary, https, mqtt, mqtts, ws, wss, http_keys, node_keys, mqtt_keys, sections } =
+            self;
+        let listen = |(key, address)| if address == OFF { String::new() } else { format!("{key} = \"{address}\"\n") };
+        let mut toml = format!("{}{http_keys}\n", listen(("tls_listen", https)));
+        toml += &format!("[node]\nid = {name:?}\ndata_dir = {:?}\n{node_keys}", dir.join("data"));
+        if mqtt != OFF {
+            let listeners = [("listen", mqtt), ("tls_listen", mqtts), ("ws_listen", ws), ("wss_listen", wss)];
+            toml += &format!("\n[mqtt]\n{}{mqtt_keys}\n", listeners.map(listen).concat());
+        }
+        let process = Tidegate::start(Path::new(BINARY), "edge", &dir, &(toml + &sections));
+        Gateway { process, name, https, mqtt, mqtts, ws, wss, dir, _temporary: temporary }
+    }
+}
+
+fn free_address() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], free_port()))
+}
