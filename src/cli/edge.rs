@@ -7,7 +7,8 @@ use crate::shared::error::{CliError, config_error};
 use crate::shared::terminal::print_warnings;
 use tidegate_common::observe::logs::Logs;
 use tidegate_config::{Env, LocalConfig};
-use tidegate_edge::app::{self, ConfigInput};
+use tidegate_edge::agents::startup::ConfigInput;
+use tidegate_edge::app;
 
 pub const AFTER: &str = "\
 First steps, without a configuration file or a broker:

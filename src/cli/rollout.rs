@@ -1,7 +1,5 @@
 //! `tidegate rollout`: shows and controls rollouts.
 
-use std::fmt::Write as _;
-
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

@@ -76,9 +76,6 @@ pub(super) struct Reference {
 pub(super) enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
     Local,
-    /// Like `Local`, for a document that this gateway accepted before Tidegate limited the files and servers of
-    /// documents. Exceeding those limits is only a warning, so that an upgrade does not stop delivery.
-    Exempt,
     /// The configuration is for another machine, so its file paths and local settings cannot be checked.
     Remote,
 }

@@ -10,7 +10,6 @@ use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, p
 use tidegate_config::ConfigErrors;
 use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
 use tidegate_fleet::artifact::Sha256Digest;
-use tidegate_fleet::plan::{ALL_PPM, OnFailure, RolloutPlan};
 
 pub(super) const AFTER: &str = "\
 The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
@@ -115,6 +114,8 @@ fn next_version(args: &Args, cloud: &CloudClient) -> Result<u64, CliError> {
 
 #[cfg(test)]
 mod tests {
+    use tidegate_fleet::plan::{ALL_PPM, OnFailure, RolloutPlan};
+
     use clap::Parser;
 
     use super::*;

@@ -34,7 +34,7 @@ use crate::shared::target::{ReadFailure, Target};
 use crate::shared::terminal::print;
 use tidegate_config::Mode;
 use tidegate_config::cloud::Sink;
-use tidegate_config::mode::{self, LoadedConfig};
+use tidegate_config::mode::LoadedConfig;
 use tidegate_storage::service_user::UserGuard;
 
 pub use self::disk::used_bytes;

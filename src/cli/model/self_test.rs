@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
-use regex_lite::Regex;
+use regex_lite::{Captures, Regex};
 
 use crate::shared::error::CliError;
 use crate::shared::files::read;
-use tidegate_edge::inference::engine::FILE_BYTES_MAX;
+use tidegate_edge::inference::engine::{self, BUILT_IN, FILE_BYTES_MAX, GapRule};
+use tidegate_edge::inference::self_test;
+use tidegate_fleet::manifest::{Format, Manifest};
 use tidegate_fleet::self_test::SelfTest;
 
 /// Maximum size of a self-test file in bytes. Indentation and long numbers make it larger than it is in the manifest.

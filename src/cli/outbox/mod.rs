@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::shared::args::http_url;
 use crate::shared::data_dir::{DataDirArgs, no_outbox};
 use crate::shared::error::CliError;
 use crate::shared::gateway_client::gateway_status;

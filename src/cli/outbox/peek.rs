@@ -1,6 +1,6 @@
 //! `tidegate outbox peek` and `export`: print a few or all events of a stopped gateway.
 
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
 
 use clap::Args;

@@ -1,6 +1,5 @@
 //! Client for the cloud's HTTP API.
 
-use std::fmt::Write as _;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;

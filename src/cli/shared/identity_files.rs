@@ -1,7 +1,7 @@
 //! Validates the files that `[identity]` refers to.
 
 use tidegate_config::EdgeConfig;
-use tidegate_edge::ingest::identity::{Keys, devices_file};
+use tidegate_identity::{Keys, devices_file};
 
 /// Errors and warnings about the files that `[identity]` refers to.
 pub struct FileProblems {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::error::CliError;
-use tidegate_config::{Env, Mode};
+use tidegate_config::Env;
 use tidegate_storage::service_user::{self, UserGuard};
 
 pub const SERVICE_ENV_HINT: &str = "run this command with sudo to include the service's environment variables";

@@ -3,6 +3,8 @@
 //! The first pass replaces this gateway's known secrets wherever they occur. The second replaces anything that looks
 //! like a secret.
 
+use regex_lite::Regex;
+
 const REMOVED: &str = "(removed)";
 
 /// Minimum length of a configured secret that is redacted by exact match. Shorter secrets could be ordinary words, so
