@@ -72,7 +72,7 @@ fn code(path: &Path) -> String {
 }
 
 #[test]
-fn dependencies_point_one_way() {
+fn module_dependencies_point_one_way() {
     let mut wrong = Vec::new();
     for (module, forbidden) in MAY_NOT_USE {
         let files = sources(Path::new(module));
@@ -186,7 +186,7 @@ fn room_check_rejects_upward_imports_and_loose_files() {
 /// The `pulsar` crate's client decompresses without a limit and stalls on malformed messages; `tidegate_pulsar::wire`
 /// replaces it.
 #[test]
-fn of_the_pulsar_crate_only_messages_are_used() {
+fn only_message_types_of_the_pulsar_crate_are_used() {
     let mut wrong = Vec::new();
     for path in sources(Path::new("src")) {
         let code = code(&path);
@@ -209,7 +209,7 @@ fn is_marked_pure(path: &Path) -> bool {
 }
 
 #[test]
-fn pure_files_do_no_io() {
+fn files_marked_pure_perform_no_io() {
     let pure: Vec<PathBuf> = sources(Path::new("src")).into_iter().filter(|path| is_marked_pure(path)).collect();
     assert!(pure.len() > 200, "{} files are marked pure", pure.len());
     let uses = |path: &PathBuf| {
@@ -221,7 +221,7 @@ fn pure_files_do_no_io() {
 }
 
 #[test]
-fn files_are_about_one_thing_and_say_so() {
+fn source_files_are_short_and_start_with_module_comment() {
     let mut wrong = Vec::new();
     for path in sources(Path::new("src")).into_iter().chain(sources(Path::new("tests"))) {
         let text = fs::read_to_string(&path).unwrap();
@@ -237,7 +237,7 @@ fn files_are_about_one_thing_and_say_so() {
 }
 
 #[test]
-fn unsafe_is_in_one_file() {
+fn unsafe_code_is_confined_to_one_file() {
     let unsafe_files: Vec<_> =
         sources(Path::new("src")).into_iter().filter(|p| code(p).split_whitespace().any(|w| w == "unsafe")).collect();
     let only = PathBuf::from("src/storage/native.rs");
@@ -245,7 +245,7 @@ fn unsafe_is_in_one_file() {
 }
 
 #[test]
-fn the_guided_tours_are_short_and_name_files_that_exist() {
+fn architecture_tours_are_short_and_name_existing_files() {
     let page = fs::read_to_string("ARCHITECTURE.md").unwrap();
     for (tour, files_max) in [("### An event,", 40), ("### A configuration,", 60)] {
         let (_, tour) = page.split_once(tour).unwrap();

@@ -53,7 +53,7 @@ fn quoted(cell: &str) -> Vec<&str> {
 }
 
 #[test]
-fn messages_in_troubleshooting_are_the_programs_own() {
+fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
     let (source, page) = (source(), fs::read_to_string("docs/how-to/troubleshooting.md").unwrap());
     let mut messages = 0;
     for row in page.lines().filter(|line| line.starts_with("| ")) {
@@ -75,7 +75,7 @@ fn messages_in_troubleshooting_are_the_programs_own() {
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
+fn documentation_links_resolve() {
     let pages = files("docs", "md").into_iter().chain(["README.md", "ARCHITECTURE.md"].map(PathBuf::from));
     for page in pages.chain(files("deploy", "md")) {
         let text = fs::read_to_string(&page).unwrap();
@@ -110,13 +110,13 @@ fn existing_proofs(page: &str) -> Vec<String> {
 }
 
 #[test]
-fn tests_that_prove_guarantees_exist() {
+fn tests_cited_in_guarantees_page_exist() {
     let proofs = existing_proofs("docs/explanation/guarantees.md").len();
     assert!(proofs > 15, "only {proofs} proofs were found: is the page written otherwise now?");
 }
 
 #[test]
-fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
+fn every_documented_client_has_a_result_and_existing_test() {
     let proofs = existing_proofs("docs/reference/clients.md");
     let page = fs::read_to_string("docs/reference/clients.md").unwrap();
     let tables = page.split("\n\n").filter(|block| block.starts_with("| Client |"));
@@ -145,7 +145,7 @@ fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
 
 /// promtool runs these tests: deploy/check-observability.sh.
 #[test]
-fn every_alert_says_what_to_do_and_has_a_test_in_which_it_goes_out() {
+fn every_alert_is_documented_and_has_a_firing_test() {
     let read = |path: &str| fs::read_to_string(path).unwrap();
     let (rules, tests) = (read("deploy/prometheus/rules.yml"), read("deploy/prometheus/rules_test.yml"));
     let alerts: BTreeSet<&str> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.lines().next()).collect();

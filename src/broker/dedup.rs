@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_entries_on_disk_survive_a_failed_write_or_a_restart() {
+    fn broker_deduplication_keeps_only_durable_entries_after_failure_or_restart() {
         let (mut dedup, name) = (Dedup::default(), Arc::from("a"));
         dedup.accept(&name, 10);
         dedup.accept(&name, 20);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_producers_that_wrote_longest_ago_are_forgotten_first() {
+    fn broker_deduplication_evicts_least_recently_active_producers_first() {
         let mut dedup = Dedup::default();
         for n in 0..PRODUCERS_MAX as u64 {
             dedup.store(&n.to_string(), 1, n);

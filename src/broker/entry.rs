@@ -117,7 +117,7 @@ mod tests {
     use pulsar::message::proto::MessageMetadata;
 
     #[test]
-    fn an_entry_that_no_consumer_could_use_is_refused() {
+    fn broker_rejects_corrupt_or_malformed_entries() {
         let code = |bytes: &[u8]| Metadata::verify(bytes).map(drop).map_err(|refusal| refusal.code);
         let mut good = entry_bytes(&MessageMetadata::default(), b"data").to_vec();
         assert_eq!((code(&good), code(&good[6..])), (Ok(()), Ok(())), "the checksum is optional");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ordering_key_wins_and_a_key_in_base64_counts_as_its_bytes() {
+    fn key_hash_prefers_ordering_key_and_decodes_base64_keys() {
         let hash = |key: &str, is_base64, ordering_key: Option<&str>| {
             let metadata = MessageMetadata {
                 partition_key: Some(key.to_owned()),

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_completed_and_split_or_refused() {
+    fn pulsar_topic_names_are_normalized_and_parsed_or_rejected() {
         let name = TopicName::parse("events-partition-12").unwrap();
         assert_eq!(name.to_string(), "persistent://public/default/events-partition-12");
         assert_eq!((name.namespace(), name.base(), name.index()), ("public/default", "public/default/events", 12));

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_producers_need_different_names_and_keep_an_exclusive_one_out() {
+    fn shared_producers_need_unique_names_and_block_exclusive_producers() {
         let all = &mut Producers::new(None);
         assert_eq!([1, 2].map(|key| admit(all, key, Shared, None)), [Ok(Some(vec![])), Ok(Some(vec![]))]);
         assert_eq!(admit(all, 11, Shared, None), Err(ServerError::ProducerBusy));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_producers_follow_in_order_and_a_replaced_one_cannot_return() {
+    fn waiting_producers_take_over_in_order_and_replaced_producer_is_fenced() {
         let all = &mut Producers::new(None);
         assert_eq!((admit(all, 1, Exclusive, None), all.epoch), (Ok(Some(vec![])), Some(0)));
         assert_eq!([2, 3].map(|key| admit(all, key, WaitForExclusive, None)), [Ok(None), Ok(None)]);

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_names_losses_gaps_and_what_is_unknown() {
+    fn audit_table_shows_losses_gaps_and_unchecked_events() {
         let ranges = json!([[1, 1], [3, 4], [6, 6], [8, 8], [10, 10]]);
         let stream = json!({
             "node": "press-7", "lane": "telemetry", "acknowledged": 100, "delivered": 80, "waiting": 4, "accepted": 3,

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_file_is_explained() {
+    fn check_command_summarizes_valid_configuration() {
         let env = Env::of([("TIDEGATE_UPLINK_TOKEN", "s3cret"), ("TIDEGATE_HTTP_LISTN", "x")]).on_host("press-7");
         let text = "[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\n[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"rest\"";
         let (ok, out, err) = on(text, None, &env);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_file_gets_its_errors_and_their_number() {
+    fn check_command_lists_and_counts_configuration_errors() {
         let env = Env::empty().on_host("press-7");
         let (ok, out, err) = on("[uplnk]\n[http]\nmax_batch = 0\n", None, &env);
         assert_eq!((ok, out.as_str()), (false, ""));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_that_a_configuration_names_are_checked_too() {
+    fn check_command_validates_files_referenced_by_configuration() {
         let env = Env::empty().on_host("press-7");
         let dir = tempfile::tempdir().unwrap();
         let place = |name: &str| dir.path().join(name);
@@ -273,7 +273,7 @@ mod tests {
 
     /// After a power loss, a devices file may be corrupt and a CA certificate may be on a disk that is not mounted yet.
     #[test]
-    fn a_file_that_is_named_and_bad_does_not_make_the_configuration_wrong() {
+    fn bad_referenced_file_exits_with_temporary_failure_code() {
         let dir = tempfile::tempdir().unwrap();
         let (config, lost) = (dir.path().join("edge.toml"), dir.path().join("lost"));
         let code = |text: String| {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_service_has_from_the_file_beside_it_is_checked_too() {
+    fn check_command_validates_the_service_environment_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
         let (edge, variables) = (file("edge.toml"), file("edge.env"));
@@ -313,7 +313,7 @@ mod tests {
 
     /// Covers `tidegate check <(make-config)`: a pipe can be read only once.
     #[test]
-    fn a_pipe_can_be_checked() {
+    fn check_command_reads_configuration_from_a_pipe() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pipe");
         rustix::fs::mknodat(
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_file_the_defaults_and_the_environment_are_checked() {
+    fn check_command_without_file_validates_defaults_and_environment() {
         let report = check(None, None, &Env::empty().on_host("press-7"));
         assert!(report.ok && report.err.is_empty(), "{report:?}");
         assert!(report.out.starts_with("defaults: ok (edge): 1 lane, no uplink, events are only buffered\n"));

@@ -269,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn data_is_sent_as_it_was_written() {
+    fn command_data_is_sent_verbatim() {
         assert_eq!(body_of(&args(Some("{\"a\":1.0}"))).unwrap(), r#"{"expires_in":"1h","name":"n","data":{"a":1.0}}"#);
         assert_eq!(body_of(&args(None)).unwrap(), r#"{"expires_in":"1h","name":"n"}"#);
         assert!(body_of(&args(Some("text"))).unwrap_err().message.contains("like this"));
     }
 
     #[test]
-    fn a_device_is_one_segment_of_the_path() {
+    fn device_name_is_percent_encoded_in_command_path() {
         assert_eq!(path("a/b c", Some("1")), "/v1/devices/a%2Fb%20c/commands/1");
     }
 }

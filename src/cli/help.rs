@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_overview_fits_on_one_screen() {
+    fn help_overview_fits_on_one_screen() {
         let help = |flag: &str| command().try_get_matches_from([NAME, flag]).unwrap_err().to_string();
         let long = help("--help");
         assert_eq!(long, help("-h"));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_in_one_group_and_has_a_summary_of_at_most_eight_words() {
+    fn every_cli_command_has_one_group_and_short_summary() {
         let top = command();
         let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         for command in top.get_subcommands() {
@@ -168,14 +168,14 @@ mod tests {
     }
 
     #[test]
-    fn a_paragraph_is_as_wide_as_the_terminal_and_an_example_stays_as_it_is() {
+    fn help_wraps_paragraphs_but_not_examples() {
         let text = "tidegate a\n  tidegate b \\\n      --c\n\nOne\ntwo\nthree:\n  tidegate d\n\nFour";
         let shown = "  tidegate a\n  tidegate b \\\n      --c\n\nOne two three:\n  tidegate d\n\nFour";
         assert_eq!(paragraphs(text), shown);
     }
 
     #[test]
-    fn every_page_shows_its_examples_whole() {
+    fn every_help_page_shows_its_examples_unwrapped() {
         let mut top = command().term_width(COLUMNS_MAX);
         top.build();
         let mut pages = vec![top];

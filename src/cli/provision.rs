@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_read_and_bounded() {
+    fn provision_arguments_are_parsed_and_range_checked() {
         let command = || ProvisionArgs::augment_args(clap::Command::new("provision"));
         command().debug_assert();
         let read = |words: &[&str]| {

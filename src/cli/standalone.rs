@@ -249,7 +249,7 @@ mod tests {
 
     /// Root gives one entry away. Any other user cannot, and checks its own directory on behalf of someone else.
     #[test]
-    fn another_users_directory_file_or_link_is_rejected() {
+    fn standalone_rejects_paths_owned_by_another_user() {
         let user = rustix::process::geteuid().as_raw();
         for entry in ["link", "data", "data/edge.toml", "data/events"] {
             let dir = tempfile::tempdir().unwrap();

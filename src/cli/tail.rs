@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_across_a_lost_connection_until_nobody_reads() {
+    fn tail_reconnects_and_resumes_until_its_output_closes() {
         let first = format!(
             ": listening\n\ndata: {EVENT}\nid: a-1\n\nevent: lagged\ndata: {{\"skipped\":5}}\nid: a-6\n\ndata: {EVENT}\n\n"
         );
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_in_the_clouds_words() {
+    fn tail_prints_the_rejection_reason_from_the_cloud() {
         let problem = r#"{"title":"Not Found","detail":"there is no lane \"a&b\""}"#;
         let answer = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{problem}", problem.len());
         let (url, cloud) = cloud(vec![answer]);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cloud_that_is_not_there_is_a_temporary_failure_and_a_bad_url_a_usage_error() {
+    fn tail_exit_codes_distinguish_unreachable_cloud_from_bad_url() {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let error = StreamFollower::new(args(&format!("http://{free}")))
             .unwrap()
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_provides_the_address_and_the_token() {
+    fn tail_takes_address_and_token_from_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let (file, models) = (dir.path().join("cloud.toml"), dir.path().join("models"));
         let rest = "[[lane]]\nname = \"telemetry\"\n[[sink]]\nkind = \"files\"\n";
@@ -440,14 +440,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_fit_the_terminal_and_cannot_steer_it() {
+    fn tail_truncates_lines_and_replaces_control_characters() {
         assert_eq!(truncate("abcdef", Some(6)), "abcdef");
         assert_eq!(truncate("äbcdefg", Some(6)), "äbcde…");
         assert_eq!(truncate("a\u{1b}[2J\u{9b}", None), "a\u{fffd}[2J\u{fffd}");
     }
 
     #[test]
-    fn events_of_other_producers_are_shown_too() {
+    fn tail_shows_events_from_third_party_producers() {
         let event: Event<'_> =
             serde_json::from_str(r#"{"node":null,"lane":"a","seq":null,"data_base64":"e30="}"#).unwrap();
         assert_eq!(event.line(), "-  -  a -  -  -  e30=");

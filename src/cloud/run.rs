@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cloud_processes_are_told_apart_by_host_and_port() {
+    fn cloud_instance_name_consists_of_host_and_port() {
         let host = machine::name().unwrap();
         assert!(!host.is_empty());
         let instance = |port| collector(&CloudConfig::default(), port).instance;

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_read_as_serde_json_reads_them() {
+    fn strict_json_parser_reads_objects_like_serde_json() {
         let text = r#"{"name":"a","pair":[-1,0.5],"raw":[1, {}],"any":[[true],null,"\n"],"inner":{"inner":null},
             "list":[{}],"map":{"7":{}},"steps":["Stop",{"Wait":{"seconds":3}}],"unknown":[[]]}"#;
         let expected = format!("{:?}", serde_json::from_str::<Order<'_>>(text).unwrap());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_is_no_struct_at_any_depth() {
+    fn strict_json_parser_rejects_arrays_in_place_of_structs() {
         for text in [
             "[]",
             r#"["a"]"#,

@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_is_named_with_the_way_out() {
+    fn port_in_use_error_names_address_and_remedy() {
         let bind = |address| BoundListener::bind("HTTP", "http.listen", address);
         let first = bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let e = bind(first.local_addr()).unwrap_err().to_string();
@@ -275,7 +275,7 @@ mod tests {
     /// A client that loses its link reconnects without closing its old connections, which must not hold its slots for
     /// long.
     #[tokio::test]
-    async fn a_connection_whose_peer_is_gone_is_given_up_soon() {
+    async fn accepted_connections_time_out_when_peer_disappears() {
         let bound = BoundListener::bind("HTTP", "http.listen", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let (address, stopping, errors) = (bound.local_addr(), CancellationToken::new(), Counter::default());
         let mut given_up = None;
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn few_open_files_are_shared_in_proportion() {
+    fn low_open_file_limit_is_shared_proportionally() {
         assert_eq!(share(100_000, 10_240, 20_480), 10_240);
         assert_eq!(share(4096, 10_000, 10_000), 4096 - 512);
         assert_eq!(share(4096, 10_000, 20_000), (4096 - 512) / 2);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_to_a_bound_and_lost_connections_cause_none() {
+    fn accept_backoff_is_capped_and_ignores_lost_connections() {
         let mut trouble = AcceptBackoff::default();
         let out_of_files = io::Error::from(rustix::io::Errno::MFILE);
         assert_eq!(trouble.pause_after(&out_of_files, "HTTP"), Some(PAUSE_MIN));

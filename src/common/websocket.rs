@@ -375,7 +375,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_payload_comes_out_however_the_bytes_are_cut(
+        fn websocket_decoder_yields_payload_at_any_read_boundary(
             pieces in prop::collection::vec(piece(), 0..8),
             mask in any::<[u8; 4]>(),
             cuts in prop::collection::vec(1..400_usize, 1..50),
@@ -416,7 +416,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_comes_it_ends_in_order(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn websocket_decoder_survives_arbitrary_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let len = bytes.len();
             if let Ok(fed) = FrameDecoder::default().feed(&mut bytes) {
                 prop_assert!(fed.payload <= len);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_standard_forbids_is_refused() {
+    fn websocket_decoder_rejects_frames_the_standard_forbids() {
         let fed = |bytes: &[&[u8]]| {
             let mut reader = FrameDecoder::default();
             bytes.iter().map(|bytes| reader.feed(&mut bytes.to_vec()).map(|fed| fed.payload)).last().unwrap()
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_close_is_echoed_and_nothing_comes_after_it() {
+    fn websocket_close_is_echoed_and_ends_the_stream() {
         for (payload, answer) in [(&[0x03, 0xE9, b'o', b'k'][..], &[0x88, 2, 0x03, 0xE9][..]), (&[], &[0x88, 0])] {
             let mut bytes = frame(FIN | opcode::BINARY, b"last", [9; 4]);
             bytes.extend(frame(FIN | opcode::CLOSE, payload, [8, 7, 6, 5]));
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_each_length() {
+    fn websocket_frame_headers_encode_every_length_class() {
         let header = |n| FrameBuf::header(n).remaining().to_vec();
         assert_eq!(header(125), [0x82, 125]);
         assert_eq!(header(126), [0x82, 126, 0, 126]);

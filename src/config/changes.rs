@@ -149,7 +149,7 @@ mod tests {
     use crate::edge::Lane;
 
     #[test]
-    fn what_differs_is_told_by_what_has_to_be_done() {
+    fn config_changes_are_classified_as_live_or_needing_restart() {
         let now = EdgeConfig::default();
         assert_eq!(Changes::between(&now, &now), Changes::default());
 

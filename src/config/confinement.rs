@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_may_repeat_local_files_and_bring_its_own_secrets() {
+    fn pushed_document_may_reuse_local_files_and_carry_own_secrets() {
         for text in [
             "[log]\nlevel = \"warn\"",
             "[uplink]\npulsar = [\"pulsar+ssl://OWN:6651\"]\ntoken_file = \"/token\"",
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_keeps_its_key_and_a_secret_keeps_its_server() {
+    fn pushed_document_cannot_repurpose_files_or_redirect_secrets() {
         for (text, key) in [
             (bridge("a", "mqtts://a", "password_file = \"/token\""), "bridge.password_file"),
             (bridge("a", "mqtts://a", "password_file = \"/a/../token\""), "bridge.password_file"),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_configuration_can_allow_more_files_and_servers() {
+    fn local_configuration_can_allow_more_files_and_servers() {
         let files = "allowed_files = [\"/next\"]";
         assert_eq!(rejected(files, "uplink.token_file = \"/next\""), [""; 0]);
         assert_eq!(rejected(files, &bridge("c", "mqtts://c", "password_file = \"/next\"")), ["bridge.url"]);
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn without_the_local_configuration_a_file_is_a_warning_with_the_line_to_add() {
+    fn offline_document_check_warns_about_files_with_allowed_files_hint() {
         let checked = check_alone(PushedDocument { name: "p", text: "identity.devices_file = \"/d\"" }).unwrap();
         assert!(checked.warnings[0].to_string().contains("add allowed_files = [\"/d\"] to [downlink]"));
     }
 
     /// Fails for a new key whose value type hides a path, a secret or a server from the rules.
     #[test]
-    fn every_key_that_looks_like_a_file_a_secret_or_a_server_has_such_a_type() {
+    fn path_secret_and_server_keys_use_the_matching_config_type() {
         let (mut section, mut seen) = ("", 0);
         let generated = crate::generate::edge();
         for line in generated.lines().filter(|line| !line.starts_with("# ")).map(|line| line.trim_start_matches('#')) {

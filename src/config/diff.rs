@@ -285,14 +285,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_said_otherwise_is_no_difference() {
+    fn config_diff_ignores_equivalent_spellings() {
         let old = "[http]\nmax_body = 8388608\n[uplink]\npulsar = [\"pulsar://a\"]\n[log]\nlevel = \"warn\"\n";
         let new = "# turned round\nlog.level = 'warn'\n[uplink]\npulsar = [\"pulsar://a:6650\"]\n[http]\nmax_body = \"8MiB\"\n";
         assert_eq!(between(old, new), [""; 0]);
     }
 
     #[test]
-    fn every_difference_has_its_line_and_no_secret_is_shown() {
+    fn config_diff_lists_every_change_and_hides_secrets() {
         let old = "[http]\nmax_batch = 5\n[uplink]\ntoken = \"old-s3cret\"\nwindow = \"4MiB\"\n[document]\nversion = 3\n\
                    [[lane]]\nname = \"b\"\ntypes = [\"x\"]\n[[lane]]\nname = \"c\"\ntypes = [\"y\"]\n[[lane]]\nname = \"a\"\n";
         let new = "[http]\nmax_body = \"8MiB\"\n[uplink]\ntoken = \"new-s3cret\"\nwindow = \"8MiB\"\n[document]\nversion = 4\n\
@@ -329,7 +329,7 @@ mod tests {
 
     /// Neither a reviewer nor a policy may miss any part of a document.
     #[test]
-    fn every_section_is_compared_and_all_that_documents_may_set_is_seen_by_a_policy() {
+    fn config_diff_and_policy_input_cover_every_section() {
         let config = EdgeConfig {
             mappings: vec![Mapping::default()],
             bridges: vec![Bridge::default()],
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn two_configurations_are_compared_by_what_is_in_effect() {
+    fn config_diff_compares_effective_values() {
         let mut old = EdgeConfig::load(None, &Env::empty().on_host("press-7")).unwrap().0;
         let mut new = old.clone();
         assert_eq!(configurations(&old, &new), []);

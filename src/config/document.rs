@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_this_user_may_not_read_is_no_wrong_path() {
+    fn unreadable_config_file_has_different_remedy_than_missing_file() {
         let said = |kind: io::ErrorKind| unreadable(&kind.into());
         assert!(said(io::ErrorKind::PermissionDenied).ends_with("; run this with sudo, or let this user read it"));
         assert!(said(io::ErrorKind::NotFound).ends_with("; give the path of a readable TOML file"));
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_syntax_error_shows_its_line_with_a_caret() {
+    fn config_syntax_error_shows_its_line_with_a_caret() {
         let got = errors("[http]\nlisten =\nmax_batch = 1\nmax_batch = 2\nbody_timeout = 30s\n");
         assert_eq!(
             got,
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_with_a_token_is_not_repeated() {
+    fn config_error_does_not_quote_line_containing_token() {
         for line in ["token = \"s3cret", "x = \"eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJlZGdlIn0.s3cret"] {
             let got = errors(&format!("[uplink]\n{line}\n")).join("\n");
             assert!(got.contains("edge.toml:2:"), "{got}");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_count_characters() {
+    fn config_error_columns_count_characters_not_bytes() {
         let document = Document::new("f", "a = 1\nä = ü2".to_owned());
         let at = |line, column| SourceLocation::At { file: "f".into(), line, column };
         assert_eq!(document.location(0), at(1, 1));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_empty_binary_or_huge_is_refused_in_words() {
+    fn missing_empty_binary_or_huge_config_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("edge.toml");
         let refused = || Document::open(&path).unwrap_err().text;

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_name_becomes_a_node_id() {
+    fn node_id_is_derived_from_host_name() {
         let id = |host: &str| Env::empty().on_host(host).node_id();
         assert_eq!(id("press-7.plant.example\n").as_deref(), Some("press-7"));
         assert_eq!(id("Küche 1").as_deref(), Some("K-che-1"));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_services_variables_are_read_and_ours_win() {
+    fn process_environment_overrides_service_environment_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("edge.env");
         let mut env = Env::of([("TIDEGATE_NODE_ID", "ours")]);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_never_shown() {
+    fn environment_debug_output_hides_values() {
         let env = Env::of([("TIDEGATE_UPLINK_TOKEN", "s3cret")]);
         assert!(!format!("{env:?}").contains("s3cret"));
     }

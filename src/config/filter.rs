@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_match_as_the_standard_shows() {
+    fn mapping_filters_match_the_mqtt_standard_examples() {
         for (filter, topic, expected) in [
             ("sport/tennis/player1/#", "sport/tennis/player1", true),
             ("sport/tennis/player1/#", "sport/tennis/player1/score/wimbledon", true),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_dots_takes_as_few_levels_as_possible() {
+    fn multi_level_placeholder_matches_as_few_levels_as_possible() {
         let filter = Filter::new("z/{device...}/set/{key}/#");
         let parts = |topic| filter.find(topic).map(|found| (found.level(1), found.level(3), found.rest()));
         assert_eq!(parts("z/a/set/k"), Some(("a", "k", "")));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_at_their_level() {
+    fn filter_placeholder_is_located_by_its_topic_level() {
         assert_eq!(level_named("plants/{plant}/{device}/t", "device"), Some(2));
         assert_eq!(level_named("plants/{plant}", "device"), None);
     }
@@ -168,7 +168,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
         #[test]
-        fn matches_as_defined(filter in "((|a|b|\\+|\\{n\\})/){0,4}(\\{m\\.\\.\\.\\}/((a|b|\\+)/)?)?(|a|b|\\+|\\{n\\}|#)", topic in "[ab/]{1,8}") {
+        fn mapping_filter_agrees_with_reference_implementation(filter in "((|a|b|\\+|\\{n\\})/){0,4}(\\{m\\.\\.\\.\\}/((a|b|\\+)/)?)?(|a|b|\\+|\\{n\\}|#)", topic in "[ab/]{1,8}") {
             let (levels, given): (Vec<_>, Vec<_>) = (filter.split('/').collect(), topic.split('/').collect());
             prop_assert_eq!(Filter::new(&filter).matches(&topic), by_definition(&levels, &given));
         }

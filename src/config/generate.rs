@@ -159,13 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn the_files_are_what_the_tables_say() {
+    fn example_config_files_match_the_key_tables() {
         compare("edge.toml", &edge());
         compare("cloud.toml", &cloud());
     }
 
     #[test]
-    fn the_files_are_the_defaults() {
+    fn example_config_files_equal_the_defaults() {
         let env = Env::empty().on_host("edge");
         let (edge, warnings) = EdgeConfig::read(&Document::new("edge.toml", edge()), &env).unwrap();
         assert_eq!((edge.effective(), warnings), (EdgeConfig::default().effective(), vec![]));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_loads_when_its_mark_is_taken_away() {
+    fn every_example_setting_loads_when_uncommented() {
         let env = Env::empty().on_host("edge");
         let text = edge().replace("#[[lane]]\n#name = \"alarms\"\n#types = [\"*.alarm\"]\n", "");
         // A lane with a type filter needs a catch-all lane for the remaining events.

@@ -212,7 +212,7 @@ mod tests {
     use crate::EdgeConfig;
 
     #[test]
-    fn pointers_are_rfc_6901s_and_bounded() {
+    fn json_pointers_follow_rfc_6901_and_are_bounded() {
         for good in ["/a", "/", "/a/0/b~1c~0d", "/ä b"] {
             assert_eq!(Pointer.parse_text(good).as_deref(), Ok(good));
         }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_and_other_builds_refuse_it_all() {
+    fn inference_config_is_validated_and_rejected_without_the_feature() {
         use crate::Env;
         use crate::document::Document;
 
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_finite_and_shown_as_toml() {
+    fn float_settings_must_be_finite_and_render_as_toml() {
         assert_eq!(
             (Float.parse_text("0.8"), Float.parse_text("-3"), Float.parse_text("1e3")),
             (Ok(0.8), Ok(-3.0), Ok(1000.0))

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_key_is_refused_in_words() {
+    fn malformed_public_keys_and_key_ids_are_rejected() {
         let zeroes = format_public_key(&[0; 32]);
         let short = format!("{PUBLIC_KEY_PREFIX}AAAA");
         for (text, words) in [
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_and_ids_are_read_as_written(raw: [u8; 32], id: [u8; 8], text in ".{0,40}") {
+        fn public_keys_and_key_ids_round_trip_through_text(raw: [u8; 32], id: [u8; 8], text in ".{0,40}") {
             if let Ok(key) = parse_public_key(&format_public_key(&raw)) {
                 prop_assert_eq!(key, raw);
             }

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_counts_as_it_was_read_whatever_becomes_of_it() {
+    fn local_configuration_is_unaffected_by_later_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("edge.toml");
         std::fs::write(&path, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();

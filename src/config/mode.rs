@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_told_by_its_sections_then_by_its_name() {
+    fn config_mode_is_detected_from_sections_then_file_name() {
         for (name, text, mode) in [
             ("a.toml", "[uplink]\n[http]\n", Some(Mode::Edge)),
             ("a.toml", "[uplnk]\n", Some(Mode::Edge)),

@@ -105,7 +105,7 @@ mod tests {
     use tidegate_fleet::artifact::model;
 
     #[test]
-    fn a_model_has_here_the_names_that_it_has_elsewhere() {
+    fn config_and_manifest_accept_the_same_model_names() {
         let long = ["a".repeat(64), "a".repeat(65)];
         for name in ["a", "press-anomaly", "", "-a", "a-", "A", "lock", "a-partition-1", "ä", &long[0], &long[1]] {
             assert_eq!(MODEL_NAME.parse_text(name).is_ok(), model::ModelName::parse(name).is_some(), "{name}");
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_s_url_is_on_this_machine() {
+    fn model_hook_url_must_be_loopback() {
         for here in
             ["http://127.0.0.1:9000/model", "http://localhost/", "http://[::1]:80", "http://127.1.2.3", "http://[::1]"]
         {

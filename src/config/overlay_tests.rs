@@ -37,7 +37,7 @@ fn over(text: &str) -> Result<OverlaidConfig, Vec<String>> {
 }
 
 #[test]
-fn what_a_document_names_is_replaced_and_the_rest_stays() {
+fn pushed_document_overrides_only_the_keys_it_sets() {
     let overlaid = over(
         "[http]\nmax_body = \"8MiB\"\n[uplink]\npulsar = [\"pulsar+ssl://new\"]\ntoken = \"abc\"\n[log]\nlevel = \"warn\"\n\
          [[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"rest\"\n[document]\nversion = 12\nexpires = 2027-01-31T12:00:00+01:00\n",
@@ -67,7 +67,7 @@ fn what_a_document_names_is_replaced_and_the_rest_stays() {
 }
 
 #[test]
-fn what_is_the_gateways_own_is_refused_with_its_line() {
+fn local_only_key_in_pushed_document_is_rejected_with_location() {
     let own = "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
     for (text, place) in [
         ("[node]\nid = \"x\"", "pushed.toml:1:2: node"),
@@ -88,7 +88,7 @@ fn what_is_the_gateways_own_is_refused_with_its_line() {
 }
 
 #[test]
-fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
+fn overlay_errors_point_at_the_file_that_caused_them() {
     for (text, error) in [
         ("[http]\n\nmax_bach = 1", "pushed.toml:3:1: http.max_bach: there is no such key; did you mean \"max_batch\"?"),
         ("[uplnk]\n", "pushed.toml:1:2: uplnk: there is no such section; did you mean [uplink]?"),
@@ -141,7 +141,7 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
 }
 
 #[test]
-fn a_variable_of_the_gateway_wins_and_that_is_said() {
+fn environment_variable_overrides_pushed_document_with_warning() {
     let env = Env::of([("TIDEGATE_UPLINK_WINDOW", "2MiB"), ("TIDEGATE_DOCUMENT_VERSION", "99")]);
     let overlaid = over_in("[uplink]\nwindow = \"16MiB\"\n[document]\nversion = 1", &env).unwrap();
     assert_eq!((overlaid.config.uplink.window, overlaid.header.version), (2 << 20, Some(1)));
@@ -155,7 +155,7 @@ fn a_variable_of_the_gateway_wins_and_that_is_said() {
 
 /// Paths in a document refer to the gateway's file system, so only the gateway checks them.
 #[test]
-fn files_are_looked_at_on_the_gateway_only() {
+fn file_paths_in_document_are_checked_only_on_gateway() {
     let document =
         PushedDocument { name: "p", text: "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"\n" };
     assert!(check_alone(document).is_ok());
@@ -167,7 +167,7 @@ fn files_are_looked_at_on_the_gateway_only() {
 
 /// A rule that involves both a document key and a local key can only be checked on the gateway.
 #[test]
-fn what_the_gateway_may_say_is_no_mistake_of_the_document() {
+fn offline_document_check_only_warns_about_locally_dependent_rules() {
     let alone = |text| check_alone(PushedDocument { name: "p", text });
     let warnings = |text| -> Vec<String> { alone(text).unwrap().warnings.iter().map(ToString::to_string).collect() };
     let says = "unless the gateway's local configuration resolves it: ";
@@ -185,7 +185,7 @@ fn what_the_gateway_may_say_is_no_mistake_of_the_document() {
 }
 
 #[test]
-fn every_section_and_every_address_has_its_rule() {
+fn overlay_rules_cover_every_section_and_address_key() {
     assert_eq!(
         RULES.iter().map(|(section, _)| *section).collect::<BTreeSet<_>>(),
         edge::SECTIONS.into_iter().collect()
@@ -249,7 +249,7 @@ proptest! {
     /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity, listeners and
     /// trusted keys unchanged.
     #[test]
-    fn a_document_never_takes_the_way_to_receive_configuration(lines in prop::collection::vec(said(), 0..8)) {
+    fn pushed_document_never_changes_identity_listeners_or_trusted_keys(lines in prop::collection::vec(said(), 0..8)) {
         let text = lines.join("\n");
         match over(&text) {
             Err(errors) => prop_assert!(errors.iter().all(|error| error.starts_with("pushed.toml:")), "{:?}", errors),
@@ -271,7 +271,7 @@ proptest! {
 
     /// A corrupt document is rejected with a readable error.
     #[test]
-    fn a_damaged_document_is_refused_in_words(cut in any::<prop::sample::Index>(), length in 0_usize..30, put in "[\\[\\]{}=\"'#.,\\n\\\\a-zA-Z0-9ü ]{0,12}") {
+    fn damaged_pushed_document_is_rejected_with_readable_error(cut in any::<prop::sample::Index>(), length in 0_usize..30, put in "[\\[\\]{}=\"'#.,\\n\\\\a-zA-Z0-9ü ]{0,12}") {
         let text = "[http]\nmax_body = \"8MiB\"\n[uplink]\npulsar = [\"pulsar+ssl://new\"]\n[[lane]]\nname = \"a\"\n[document]\nversion = 1\n";
         let cut = cut.index(text.len());
         let end = (cut + length).min(text.len());

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn every_preset_is_a_list_of_ordinary_mappings() {
+    fn every_preset_expands_to_ordinary_mappings() {
         for (name, text) in FILES {
             let (_, tables) = text.split_once("\n\n").unwrap();
             let (plain, warnings) = load(&tables.replace("{base}", "b")).unwrap();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_beside_a_preset_replace_those_of_its_upstream_mappings() {
+    fn keys_next_to_preset_override_its_upstream_mappings() {
         let keys =
             "base_topic = \"{site}/z2m/\"\nsubject = \"{site}.{device}\"\nretained = \"store\"\nlane = \"telemetry\"";
         let mappings = preset("zigbee2mqtt", keys);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_of_a_preset_come_after_the_other_presets_and_before_a_later_catch_all() {
+    fn preset_wildcards_match_after_other_presets_and_before_catch_all() {
         let text = "[[mapping]]\npreset = 'shelly'\n[[mapping]]\ntopic = 'zigbee2mqtt/a'\n[[mapping]]\npreset = 'zigbee2mqtt'\n[[mapping]]\ntopic = '#'";
         let mappings = load(text).unwrap().0;
         let topics = ["shellies/+", "zigbee2mqtt/a", "zigbee2mqtt/{device...}", "+/rpc", "{device}/online", "#"];
@@ -197,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn a_precision_beside_a_preset_applies() {
+    fn precision_key_applies_to_preset_mappings() {
         assert!(preset("telegraf", "precision = 'ms'").iter().all(|mapping| mapping.precision.0 == 1_000_000));
     }
 
     #[test]
-    fn a_mistake_beside_a_preset_is_reported_once_at_its_line() {
+    fn invalid_preset_option_is_reported_once_with_its_line() {
         for (keys, expected) in [
             ("preset = \"zigbee2mqt\"", "f:4:10: mapping.preset: \"zigbee2mqt\" is unknown; did you mean"),
             ("preset = \"tasmota\"\ntopic = \"a/#\"", "f:5:9: mapping.topic: cannot be combined with preset"),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_override_behind_its_preset_gets_a_warning() {
+    fn mapping_shadowed_by_earlier_preset_causes_a_warning() {
         let preset = "[[mapping]]\npreset = \"zigbee2mqtt\"\n";
         for topic in ["zigbee2mqtt/bridge/logging", "zigbee2mqtt/hall/#", "zigbee2mqtt/{device...}/action"] {
             let own = format!("[[mapping]]\ntopic = \"{topic}\"\n");
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pushed_document_expands_its_presets_and_a_policy_sees_the_result() {
+    fn policy_sees_expanded_presets_of_pushed_document() {
         let text = "[[mapping]]\npreset = \"aws-iot\"";
         let pushed = check_alone(PushedDocument { name: "p", text }).unwrap();
         assert_eq!(pushed.config.mappings, preset("aws-iot", ""));

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_is_recognised_and_a_different_word_is_not() {
+    fn typo_gets_a_suggestion_and_unrelated_word_does_not() {
         let known = ["listen", "max_body", "max_batch", "id"];
         assert_eq!(closest("listne", known), Some("listen"));
         assert_eq!(closest("max-body", known), Some("max_body"));

@@ -192,7 +192,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn every_mistake_in_an_edge_file_has_its_line_and_its_way_out() {
+fn edge_config_errors_include_line_and_remedy() {
     for (text, expected) in BAD_EDGE {
         assert_eq!(edge(text).unwrap_err(), *expected, "{text}");
     }
@@ -252,7 +252,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn every_mistake_in_a_cloud_file_has_its_line_and_its_way_out() {
+fn cloud_config_errors_include_line_and_remedy() {
     for (text, expected) in BAD_CLOUD {
         assert_eq!(cloud(text).unwrap_err(), *expected, "{text}");
     }
@@ -315,7 +315,7 @@ table = "events"
 "#;
 
 #[test]
-fn the_example_of_the_design_loads() {
+fn design_example_configuration_loads_without_warnings() {
     let (config, warnings) = edge(DESIGN_EDGE).unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!(config.lanes.iter().map(|lane| lane.name.as_str()).collect::<Vec<_>>(), ["alarms", "telemetry"]);
@@ -337,7 +337,7 @@ fn the_example_of_the_design_loads() {
 }
 
 #[test]
-fn lanes_say_what_they_take_and_what_they_give_up() {
+fn lane_summary_shows_routed_types_and_overflow_policy() {
     let (config, warnings) = edge(
         "[[lane]]\nname = \"alarms\"\nmqtt = [\"+/alarm\"]\non_full = \"thin\"\n[[lane]]\nname = \"telemetry\"\non_full = \"refuse\"",
     )
@@ -353,7 +353,7 @@ fn lanes_say_what_they_take_and_what_they_give_up() {
 }
 
 #[test]
-fn all_errors_come_at_once_in_the_order_of_the_file() {
+fn all_config_errors_are_reported_together_in_file_order() {
     let text = "[http]\nmax_bach = 1\n[[lane]]\n[uplink]\npulsar = [\"x\"]\n[node]\nid = \"a b\"\n";
     let env = Env::of([("TIDEGATE_LOG_LEVEL", "loud")]);
     let lines: Vec<String> =
@@ -371,7 +371,7 @@ fn all_errors_come_at_once_in_the_order_of_the_file() {
 }
 
 #[test]
-fn without_a_file_everything_has_its_default() {
+fn defaults_apply_without_a_config_file() {
     let (config, warnings) = EdgeConfig::load(None, &Env::empty().on_host("press-7.plant")).unwrap();
     assert_eq!(warnings, []);
     assert_eq!(config.node.id, "press-7");
@@ -390,7 +390,7 @@ fn without_a_file_everything_has_its_default() {
 }
 
 #[test]
-fn the_environment_wins_over_the_file() {
+fn environment_overrides_the_config_file() {
     let env = Env::of([
         ("TIDEGATE_NODE_ID", "seven"),
         ("TIDEGATE_UPLINK_PULSAR", "pulsar://a:1, pulsar+ssl://b"),
@@ -412,7 +412,7 @@ fn the_environment_wins_over_the_file() {
 }
 
 #[test]
-fn a_wrong_variable_is_named_and_a_token_in_it_is_not_repeated() {
+fn invalid_environment_variable_is_named_without_leaking_token() {
     let env = Env::of([
         ("TIDEGATE_HTTP_LISTEN", "8800"),
         ("TIDEGATE_UPLINK_PULSAR", "pulsar://me:s3cret@b"),
@@ -429,7 +429,7 @@ fn a_wrong_variable_is_named_and_a_token_in_it_is_not_repeated() {
 }
 
 #[test]
-fn unknown_variables_are_warned_of_and_those_of_others_are_not() {
+fn only_unknown_tidegate_environment_variables_cause_warnings() {
     let env = Env::of([
         ("TIDEGATE_HTTP_LISTN", "x"),
         ("TIDEGATE_LANE_NAME", "x"),
@@ -456,7 +456,7 @@ fn unknown_variables_are_warned_of_and_those_of_others_are_not() {
 }
 
 #[test]
-fn credentials_are_checked_as_far_as_an_installer_expects() {
+fn uplink_credential_problems_cause_warnings_or_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let text = |extra: &str| format!("[uplink]\npulsar = [\"pulsar://broker\"]\n{extra}");
@@ -492,7 +492,7 @@ fn credentials_are_checked_as_far_as_an_installer_expects() {
 }
 
 #[test]
-fn a_type_that_never_matches_here_is_said() {
+fn unreachable_lane_type_pattern_is_reported() {
     let lane = |name: &str, types: &str| format!("[[lane]]\nname = \"{name}\"\ntypes = [{types}]\n");
     let rest = "[[lane]]\nname = \"rest\"\n";
     let (_, warnings) = edge(&(lane("a", "\"*.x\"") + &lane("b", "\"y.x\", \"z\"") + rest)).unwrap();
@@ -510,7 +510,7 @@ fn a_type_that_never_matches_here_is_said() {
 }
 
 #[test]
-fn a_token_in_the_wrong_place_is_not_repeated() {
+fn config_error_does_not_echo_misplaced_token() {
     let token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJlZGdlIn0.s3cret";
     for text in [
         format!("token_file = \"{token}\""),
@@ -526,7 +526,7 @@ fn a_token_in_the_wrong_place_is_not_repeated() {
 }
 
 #[test]
-fn odd_keys_are_cut_and_escaped() {
+fn config_errors_truncate_and_escape_unusual_keys() {
     let text = format!("[http]\n\"a\\u001b[2J\" = 1\n{} = 1\n", "k".repeat(500));
     let errors = edge(&text).unwrap_err();
     assert!(errors[0].starts_with("edge.toml:2:1: http.\"a\\u{1b}[2J\": "), "{errors:?}");
@@ -536,7 +536,7 @@ fn odd_keys_are_cut_and_escaped() {
 proptest::proptest! {
     /// Any corrupt file either loads or is rejected with a position; loading never panics.
     #[test]
-    fn a_damaged_file_is_refused_in_words(
+    fn damaged_config_file_is_rejected_with_readable_error(
         cut in 0..DESIGN_EDGE.len(),
         length in 0_usize..40,
         put in "[\\[\\]{}=\"'#.,\\n\\\\a-zA-Z0-9ü ]{0,12}",
@@ -552,7 +552,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_file_full_of_mistakes_is_answered_with_a_bounded_list() {
+fn config_error_list_is_bounded() {
     use std::fmt::Write as _;
     let mut text = "[http]\n".to_owned();
     (0..1000).for_each(|i| writeln!(text, "unknown{i} = 1").unwrap());
@@ -564,7 +564,7 @@ fn a_file_full_of_mistakes_is_answered_with_a_bounded_list() {
 }
 
 #[test]
-fn the_topics_of_commands_must_name_the_device_and_differ() {
+fn command_topics_must_contain_the_device_and_be_distinct() {
     let refused = |more: &str| edge(&format!("[commands]\n{more}")).unwrap_err();
     for (more, place, words) in [
         ("topic = \"a/b\"", "2:9: commands.topic", "must have {device} as a level"),
@@ -581,7 +581,7 @@ fn the_topics_of_commands_must_name_the_device_and_differ() {
 }
 
 #[test]
-fn the_topic_of_a_model_is_one_topic_and_no_other_model_s() {
+fn model_topic_must_be_concrete_and_unique() {
     let with =
         |topic: &str| format!("[[model]]\nname = \"a\"\ntopic = \"m/a\"\n[[model]]\nname = \"b\"\ntopic = {topic:?}\n");
     for (topic, words) in
@@ -595,7 +595,7 @@ fn the_topic_of_a_model_is_one_topic_and_no_other_model_s() {
 }
 
 #[test]
-fn a_mapping_must_make_sense() {
+fn invalid_mapping_config_is_rejected() {
     let refused = |topic: &str, more: &str| edge(&format!("[[mapping]]\ntopic = \"{topic}\"\n{more}")).unwrap_err();
     for (topic, more, place, why) in [
         ("a/x{d}/b", "", "2:9", "is a whole level"),
@@ -618,7 +618,7 @@ fn a_mapping_must_make_sense() {
 }
 
 #[test]
-fn a_bridge_must_make_sense() {
+fn invalid_bridge_config_is_rejected() {
     let bridge = |more: &str| edge(&format!("[[bridge]]\nname = \"old\"\nurl = \"mqtt://10.0.0.1\"\n{more}"));
     for (more, why) in [
         ("password = \"x\"", "bridge.password: needs user_name as well"),
@@ -639,7 +639,7 @@ fn a_bridge_must_make_sense() {
 }
 
 #[test]
-fn a_bridge_to_ourselves_is_a_mistake() {
+fn bridge_to_own_mqtt_listener_is_rejected() {
     let check = |listen: &str, url: &str| {
         edge(&format!(
             "[identity]\nmode = \"open\"\n[mqtt]\nlisten = {listen:?}\n[[bridge]]\nname = \"old\"\nurl = {url:?}\nlocal = true"
@@ -666,7 +666,7 @@ fn a_bridge_to_ourselves_is_a_mistake() {
 }
 
 #[test]
-fn what_mqtt_takes_and_the_outbox_cannot_keep_is_said() {
+fn mqtt_packet_limit_above_outbox_event_limit_causes_warning() {
     let (_, warnings) = edge("[mqtt]\nmax_packet = \"8MiB\"\n[outbox]\ndedup_window = \"0s\"").unwrap();
     assert_eq!(
         warnings,

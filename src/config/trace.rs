@@ -100,7 +100,7 @@ mod tests {
     use crate::{CloudConfig, Env};
 
     #[test]
-    fn a_share_is_from_0_to_1() {
+    fn trace_sample_fraction_must_be_between_0_and_1() {
         assert_eq!(
             (Fraction.parse_text("0.01"), Fraction.parse_text("1"), Fraction.parse_text("0")),
             (Ok(0.01), Ok(1.0), Ok(0.0))
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn other_builds_refuse_a_collector_and_say_which_one_takes_it() {
+    fn trace_collector_is_rejected_without_the_otlp_feature() {
         let text = "[trace]\notlp = \"http://collector\"\n";
         let env = Env::empty().on_host("edge");
         let edge = EdgeConfig::read(&Document::new("edge.toml", text.to_owned()), &env).map(|(c, _)| c.trace.otlp);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_collector_behind_tls_asks_for_is_checked_in_both_files() {
+    fn trace_collector_tls_and_token_settings_are_validated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let read = |keys: String| {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_without_a_collector_is_told() {
+    fn trace_sample_without_collector_causes_a_warning() {
         let document = Document::new("edge.toml", "[trace]\nsample = 0.5\n".to_owned());
         let (_, warnings) = EdgeConfig::read(&document, &Env::empty().on_host("edge")).unwrap();
         assert!(

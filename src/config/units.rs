@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn human_readable_sizes_are_parsed() {
         for (text, bytes) in [
             ("2GiB", 2 << 30),
             ("64KiB", 64 << 10),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_size_is_answered_with_the_right_one() {
+    fn invalid_size_error_suggests_the_correct_form() {
         for (text, answer) in [
             ("2G", r#""2G" has the unknown unit "G"; write "2GiB" (steps of 1024) or "2GB" (steps of 1000)"#),
             ("8k", r#""8k" has the unknown unit "k"; write "8KiB" (steps of 1024) or "8kB" (steps of 1000)"#),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_as_people_write_them() {
+    fn human_readable_durations_are_parsed() {
         for (text, ms) in [
             ("500ms", 500),
             ("30s", 30_000),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_duration_is_answered_with_the_right_one() {
+    fn invalid_duration_error_suggests_the_correct_form() {
         for (text, answer) in [
             ("30", r#""30" has no unit; write "30s" for seconds (or ms, min, h, d)"#),
             ("5m", r#""5m" has the unknown unit "m"; write "5min""#),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_read_in_bits_and_in_bytes() {
+    fn rates_are_parsed_in_bits_and_bytes() {
         for (text, rate) in [("256kbit/s", 32_000), ("1Mbit/s", 125_000), ("32kB/s", 32_000), ("1 MiB/s", 1 << 20)] {
             assert_eq!(parse_rate(text), Ok(rate), "{text}");
         }
@@ -309,23 +309,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_rate_survives_being_written_and_read(bytes in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 125)]) {
+        fn rate_round_trips_through_text(bytes in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 125)]) {
             prop_assert_eq!(parse_rate(&format_rate(bytes)), Ok(bytes));
         }
 
         #[test]
-        fn a_size_survives_being_written_and_read(bytes in prop_oneof![any::<u64>(), 0_u64..10_000, (0_u64..1 << 20).prop_map(|n| n << 20)]) {
+        fn size_round_trips_through_text(bytes in prop_oneof![any::<u64>(), 0_u64..10_000, (0_u64..1 << 20).prop_map(|n| n << 20)]) {
             prop_assert_eq!(parse_size(&format_size(bytes)), Ok(bytes));
         }
 
         #[test]
-        fn a_duration_survives_being_written_and_read(ms in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 1000)]) {
+        fn duration_round_trips_through_text(ms in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 1000)]) {
             let time = Duration::from_millis(ms);
             prop_assert_eq!(parse_duration(&format_duration(time)), Ok(time));
         }
 
         #[test]
-        fn any_text_is_answered_without_a_panic(text in "\\PC{0,20}") {
+        fn size_and_duration_parsers_never_panic(text in "\\PC{0,20}") {
             let _ = (parse_size(&text), parse_duration(&text));
         }
     }

@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_credentials_into_a_url_is_told_the_keys_that_take_them() {
+    fn url_with_credentials_is_rejected_naming_the_proper_keys() {
         let (http, mqtt) = ("http://me:s3cret@host", "mqtts://me:s3cret@host");
         assert_eq!(keys_named::<edge::Trace>(&COLLECTOR_URL, http), ["token_file"]);
         assert_eq!(keys_named::<cloud::Trace>(&COLLECTOR_URL, http), ["token_file"]);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_of_models_is_a_whole_directory() {
+    fn model_source_url_must_be_a_directory() {
         for text in ["https://models.example/", "https://models.example:8443/a/b/", "file:///srv/models/"] {
             assert_eq!(SourceUrl.parse_text(text).as_deref(), Ok(text));
         }
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_elsewhere_is_reached_with_tls_and_no_password_is_in_a_url() {
+    fn remote_postgres_url_requires_tls_and_no_password() {
         for (text, url) in [
             ("postgres://t@127.0.0.1/t", "postgres://t@127.0.0.1/t?sslmode=disable"),
             ("postgresql://t@%2Frun%2Fpg/t", "postgresql://t@%2Frun%2Fpg/t?sslmode=disable"),
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn service_urls_get_their_port() {
+    fn service_urls_get_their_default_port() {
         for (text, url) in [
             ("pulsar://127.0.0.1:6650", "pulsar://127.0.0.1:6650"),
             ("pulsar://broker", "pulsar://broker:6650"),
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_url_is_answered_with_the_right_one() {
+    fn invalid_service_url_error_suggests_the_correct_form() {
         for (text, answer) in [
             ("127.0.0.1:6650", r#""127.0.0.1:6650" has no scheme; write "pulsar://127.0.0.1:6650""#),
             (
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_has_a_name_and_may_have_a_prefix() {
+    fn bucket_url_needs_a_name_and_allows_a_prefix() {
         for (text, url) in [
             ("https://s3.example/events", "https://s3.example/events"),
             ("http://127.0.0.1:9000/events/plant-7/", "http://127.0.0.1:9000/events/plant-7"),
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_only_begins_like_a_loopback_address_is_remote() {
+    fn host_name_with_loopback_prefix_is_not_loopback() {
         for here in ["pulsar://127.0.0.1:6650", "mqtt://127.1.2.3", "http://LocalHost/a", "http://[::1]:80"] {
             assert!(is_loopback(here), "{here}");
         }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_names_only_files_that_are_there_and_has_no_script_of_its_own() {
+    fn console_pages_reference_existing_assets_and_have_no_inline_scripts() {
         for page in [Page::Edge, Page::Cloud] {
             let html = text(page, "/");
             let named = html.split("=\"/").skip(1).filter_map(|rest| rest.split('"').next());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_says_what_it_may_do() {
+    fn console_assets_have_security_and_caching_headers() {
         let response = Page::Edge.respond("/", None).unwrap();
         let headers = response.headers();
         assert!(headers[CONTENT_SECURITY_POLICY].to_str().unwrap().contains("frame-ancestors 'none'"));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pages_are_small() {
+    fn console_assets_stay_within_size_limit() {
         let all = COMMON.iter().chain(&EDGE).chain(&CLOUD).map(|(.., bytes)| bytes.len()).sum::<usize>();
         assert!(all <= BYTES_MAX, "{all} bytes");
     }

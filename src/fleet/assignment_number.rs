@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_is_above_every_number_of_the_one_before_and_epoch_0_is_written_as_before_there_were_any() {
+    fn assignment_numbers_order_by_epoch_and_omit_epoch_zero() {
         assert!(
             AssignmentNumber::new(1, 1) > AssignmentNumber::new(0, u64::MAX)
                 && AssignmentNumber::new(1, 2) > AssignmentNumber::new(1, 1)

@@ -190,7 +190,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: cases(4_000), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_gate_falls_when_its_bound_cannot_be_kept_and_opens_when_enough_events_were_scored(
+        fn gate_fails_when_bound_is_unreachable_and_passes_with_enough_events(
             gates in gates(), m in counts(),
         ) {
             let (min, asked) = (gates.events_min(), m.scored.saturating_add(m.failed));
@@ -210,7 +210,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_worse_opens_no_gate(gates in gates(), m in counts(), more in 0..1_000_u64) {
+        fn worse_measurements_never_pass_a_failed_gate(gates in gates(), m in counts(), more in 0..1_000_u64) {
             let worse = [
                 Measurements { alarms: m.alarms.saturating_add(more).min(m.scored), ..m },
                 Measurements { disagreed: m.disagreed.saturating_add(more).min(m.compared), ..m },
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_what_fell_and_why() {
+    fn gate_failure_names_the_metric_and_its_limit() {
         let gates = Gates { alarms_share_max_ppm: Some(50_000), ..Gates::default() };
         let measured = |scored, alarms| Measurements { scored, alarms, ..Measurements::default() };
         let words = "alarms: 12.4 % of 1,034 events, the gate is 5 %".to_owned();

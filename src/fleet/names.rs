@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_break_paths_or_topics_are_refused() {
+    fn names_unsafe_for_paths_or_topics_are_rejected() {
         for bad in ["", "a/b", "a+", "#", "$SYS", "a\nb", "a\0"] {
             assert!(check_device(bad).is_err(), "{bad:?}");
         }

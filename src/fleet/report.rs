@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_is_read_back_and_the_fields_of_later_versions_are_passed_over() {
+    fn gateway_report_round_trips_and_ignores_unknown_fields() {
         let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_is_proven_by_its_key_and_by_no_other() {
+    fn gateway_report_verifies_only_with_its_own_key() {
         let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_is_reported_as_agreed_with_the_cloud_and_nothing_is_said_where_there_is_none() {
+    fn model_reports_match_wire_format_and_omit_empty_fields() {
         let json = |what: &ReportBody| serde_json::to_string(what).unwrap();
         let name = ModelName::parse("press-anomaly").unwrap();
         let none = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };

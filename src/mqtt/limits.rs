@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_connections_are_not_few_subscriptions_for_all_machines_that_share_a_credential() {
+    fn low_connection_limit_does_not_lower_subscription_overlap_limit() {
         let mut config = EdgeConfig::default();
         let by_default = limits(&config).max_matches;
         config.identity.max_connections = 1;
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_more_can_be_counted_when_the_largest_limit_is_reached() {
+    fn maximum_queue_byte_limit_cannot_overflow() {
         let mut config = EdgeConfig::default();
         config.mqtt.max_total_bytes = u64::MAX;
         let Limits { max_total_bytes, max_packet, .. } = limits(&config);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_kept_to_its_own_topics() {
+    fn device_is_restricted_to_its_own_topics() {
         let r = rights(&["devices/{device}/#"], &["devices/{device}/#", "site/#"], &[], &[]);
         for topic in ["devices/press-7", "devices/press-7/x/y"] {
             assert!(r.may_publish("press-7", topic), "{topic}");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_joined_by_its_name_or_on_the_devices_own_topics() {
+    fn shared_subscription_needs_allowed_group_name_or_own_topics() {
         let r = rights(&[], &["devices/{device}/#", "site/#", "$share/g/jobs/#", "$share/+/all"], &["jobs/x"], &[]);
         for (group, filter) in [("g", "jobs/+"), ("h", "all"), ("h", "devices/a/#")] {
             assert!(r.may_join("a", group, filter), "{group} {filter}");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_never_a_wildcard() {
+    fn device_name_never_acts_as_topic_wildcard() {
         for name in ["+", "#", "a+", "$SYS", "", "a\nb", &"x".repeat(NAME_BYTES_MAX + 1)] {
             assert!(!is_valid_name(name), "{name}");
         }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn open_mode_keeps_the_brokers_own_topics_and_what_is_denied() {
+    fn open_mode_still_protects_sys_and_denied_topics() {
         let r = Permissions::open(["secret/#".to_owned()].into());
         assert!(r.may_publish("", "a/b") && !r.may_publish("", "$SYS/x"));
         assert!(r.may_subscribe("", "$SYS/#") && r.may_subscribe("", "a/+"));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leading_wildcard_allows_and_denies_dollar_topics_too() {
+    fn leading_wildcard_in_permissions_covers_dollar_topics() {
         let r = rights(&["#"], &["#"], &["+/secret"], &[]);
         assert!(r.may_publish("a", "$aws/things/a") && r.may_subscribe("a", "$iothub/twin/res/#"));
         assert!(is_denied(&r.deny_subscribe, "a", "$aws/secret") && !r.may_subscribe("a", "$SYS/#"));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_are_ones_own_and_those_that_match() {
+    fn device_may_use_only_own_or_matching_subjects() {
         let r = rights(&[], &[], &[], &["press-7-*", "{device}.*.x", "line*end"]);
         for subject in ["gw", "press-7-a", "press-7-", "gw.1.x", "lineend", "line--end"] {
             assert!(r.may_use_subject("gw", subject), "{subject}");
@@ -329,13 +329,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
         #[test]
-        fn matching_is_the_standards(pattern in filter(), topic in topic()) {
+        fn permission_matching_follows_the_mqtt_standard(pattern in filter(), topic in topic()) {
             prop_assert_eq!(matches(&pattern, "d", &topic), standard(&pattern.replace("{device}", "d"), &topic));
         }
 
         /// If a filter is allowed, every topic that it matches is.
         #[test]
-        fn covering_is_sound(pattern in filter(), asked in filter(), topic in topic()) {
+        fn allowed_filter_matches_only_allowed_topics(pattern in filter(), asked in filter(), topic in topic()) {
             let asked = asked.replace("{device}", "b");
             if covers(&pattern, "d", &asked) && standard(&asked, &topic) {
                 prop_assert!(matches(&pattern, "d", &topic), "{} covers {} but not {}", pattern, asked, topic);
@@ -344,7 +344,7 @@ mod tests {
 
         /// A filter rejected by a deny rule could never have received a message.
         #[test]
-        fn only_a_filter_that_is_denied_altogether_is_refused(
+        fn only_entirely_denied_filter_is_rejected_at_subscribe(
             given in filter(), denied in filter(), asked in filter(), topic in topic(),
         ) {
             let (r, free) = (rights(&[], &[&given], &[&denied], &[]), rights(&[], &[&given], &[], &[]));
@@ -359,13 +359,13 @@ mod tests {
 
         /// A topic name is also a valid filter.
         #[test]
-        fn a_denied_topic_itself_is_always_refused(denied in filter(), topic in topic()) {
+        fn subscription_to_exact_denied_topic_is_rejected(denied in filter(), topic in topic()) {
             let r = rights(&[], &["#", "$SYS/#"], &[&denied], &[]);
             prop_assert_eq!(r.may_subscribe("d", &topic), !is_denied(&r.deny_subscribe, "d", &topic));
         }
 
         #[test]
-        fn subjects_match_like_the_simplest_matcher(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
+        fn subject_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
             let expected = glob_reference(pattern.as_bytes(), subject.as_bytes());
             prop_assert_eq!(subject_matches(&pattern, "d", &subject), expected, "{} {}", pattern, subject);
         }

@@ -47,7 +47,7 @@ fn with_token() -> Credentials {
 }
 
 #[test]
-fn a_redirected_change_keeps_method_body_and_token() {
+fn admin_redirect_keeps_method_body_and_token() {
     let (url, server) = serve(vec![
         answer("307 Temporary Redirect", "Location: HERE/admin/v2/x?authoritative=true\r\n", ""),
         answer("204 No Content", "", ""),
@@ -64,7 +64,7 @@ fn a_redirected_change_keeps_method_body_and_token() {
 }
 
 #[test]
-fn redirects_end_and_never_leave_https() {
+fn admin_redirects_are_limited_and_never_leave_https() {
     let (url, server) =
         serve(vec![answer("307 Temporary Redirect", "Location: HERE/again\r\n", ""); REDIRECTS_MAX + 1]);
     let error = Admin::new(&url, &Credentials::None, None).unwrap().get::<Value>("x").unwrap_err();
@@ -77,7 +77,7 @@ fn redirects_end_and_never_leave_https() {
 }
 
 #[test]
-fn answers_are_told_apart() {
+fn pulsar_admin_responses_are_classified() {
     let missing = answer("404 Not Found", "", r#"{"reason":"Tenant does not exist"}"#);
     let html = answer("404 Not Found", "", "<html>");
     let busy = answer("503 Service Unavailable", "", r#"{"reason":"try \u001b[31mlater"}"#);
@@ -98,7 +98,7 @@ fn answers_are_told_apart() {
 }
 
 #[test]
-fn an_answer_without_end_is_cut() {
+fn endless_admin_response_is_rejected() {
     let endless =
         format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", " ".repeat(RESPONSE_BYTES_MAX as usize + 2));
     let (url, server) = serve(vec![endless]);
@@ -107,7 +107,7 @@ fn an_answer_without_end_is_cut() {
 }
 
 #[test]
-fn urls_tokens_and_authorities_are_checked_before_any_request() {
+fn admin_url_token_and_ca_are_validated_before_any_request() {
     for bad in
         ["pulsar://a:6650", "pulsar+ssl://a:6651", "a:8080", "", "http://user:word@a", "http://a?x=1", "http://a b"]
     {
@@ -141,7 +141,7 @@ fn urls_tokens_and_authorities_are_checked_before_any_request() {
 }
 
 #[test]
-fn an_unknown_host_is_said_to_be_one() {
+fn admin_client_reports_unknown_host_as_dns_failure() {
     let error = std::io::Error::other("failed to lookup address information: Name or service not known");
     let error = transport("http://a", &ureq::Error::Io(error));
     assert!(error.to_string().contains("the host name is not known"), "{error}");

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_replaced_file_gives_the_new_token() {
+    async fn replaced_token_file_yields_the_new_token() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let credentials = Credentials::File(path.clone());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_token_is_said_wherever_it_comes_from() {
+    async fn invalid_token_is_reported_from_file_or_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let long = "x".repeat(TOKEN_BYTES_MAX as usize + 1);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_to_mend_is_named_and_a_file_wins() {
+    fn token_file_overrides_inline_token_and_its_key_is_named() {
         let mut pulsar = tidegate_config::CloudConfig::default().pulsar;
         let key = |pulsar: &cloud::Pulsar| Credentials::from(pulsar).token_blocking().unwrap_err().key();
         assert!(Credentials::from(&pulsar).token_blocking().unwrap().is_none());
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_do_not_show() {
+    fn credentials_debug_output_hides_the_token() {
         assert_eq!(format!("{:?}", Credentials::Token(Secret::new("abc"))), "Token((secret))");
     }
 }

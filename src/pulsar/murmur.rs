@@ -47,7 +47,7 @@ mod tests {
     ];
 
     #[test]
-    fn keys_hash_as_javas_client_hashes_them() {
+    fn key_hash_matches_the_java_pulsar_client() {
         for (key, hash) in JAVA_SAYS {
             assert_eq!(java(key.as_bytes()), *hash, "{key:?}");
         }

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_who_came_together_wait_and_not_for_long() {
+    fn group_commit_waits_briefly_and_only_for_concurrent_senders() {
         assert_eq!(Gather::after(1, Duration::from_millis(1)), None);
         let wait = |callers, commit_us| Gather::after(callers, Duration::from_micros(commit_us)).unwrap().timeout;
         let waits = [wait(2, 400), wait(4, 400), wait(64, 400), wait(9, 90_000), wait(usize::MAX, 400)];

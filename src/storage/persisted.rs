@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_during_a_compaction_survives_a_restart() {
+    async fn state_change_during_compaction_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (compacting, has_begun) = mpsc::channel();
         let register = Register { value: 1, compacting: Some(compacting) };

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_its_own_group_and_those_that_list_it() {
+    fn service_user_has_primary_and_supplementary_groups() {
         let passwd = "root:x:0:0::/root:/bin/sh\ntidegate:x:990:980::/var/lib/tidegate:/sbin/nologin\n";
         let group = "root:x:0:\nssl-cert:x:101:postgres,tidegate\ndisk:x:6:root,tidegate2\n";
         assert_eq!(groups_of(990, passwd, group), Some(vec![980, 101]));

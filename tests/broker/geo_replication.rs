@@ -62,7 +62,7 @@ async fn arrives_once_and_in_order_per_key(way_in: &mut impl WayIn, from: &Broke
 }
 
 #[test]
-fn an_event_acknowledged_at_one_cluster_arrives_once_at_the_other() {
+fn provisioned_geo_replication_delivers_each_event_once_to_other_cluster() {
     let [east, west] =
         ["east", "west"].map(|name| Broker::pulsar_with(Options { name: Some(name), ..Options::default() }));
     let mut config = config_of(&[&east, &west], "geo");

@@ -38,7 +38,7 @@ fn binary() -> &'static Path {
 
 /// One test, because a Pulsar is slow to start. Each part has its own tenant.
 #[test]
-fn a_server_and_a_standalone_move_to_pulsar_with_every_event_once() {
+fn server_and_standalone_migrate_to_pulsar_with_every_event_once() {
     let pulsar = Broker::pulsar_with(Options { proxied: true, ..Options::default() });
     server_moves(&pulsar);
     standalone_moves(&pulsar);
@@ -46,7 +46,7 @@ fn a_server_and_a_standalone_move_to_pulsar_with_every_event_once() {
 
 /// Any cluster serves as the target here, so this test needs no real Pulsar.
 #[test]
-fn migration_completes_and_lists_the_topics_it_did_not_copy() {
+fn migration_completes_and_lists_topics_it_did_not_copy() {
     let (server, target) = (Server::new(), Broker::start());
     let mut cloud = server.cloud(EMBEDDED, &SINKS);
     let admin = |method: &str, path: &str, body: &str| {

@@ -51,7 +51,7 @@ fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts two brokers; on a busy machine it is slow and has timed out once"]
-async fn events_and_the_control_link_follow_a_cluster_migration() {
+async fn uplink_and_control_link_follow_a_cluster_migration() {
     // A migrated broker blocks a thread for each client that it redirects (4.0.7, `getMigratedClusterUrl`).
     let conf = ["clusterMigrationCheckDurationSeconds=1", "numExecutorThreadPoolSize=32"].map(str::to_owned).to_vec();
     let green = std::thread::spawn(Broker::pulsar);
@@ -143,7 +143,7 @@ fn provisioning_names_a_terminated_partition() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "only meaningful with TIDEGATE_TEST_PULSAR_VERSION=2.10.5"]
-async fn a_shorter_keep_alive_interval_frees_the_producer_name_sooner() {
+async fn shorter_keep_alive_interval_frees_producer_name_sooner() {
     let conf = vec!["keepAliveIntervalSeconds=10".to_owned()];
     let broker = Broker::pulsar_with(Options { conf, proxied: true, ..Options::default() });
     broker.create_namespace("silent/telemetry");

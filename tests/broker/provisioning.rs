@@ -19,7 +19,7 @@ fn lane(name: &str, partitions: u32) -> Lane {
 }
 
 #[test]
-fn a_second_run_finds_nothing_to_do() {
+fn second_provisioning_run_changes_nothing() {
     let broker = Broker::shared();
     let mut config = config_for(&broker, "twice");
     config.lanes = vec![lane("alarms", 1), lane("telemetry", 3)];
@@ -52,7 +52,7 @@ fn a_second_run_finds_nothing_to_do() {
 }
 
 #[test]
-fn a_dry_run_prints_the_plan_and_changes_nothing() {
+fn provisioning_dry_run_prints_plan_and_changes_nothing() {
     let broker = Broker::start_with(Options { name: Some("dry"), ..Options::default() }); // dedicated broker: other tests would change the compared state
     let config = config_for(&broker, "dry");
     let api = api(&broker);
@@ -74,7 +74,7 @@ fn a_dry_run_prints_the_plan_and_changes_nothing() {
 }
 
 #[test]
-fn partitions_grow_with_their_subscription_and_never_shrink() {
+fn provisioning_adds_subscribed_partitions_and_never_removes_any() {
     let broker = Broker::shared();
     let api = api(&broker);
     let mut config = config_for(&broker, "grow");
@@ -104,7 +104,7 @@ fn only(tenant: &str, topics: &Value) -> Vec<String> {
 }
 
 #[test]
-fn weaker_settings_are_raised_and_stronger_ones_left_alone() {
+fn provisioning_raises_weaker_settings_and_keeps_stronger_ones() {
     let broker = Broker::shared();
     let api = api(&broker);
     let put = |path: &str, body: Value| {
@@ -144,7 +144,7 @@ fn weaker_settings_are_raised_and_stronger_ones_left_alone() {
 }
 
 #[test]
-fn the_subscription_holds_what_came_before_any_consumer_and_before_itself() {
+fn provisioned_subscription_starts_at_the_earliest_event() {
     let broker = Broker::shared();
     let mut config = config_for(&broker, "holds");
     config.lanes = vec![lane("telemetry", 3)];
@@ -173,7 +173,7 @@ fn the_subscription_holds_what_came_before_any_consumer_and_before_itself() {
 }
 
 #[test]
-fn a_topic_that_appeared_by_itself_is_reported_and_left_alone() {
+fn provisioning_reports_auto_created_topic_and_leaves_it_unchanged() {
     let broker = Broker::shared();
     let api = api(&broker);
     let mut config = config_for(&broker, "stray");
@@ -187,7 +187,7 @@ fn a_topic_that_appeared_by_itself_is_reported_and_left_alone() {
 }
 
 #[test]
-fn a_wrong_address_is_named_with_the_way_out() {
+fn provisioning_reports_wrong_address_with_remedy() {
     // Only Pulsar has a service port that can be mistaken for the admin port.
     let broker = Broker::pulsar_with(Options { name: Some("shared"), ..Options::default() });
     let mut config = config_for(&broker, "nobody");
@@ -214,7 +214,7 @@ fn a_wrong_address_is_named_with_the_way_out() {
 }
 
 #[test]
-fn nothing_is_changed_when_one_of_the_clusters_cannot_be_reached() {
+fn provisioning_changes_nothing_if_a_cluster_is_unreachable() {
     let broker = Broker::shared();
     let mut config = config_for(&broker, "half");
     let at =
@@ -233,7 +233,7 @@ fn nothing_is_changed_when_one_of_the_clusters_cannot_be_reached() {
 }
 
 #[test]
-fn a_cluster_that_is_still_starting_is_waited_for() {
+fn provisioning_waits_for_unreachable_cluster_until_timeout() {
     let mut config = tidegate_config::CloudConfig::default();
     let mut out = Vec::new();
     config.pulsar.admin = "http://127.0.0.1:1".into();
@@ -278,7 +278,7 @@ fn guarded(dir: &Path) -> Broker {
 }
 
 #[test]
-fn a_guarded_cluster_wants_its_authority_and_a_superusers_token() {
+fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
     let dir = tempfile::tempdir().unwrap();
     let broker = guarded(dir.path());
     let mut config = config_for(&broker, "guarded");
@@ -353,7 +353,7 @@ fn just_starting(to: &str, n: usize) -> String {
 }
 
 #[test]
-fn a_cluster_that_has_just_started_is_waited_for() {
+fn provisioning_waits_for_freshly_started_cluster_to_initialize() {
     let broker = Broker::shared();
     let mut config = config_for(&broker, "starting");
     config.pulsar.admin = just_starting(&broker.admin_url(), 1);

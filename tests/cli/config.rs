@@ -73,7 +73,7 @@ const PRESS: &str =
     "[uplink]\npulsar = [\"pulsar+ssl://broker.example\"]\nwindow = \"8MiB\"\n\n[log]\nlevel = \"warn\"\n";
 
 #[test]
-fn from_a_key_to_a_document_that_the_gateway_takes() {
+fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
@@ -125,7 +125,7 @@ fn from_a_key_to_a_document_that_the_gateway_takes() {
 
 /// A keyring revokes Anna's stolen key and adds Ben's, without access to the gateway.
 #[test]
-fn a_stolen_key_is_replaced_without_a_visit() {
+fn keyring_replaces_stolen_signing_key_remotely() {
     let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
@@ -167,7 +167,7 @@ fn a_stolen_key_is_replaced_without_a_visit() {
 }
 
 #[test]
-fn a_policy_can_veto_a_document() {
+fn policy_can_veto_a_document() {
     let desk = ConfigWorkspace::new();
     let policy = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/policy.rego");
     fs::copy(policy, desk.path("policy.rego")).unwrap();
@@ -190,7 +190,7 @@ fn a_policy_can_veto_a_document() {
 }
 
 #[test]
-fn a_gateway_does_not_take_what_is_not_in_order() {
+fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, cloud_id) = desk.key("./cloud.key", "controller");
@@ -252,7 +252,7 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
+fn new_key_file_belongs_to_owner_of_its_directory() {
     const SERVICE: u32 = 4242;
     let desk = ConfigWorkspace::new();
     fs::create_dir(desk.path("tls")).unwrap();
@@ -263,7 +263,7 @@ fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
 }
 
 #[test]
-fn a_wrong_command_line_is_answered_with_the_right_one() {
+fn config_and_key_command_usage_errors_include_remedies() {
     let desk = ConfigWorkspace::new();
     desk.key("./a.key", "artifact");
     let before = fs::read(desk.path("a.key")).unwrap();

@@ -22,7 +22,7 @@ fn config(dir: &Path, http: u16, more: &str) -> String {
 }
 
 #[test]
-fn a_healthy_gateway_is_fine_and_nothing_is_left_behind() {
+fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let text = config(dir.path(), free_port(), "");
     let found = examined(dir.path(), "edge", &text);
@@ -43,7 +43,7 @@ fn a_healthy_gateway_is_fine_and_nothing_is_left_behind() {
 }
 
 #[test]
-fn a_closed_port_and_a_taken_one_are_named_with_what_to_do() {
+fn doctor_reports_closed_and_occupied_ports_with_remedies() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let uplink =
@@ -57,7 +57,7 @@ fn a_closed_port_and_a_taken_one_are_named_with_what_to_do() {
 }
 
 #[test]
-fn a_network_that_swallows_everything_costs_a_bounded_time() {
+fn doctor_finishes_in_bounded_time_on_unresponsive_network() {
     let dir = tempfile::tempdir().unwrap();
     // A server that accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -70,7 +70,7 @@ fn a_network_that_swallows_everything_costs_a_bounded_time() {
 
 #[test]
 #[allow(clippy::disallowed_methods)] // a server of the test's own
-fn a_clock_that_differs_from_a_servers_is_found() {
+fn doctor_detects_clock_skew_against_a_server() {
     let dir = tempfile::tempdir().unwrap();
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let admin = format!("http://{}", server.local_addr().unwrap());
@@ -97,7 +97,7 @@ fn a_clock_that_differs_from_a_servers_is_found() {
 }
 
 #[test]
-fn an_expired_certificate_and_the_key_of_another_are_found() {
+fn doctor_detects_expired_certificate_and_mismatched_key() {
     let dir = tempfile::tempdir().unwrap();
     let [certificate, key, other] = ["cert.pem", "key.pem", "other.pem"].map(|name| dir.path().join(name));
     let pair = KeyPair::generate().unwrap();
@@ -115,7 +115,7 @@ fn an_expired_certificate_and_the_key_of_another_are_found() {
 }
 
 #[test]
-fn a_secret_that_everybody_reads_and_a_wrong_configuration_are_found() {
+fn doctor_detects_world_readable_secret_and_wrong_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
@@ -136,7 +136,7 @@ fn a_secret_that_everybody_reads_and_a_wrong_configuration_are_found() {
 }
 
 #[test]
-fn a_running_gateway_is_asked_and_not_disturbed() {
+fn doctor_queries_running_gateway_without_disturbing_it() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     // The smallest budget: it is full after some MiB.
@@ -168,7 +168,7 @@ fn a_running_gateway_is_asked_and_not_disturbed() {
 }
 
 #[test]
-fn a_cloud_process_that_waits_for_pulsar_is_not_taken_for_a_stranger_on_its_port() {
+fn doctor_recognizes_cloud_waiting_for_pulsar_as_port_owner() {
     let dir = tempfile::tempdir().unwrap();
     let [events, models] = ["events", "models"].map(|name| dir.path().join(name));
     let closed = free_port();
@@ -184,7 +184,7 @@ fn a_cloud_process_that_waits_for_pulsar_is_not_taken_for_a_stranger_on_its_port
 }
 
 #[test]
-fn without_a_file_that_is_checked_which_would_start() {
+fn edge_and_check_commands_read_config_path_from_environment() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[uplnk]\n").unwrap();
@@ -196,7 +196,7 @@ fn without_a_file_that_is_checked_which_would_start() {
 }
 
 #[test]
-fn commands_know_the_variables_of_the_service_beside_which_they_are_called() {
+fn cli_commands_read_the_service_environment_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
     let (broker, data) = (format!("127.0.0.1:{}", free_port()), file("elsewhere"));

@@ -67,7 +67,7 @@ impl SecuredBroker {
 }
 
 #[test]
-fn each_piece_of_the_way_to_pulsar_is_named_when_it_is_wrong() {
+fn doctor_names_each_broken_step_of_the_pulsar_connection() {
     let secured = SecuredBroker::start();
     nothing_is_provisioned_yet(&secured);
     authority_token_and_rights_are_wrong_in_turn(&secured);

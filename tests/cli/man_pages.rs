@@ -7,7 +7,7 @@ use super::BINARY;
 use crate::support::process::run;
 
 #[test]
-fn every_shell_gets_its_completions() {
+fn completions_are_generated_for_every_shell() {
     for (shell, words) in
         [("bash", "complete -F _tidegate"), ("zsh", "#compdef tidegate"), ("fish", "complete -c tidegate")]
     {
@@ -23,7 +23,7 @@ fn every_shell_gets_its_completions() {
 }
 
 #[test]
-fn every_command_has_a_manual_page() {
+fn every_cli_command_has_a_manual_page() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("man1");
     let (code, _, err) = run(Path::new(BINARY), &["man", place.to_str().unwrap()]);

@@ -33,7 +33,7 @@ fn ok(dir: &Path, words: &[&str]) -> String {
 }
 
 #[test]
-fn events_of_a_gateway_that_ends_are_carried_to_another_one_once() {
+fn outbox_export_and_import_move_events_to_another_gateway_once() {
     let all = tempfile::tempdir().unwrap();
     let (old, new) = (all.path().join("old"), all.path().join("new"));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", &old, &gateway(&old));
@@ -91,7 +91,7 @@ fn events_of_a_gateway_that_ends_are_carried_to_another_one_once() {
 
 /// Exit code 75 would make a script retry forever.
 #[test]
-fn a_place_without_an_outbox_is_a_wrong_call() {
+fn missing_outbox_directory_is_a_usage_error() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("edge.toml"), format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path()))
         .unwrap();
@@ -102,7 +102,7 @@ fn a_place_without_an_outbox_is_a_wrong_call() {
 }
 
 #[test]
-fn what_is_damaged_is_named_and_the_rest_is_exported() {
+fn damaged_outbox_export_names_losses_and_exports_the_rest() {
     let all = tempfile::tempdir().unwrap();
     let dir = all.path().join("edge");
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", &dir, &gateway(&dir));

@@ -57,7 +57,7 @@ const RELOADED: &str = "configuration reloaded";
 const WRONG: &str = "the configuration file is invalid; keeping the previous configuration";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
+async fn reload_changes_lanes_mappings_and_uplink_without_dropping_connections() {
     let broker = Broker::shared();
     let tenant = "reload";
     let mut cloud = provision::config_for(&broker, tenant);
@@ -116,7 +116,7 @@ async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
+async fn reload_changes_log_level_and_adds_and_removes_bridge() {
     let mosquitto = Mosquitto::start();
     let mut edge = start("[log]\nlevel = \"warn\"\n");
     assert!(!edge.process.log().contains("edge started"));
@@ -143,7 +143,7 @@ async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
 
 /// The old listen address stays in use until a restart, while the default for the new one would admit everyone.
 #[test]
-fn a_file_that_no_longer_says_who_may_come_in_opens_no_running_gateway() {
+fn reload_without_identity_mode_does_not_open_running_gateway() {
     let mqtt = format!("[mqtt]\nlisten = \"0.0.0.0:{}\"\n", free_port());
     let mut edge = Gateway::builder().sections(&format!("{mqtt}{MARK}[identity]\nmode = \"required\"\n")).start();
     let is_refused = |edge: &Gateway| {

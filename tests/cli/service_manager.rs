@@ -76,7 +76,7 @@ impl Drop for Manager {
 }
 
 #[test]
-fn a_manager_is_told_of_start_reload_life_and_stop() {
+fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
     let dir = tempfile::tempdir().unwrap();
     let mut manager = Manager::start(dir.path(), &dir.path().join("data"), 3);
     manager.hears("READY=1");
@@ -145,7 +145,7 @@ fn run(program: &str, args: &[&str]) -> bool {
 }
 
 #[test]
-fn a_cloud_whose_sink_has_no_disk_yet_asks_to_be_started_again() {
+fn cloud_exits_with_temporary_failure_when_sink_directory_is_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     // Not even root can create a directory below a file.
     let (disk, config) = (dir.path().join("disk"), dir.path().join("cloud.toml"));
@@ -163,7 +163,7 @@ fn a_cloud_whose_sink_has_no_disk_yet_asks_to_be_started_again() {
 }
 
 #[test]
-fn a_gateway_asks_to_be_started_again_while_a_file_of_its_configuration_is_not_there() {
+fn gateway_exits_with_temporary_failure_when_config_file_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let (config, lost) = (dir.path().join("edge.toml"), dir.path().join("ca.pem"));
     let start = || {
@@ -183,7 +183,7 @@ fn a_gateway_asks_to_be_started_again_while_a_file_of_its_configuration_is_not_t
 
 #[test]
 #[ignore = "needs root and mounts"]
-fn a_disk_that_hangs_is_told_and_no_reason_to_restart() {
+fn hanging_disk_is_reported_without_triggering_watchdog_restart() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::mount(dir.path());
     let mut manager = Manager::start(dir.path(), &disk.0.join("data"), 6);

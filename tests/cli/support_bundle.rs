@@ -66,7 +66,7 @@ fn push(data: &Path) {
 }
 
 #[test]
-fn no_planted_secret_gets_into_a_bundle() {
+fn support_bundle_contains_no_planted_secret() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
     let data = place("data");

@@ -104,7 +104,7 @@ fn said(mut stream: impl Read + Write, request: &str, end: &str) -> String {
 
 /// Opens more idle connections than the server handles concurrently.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_connects_and_says_nothing_keeps_others_out_for_seconds_at_most() {
+async fn idle_connections_block_cloud_api_only_for_seconds() {
     let running = running();
     let silent: Vec<_> = (0..560).map(|_| TcpStream::connect(running.address).unwrap()).collect();
     assert_eq!(ask(running.address, "GET", "/healthz").0, 200);
@@ -120,7 +120,7 @@ fn with_viewer(config: &mut CloudConfig, file: &Path, token: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_token_waits_and_does_not_lock_out_the_right_one() {
+async fn wrong_api_token_is_throttled_without_locking_out_valid_token() {
     let dir = tempfile::tempdir().unwrap();
     let running = running_with(|config| with_viewer(config, &dir.path().join("operators.toml"), "right"));
     let look = |token: &str| {
@@ -137,7 +137,7 @@ async fn a_wrong_token_waits_and_does_not_lock_out_the_right_one() {
 
 /// Sends only requests that are rejected, because accepted ones would wait for Pulsar.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_role_may_more_than_it_says() {
+async fn cloud_api_enforces_role_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("operators.toml");
     let line =
@@ -166,7 +166,7 @@ async fn no_role_may_more_than_it_says() {
 
 /// A local reverse proxy may forward remote requests without any header that marks them.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_operators_the_address_of_this_machine_changes_nothing_and_the_local_token_does() {
+async fn local_cloud_api_changes_require_the_local_token() {
     let running = running();
     let from_here = |method: &str, path: &str, more: &str| {
         status_of(running.address, method, path, &format!("host: {}\r\n{more}", running.address))
@@ -191,7 +191,7 @@ async fn without_operators_the_address_of_this_machine_changes_nothing_and_the_l
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_is_as_good_as_a_token() {
+async fn cloud_api_with_tls_requires_https_and_accepts_operator_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let [certificate, key, authority] = certificates(dir.path(), &["localhost"]);
     let [carl, carls_key] = ["gateway.pem", "gateway.key"].map(|file| dir.path().join(file));
@@ -243,7 +243,7 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_viewer_who_is_taken_out_hears_no_more() {
+async fn live_stream_of_removed_viewer_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("operators.toml");
     let running = running_with(|config| with_viewer(config, &file, "wall"));
@@ -259,7 +259,7 @@ async fn a_viewer_who_is_taken_out_hears_no_more() {
 
 /// DNS rebinding: a browser treats the attacker's page as same-origin and lets it read responses.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_whose_name_was_made_to_lead_here_sees_nothing() {
+async fn cloud_api_denies_dns_rebinding_requests() {
     let running = running_with(|config| config.http.anonymous_view = Some(true));
     let look = |path: &str, host: &str| ask_with(running.address, path, &format!("host: {host}\r\n"));
     for path in ["/v1/status", "/v1/audit", "/v1/stream"] {
@@ -283,7 +283,7 @@ async fn a_page_whose_name_was_made_to_lead_here_sees_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
+async fn cloud_api_rate_limit_spares_other_clients_and_live_subscribers() {
     let running = running_with(|config| config.http.max_requests = 1);
     let ask = |from: u8, path: &str, end: &str| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -311,7 +311,7 @@ async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface"]
-async fn one_address_cannot_shut_out_the_others() {
+async fn one_address_cannot_exhaust_cloud_api_connections() {
     let address = address_in_network().expect("this machine has no default route");
     let running = running_with(|config| config.http.listen = ([0, 0, 0, 0], 0).into());
     let port = running.address.port();
@@ -324,7 +324,7 @@ async fn one_address_cannot_shut_out_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_broker_it_is_alive_not_ready_and_says_why() {
+async fn cloud_without_broker_is_live_but_not_ready_with_reason() {
     let running = running();
     let address = running.address;
     assert_eq!(ask(address, "GET", "/healthz").0, 200);
@@ -363,7 +363,7 @@ async fn without_a_broker_it_is_alive_not_ready_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_refusal_is_a_problem_document_that_says_what_would_be_right() {
+async fn cloud_api_rejections_are_problem_documents_with_remedies() {
     let running = running();
     let expect = |method: &str, path: &str, status: u16, part: &str| {
         let (is, detail) = problem(running.address, method, path);
@@ -383,7 +383,7 @@ async fn every_refusal_is_a_problem_document_that_says_what_would_be_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_is_greeted_at_once_and_let_go_at_the_end() {
+async fn live_stream_greets_immediately_and_closes_at_shutdown() {
     let running = running();
     let mut stream = TcpStream::connect(running.address).unwrap();
     write!(stream, "GET /v1/stream HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
@@ -396,7 +396,7 @@ async fn a_listener_is_greeted_at_once_and_let_go_at_the_end() {
 
 /// nginx buffers a response unless a response header disables that.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proxy_is_told_to_pass_on_each_event_at_once() {
+async fn live_stream_disables_proxy_buffering() {
     let running = running();
     let stream = TcpStream::connect(running.address).unwrap();
     let heard = said(stream, "GET /v1/stream HTTP/1.1\r\nhost: x\r\n\r\n", "listening");
@@ -404,7 +404,7 @@ async fn a_proxy_is_told_to_pass_on_each_event_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_process_waits_for_the_directory_and_takes_over() {
+async fn second_cloud_process_waits_for_directory_lock_and_takes_over() {
     let first = running();
     let listener = cloud::api::bind(&first.config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
@@ -424,7 +424,7 @@ async fn a_second_process_waits_for_the_directory_and_takes_over() {
 }
 
 #[test]
-fn a_taken_port_is_named_with_the_way_out() {
+fn cloud_reports_port_in_use_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = Http { listen: taken.local_addr().unwrap(), ..Http::default() };
     let error = cloud::api::bind(&http).unwrap_err().to_string();
@@ -433,7 +433,7 @@ fn a_taken_port_is_named_with_the_way_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_is_not_waited_for_before_it_is_known_who_sends_it_and_what_for() {
+async fn cloud_api_rejects_bad_requests_without_waiting_for_body() {
     let running = running();
     // None of them sends its body.
     let ask = |method: &str, path: &str, more: &str| {

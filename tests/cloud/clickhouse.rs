@@ -24,7 +24,7 @@ fn counted(cloud: &Cloud, name: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_tells_the_account_of_who_stores_and_takes_over_without_a_failure() {
+async fn standby_cloud_shows_active_audit_and_takes_over_clickhouse_cleanly() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
     broker.create_namespace("clickhouse-pair/telemetry");
     broker.create_partitioned_topic("clickhouse-pair/telemetry/telemetry", PARTITIONS);
@@ -49,7 +49,7 @@ async fn who_waits_tells_the_account_of_who_stores_and_takes_over_without_a_fail
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_event_is_in_clickhouse_once_across_kill_nine_of_cloud_and_server() {
+async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     let (broker, mut database) = (Broker::shared(), ClickHouse::start());
     broker.create_namespace("clickhouse/telemetry");
     broker.create_partitioned_topic("clickhouse/telemetry/telemetry", PARTITIONS);

@@ -107,7 +107,7 @@ async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_broker_passes_over_when_a_subscription_changes_hands_is_stored_in_its_place() {
+async fn entries_skipped_at_subscription_handover_are_stored_in_order() {
     // The embedded broker skips nothing.
     let broker = Broker::pulsar();
     for round in 0..ROUNDS {
@@ -128,7 +128,7 @@ async fn send_latin_1(broker: &Broker, topic: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_whose_metadata_is_not_utf_8_is_passed_over_alone_and_holds_up_nothing() {
+async fn message_with_non_utf8_metadata_is_skipped_without_blocking_lane() {
     let broker = Broker::shared();
     broker.create_namespace("latin/telemetry");
     broker.create_partitioned_topic("latin/telemetry/telemetry", PARTITIONS);
@@ -163,7 +163,7 @@ async fn send_unreadable(broker: &Broker, topic: &str) {
 /// While an unreadable message is the last one, the broker reports neither the topic's end nor the acknowledged
 /// position.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behind_it() {
+async fn event_before_an_unreadable_last_message_is_stored() {
     let broker = Broker::shared();
     broker.create_namespace("last-lane/telemetry");
     broker.create_partitioned_topic("last-lane/telemetry/telemetry", PARTITIONS);
@@ -192,7 +192,7 @@ async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behi
 
 /// Each process has its own directory, so only Pulsar knows what the other one has stored.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_message() {
+async fn takeover_stores_no_duplicates_despite_unreadable_last_message() {
     let broker = Broker::shared();
     broker.create_namespace("own/telemetry");
     broker.create_partitioned_topic("own/telemetry/telemetry", PARTITIONS);
@@ -221,7 +221,7 @@ async fn who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_m
 
 /// Every gateway may write to every lane.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_message_that_a_broker_takes_holds_up_a_lane_or_becomes_large() {
+async fn malformed_pulsar_message_neither_blocks_lane_nor_exhausts_memory() {
     let broker = Broker::shared();
     broker.create_namespace("odd-lane/telemetry");
     broker.create_partitioned_topic("odd-lane/telemetry/telemetry", PARTITIONS);

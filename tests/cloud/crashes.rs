@@ -134,7 +134,7 @@ async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_and_database() {
+async fn files_and_postgres_store_each_event_once_across_kills() {
     let (broker, mut database) = (Broker::start(), Postgres::start());
     // A common setting: unless a client overrides it, a crash can undo acknowledged commits.
     database.sql("alter database tidegate set synchronous_commit = off");
@@ -236,7 +236,7 @@ fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_refused_rows_in_one_commit_are_kept_aside() {
+async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
     const EVENTS: usize = 3000;
     // Few locks, so that a commit that holds one for each row runs out of them.
     let (broker, database) = (Broker::shared(), Postgres::start_with("max_locks_per_transaction=10"));
@@ -258,7 +258,7 @@ async fn thousands_of_refused_rows_in_one_commit_are_kept_aside() {
 }
 
 #[test]
-fn a_database_that_cannot_hold_every_character_is_refused_with_the_way_out() {
+fn postgres_with_unsuitable_encoding_is_rejected_with_remedy() {
     let (dir, database) = (tempfile::tempdir().unwrap(), Postgres::start());
     database.sql("create database ascii encoding 'SQL_ASCII' template template0");
     let sink = database.sink().replace("/tidegate\"", "/ascii\"");
@@ -271,7 +271,7 @@ fn a_database_that_cannot_hold_every_character_is_refused_with_the_way_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_other() {
+async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     let broker = Broker::start();
     broker.create_namespace("t/telemetry");
     broker.create_partitioned_topic(GOOD, PARTITIONS);
@@ -390,7 +390,7 @@ impl Small {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_full_gateways_gave_up_is_reported_and_the_account_is_exact() {
+async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     provision(&config_for(&broker, "t"), false).unwrap();
     broker.proxy().close();
@@ -438,7 +438,7 @@ async fn what_full_gateways_gave_up_is_reported_and_the_account_is_exact() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
+async fn cloud_trusts_tls_broker_only_through_its_configured_ca() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
     let broker = Broker::start_with(Options { tls: Some(tls.clone()), ..Options::default() });
@@ -461,7 +461,7 @@ async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
 
 /// Disaster recovery (docs/how-to/operations.md): the checkpoint survives, but Pulsar's positions start over.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_is_read_from_its_beginning() {
+async fn cloud_reads_replacement_cluster_from_the_beginning() {
     const EVENTS: u64 = 400;
     let (old, new) = tokio::join!(async { tokio::task::spawn_blocking(Broker::start).await.unwrap() }, async {
         tokio::task::spawn_blocking(Broker::start).await.unwrap()

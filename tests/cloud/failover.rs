@@ -1,7 +1,7 @@
 //! Tests two cloud processes with one database while processes, database and broker are killed. Each accepted event
 //! must be in the database once.
 //!
-//! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh two_processes_store_each_event_once` is the long version.
+//! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh two_cloud_processes_store_each_event_once_across_kills` is the long version.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -111,7 +111,7 @@ fn post(url: &str, events: u64, next: &AtomicU64) {
 }
 
 #[test]
-fn two_processes_store_each_event_once_whatever_is_killed() {
+fn two_cloud_processes_store_each_event_once_across_kills() {
     let events = crate::support::setting("TIDEGATE_TEST_PAIR_EVENTS", EVENTS_IN_CI);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
@@ -183,7 +183,7 @@ fn sharing(dir: &Path, name: &str, service: &str, lane: &str) -> Cloud {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_cannot_reach_pulsar_lets_another_process_store_and_lanes_can_be_divided() {
+async fn cloud_process_without_pulsar_yields_its_lane_to_a_standby() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::shared();
     broker.create_namespace("sharing/telemetry");

@@ -115,7 +115,7 @@ fn restore(backup: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_state_deletes_no_event_that_the_broker_has_lost() {
+async fn restored_sink_state_deletes_no_event_the_broker_has_lost() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "old-state", "");
     let backup = stored_lane.stop_with_old_backup().await;
@@ -125,7 +125,7 @@ async fn restored_state_deletes_no_event_that_the_broker_has_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_state_is_rebuilt_without_an_operator() {
+async fn damaged_sink_state_is_rebuilt_automatically() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "damaged-state", "");
     stored_lane.stop_with_old_backup().await;
@@ -134,7 +134,7 @@ async fn damaged_state_is_rebuilt_without_an_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_of_a_zeroed_file_are_stored_again() {
+async fn events_of_zeroed_sink_file_are_stored_again() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "zeroed-file", "");
     stored_lane.stop_with_old_backup().await;
@@ -143,7 +143,7 @@ async fn events_of_a_zeroed_file_are_stored_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_directory_catches_up_without_a_new_event() {
+async fn restored_sink_directory_catches_up_without_new_events() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "old-directory", "");
     let backup = stored_lane.stop_with_old_backup().await;
@@ -167,7 +167,7 @@ async fn sink_loses_no_event_when_restored_while_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_between_two_chunks_still_gets_the_whole_message() {
+async fn sink_backup_between_two_chunks_still_gets_the_whole_message() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "restored-chunks", "");
     let backup = stored_lane.dir.path().join("backup");
@@ -226,14 +226,14 @@ async fn assert_tables_recover(stored_lane: &mut StoredLane<'_>, sink: &str, sql
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_that_is_restored_in_use_catches_up() {
+async fn postgres_restored_while_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), Postgres::start());
     let mut stored_lane = StoredLane::start(&broker, "old-postgres", &database.sink());
     assert_tables_recover(&mut stored_lane, "postgres", |query| database.sql(query), "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clickhouse_that_is_restored_in_use_catches_up() {
+async fn clickhouse_restored_while_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
     let mut stored_lane = StoredLane::start(&broker, "old-clickhouse", &database.sink());
     assert_tables_recover(&mut stored_lane, "clickhouse", |query| database.sql(query), "engine = Log").await;
@@ -310,7 +310,7 @@ async fn running_cloud_loses_no_event_when_message_ids_are_reused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_cloud_follows_the_partition_count_up_and_down() {
+async fn running_cloud_follows_partition_count_changes() {
     let broker = Broker::start();
     let mut stored_lane = StoredLane::start(&broker, "t", "");
     let backup = stored_lane.dir.path().join("backup");

@@ -68,7 +68,7 @@ async fn write(client: &Client, topic: &str, range: std::ops::Range<usize>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_message_comes_at_once_then_every_newer_and_nothing_older() {
+async fn inbox_delivers_newest_message_first_and_never_older_ones() {
     let (broker, client) = shared().await;
     write(&client, &inbox("newest"), 0..1001).await;
     let mut node = InProcessLink::connected("newest", &broker.service_url(), "link", 1).await;
@@ -98,7 +98,7 @@ async fn the_newest_message_comes_at_once_then_every_newer_and_nothing_older() {
 /// Any permitted writer can send such a message. While it is the last one, the broker reports no last message ID, or
 /// one that is never delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_it() {
+async fn inbox_delivers_newest_readable_message_before_unparsable_one() {
     let (broker, client) = shared().await;
     for (name, is_marker) in [("unreadable", false), ("marker", true)] {
         write(&client, &inbox(name), 0..3).await;
@@ -115,7 +115,7 @@ async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_i
 
 /// Brokers charge flow permits by the message count that the producer declares, and stop sending when permits run out.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_message_that_a_broker_takes_keeps_later_ones_away() {
+async fn malformed_message_does_not_block_later_control_link_messages() {
     let (broker, client) = shared().await;
     let mut node = InProcessLink::connected("counts", &broker.service_url(), "link", 1).await;
     for topic in [inbox("counts"), commands("counts")] {
@@ -129,7 +129,7 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topics_need_not_exist_and_may_be_unloaded() {
+async fn control_link_handles_missing_and_unloaded_topics() {
     let (broker, client) = shared_in(UNLOADED).await;
     let mut node = InProcessLink::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
     node.quiet().await;
@@ -172,7 +172,7 @@ fn figures_in(tenant: &str, broker: &Broker, topic: &str) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_are_delivered_until_they_are_taken_and_not_after() {
+async fn control_link_redelivers_commands_until_accepted() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     write(&client, &commands("taker"), 0..40).await;
@@ -214,7 +214,7 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
+async fn confirmed_reports_are_stored_with_node_as_key() {
     let (broker, _) = shared().await;
     create_namespace(&broker, "reporting");
     let node = InProcessLink::start("reporter");
@@ -241,7 +241,7 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_other_tools_send_is_read_or_refused_in_words() {
+async fn control_link_reads_or_rejects_messages_from_other_tools() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     let mut node = InProcessLink::connected("tools", &url, "link", 1).await;
@@ -284,7 +284,7 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_gateways_of_one_name_both_report_and_read_the_inbox() {
+async fn duplicate_gateways_both_report_and_read_the_inbox() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     let mut first = InProcessLink::connected("copied", &url, "link", 1).await;
@@ -303,7 +303,7 @@ async fn two_gateways_of_one_name_both_report_and_read_the_inbox() {
 
 /// Cuts, silences and kills a dedicated broker behind a proxy, then switches to the shared broker.
 #[tokio::test(flavor = "multi_thread")]
-async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
+async fn control_link_survives_cuts_silence_kills_and_broker_change() {
     let (other, other_client) = shared().await;
     let options = || Options { proxied: true, ..Options::default() };
     let broker = tokio::task::spawn_blocking(move || Broker::start_with(options())).await.unwrap();
@@ -363,7 +363,7 @@ const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2I
 
 /// The broker accepts anonymous plain connections, but rejects invalid tokens.
 #[tokio::test(flavor = "multi_thread")]
-async fn over_tls_with_a_token_a_broker_that_was_gone_is_found_again() {
+async fn control_link_reconnects_over_tls_with_token() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost"]);
     let (ca_file, token_file) = (tls[2].clone(), dir.path().join("gateway.token"));
@@ -416,7 +416,7 @@ fn resident_kib() -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_links_in_one_process_all_hear_and_report() {
+async fn many_control_links_in_one_process_all_receive_and_report() {
     let links = crate::support::setting("TIDEGATE_LINKS", 50);
     let (broker, client) = shared_in(MANY).await;
     let names: Vec<String> = (0..links).map(|n| format!("many-{n}")).collect();

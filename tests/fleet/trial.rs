@@ -40,7 +40,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
+async fn good_document_commits_and_bad_one_reverts_while_device_posts() {
     let mut site = start_site("trial-kept", "6s", "").await;
     let device = site.gateways[0].device();
     let two = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n[log]\nlevel = \"debug\"\n";
@@ -107,7 +107,7 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trial_survives_kill_9_at_every_step() {
+async fn config_trial_survives_kill_at_every_step() {
     let mut site = start_site("trial-killed", "20s", "").await;
     let device = site.gateways[0].device();
     for (n, step) in Step::ALL.into_iter().enumerate() {
@@ -124,7 +124,7 @@ async fn a_trial_survives_kill_9_at_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_nobody_may_assign_is_refused_and_reported_once() {
+async fn unauthorized_assignment_is_rejected_and_reported_once() {
     let mut site = start_site("trial-refused", "20s", "").await;
     let name = site.gateways[0].name.clone();
     let document = "[log]\nlevel = \"debug\"\n";
@@ -176,7 +176,7 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_health_command_decides_and_the_own_file_can_run_alone() {
+async fn health_command_decides_trial_and_local_configuration_can_run_alone() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
     let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"1s\"\n");
@@ -228,7 +228,7 @@ async fn the_health_command_decides_and_the_own_file_can_run_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_reaches_its_device_and_its_answer_comes_back() {
+async fn cloud_command_reaches_its_device_and_result_returns() {
     let mut site = start_site("trial-command", "20s", "").await;
     let name = site.gateways[0].name.clone();
     let command = |id: &str, expires: i64| Command {
@@ -265,7 +265,7 @@ async fn a_command_reaches_its_device_and_its_answer_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() {
+async fn document_that_locks_out_all_active_devices_is_reverted() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = dir.path().join("nobody.toml");
     std::fs::write(&nobody, "").unwrap();

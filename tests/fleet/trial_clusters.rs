@@ -56,7 +56,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_go_to_no_cluster_that_has_not_assigned_them() {
+async fn events_are_not_sent_to_an_unverified_cluster() {
     let other = tokio::task::spawn_blocking(Broker::start);
     let mut site = start_site("places-two", "30s", "").await;
     let other = other.await.unwrap();
@@ -96,7 +96,7 @@ async fn events_go_to_no_cluster_that_has_not_assigned_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_committed_document_whose_address_dies_is_taken_back() {
+async fn committed_document_is_reverted_when_its_broker_address_dies() {
     let mut site = start_site("places-dead", "20s", "lost_after = \"5s\"\n").await;
     let device = site.gateways[0].device();
     let (proxy, ours) = start_proxy(&site);
@@ -136,7 +136,7 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_that_cannot_be_used_at_the_start_are_taken_up_when_they_can_be() {
+async fn pushed_configuration_loads_once_its_directory_becomes_usable() {
     let mut site = start_site("places-later", "20s", "").await;
     let committed = site.push_document("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(committed).await.0, Outcome::Committed);
@@ -172,7 +172,7 @@ async fn files_that_cannot_be_used_at_the_start_are_taken_up_when_they_can_be() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn models_that_cannot_be_stored_keep_no_document_away_and_follow_when_they_can_be() {
+async fn unstorable_models_do_not_block_document_and_install_later() {
     let mut site = start_site("places-models", "20s", "").await;
     let models = site.gateways[0].models_dir();
     let away = models.with_extension("away");

@@ -91,7 +91,7 @@ fn gzip_of_zeros(mib: u32) -> Vec<u8> {
 }
 
 #[test]
-fn refusals_name_the_reason_and_cost_nobody_else_anything() {
+fn bad_requests_get_reasons_and_do_not_affect_other_senders() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let fleet = HttpDevices::start(Plan {
@@ -134,7 +134,7 @@ fn refusals_name_the_reason_and_cost_nobody_else_anything() {
 }
 
 #[test]
-fn slow_heads_and_slow_bodies_are_closed_in_bounded_time() {
+fn slow_request_headers_and_bodies_time_out() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = Tidegate::start(
         Path::new(BINARY),
@@ -181,7 +181,7 @@ fn ten_thousand_connections_do_not_lock_out_a_device() {
 }
 
 #[test]
-fn http_shares_the_open_file_limit_with_mqtt_only_if_mqtt_has_a_port() {
+fn http_shares_open_file_limit_with_mqtt_only_when_enabled() {
     for (mqtt, connections_max) in [("off", 1488), ("127.0.0.1:0", 744)] {
         let dir = tempfile::tempdir().unwrap();
         let limited = dir.path().join("limited");
@@ -198,7 +198,7 @@ fn http_shares_the_open_file_limit_with_mqtt_only_if_mqtt_has_a_port() {
 }
 
 #[test]
-fn a_mistake_in_the_configuration_is_named_with_its_line() {
+fn gateway_start_reports_config_error_with_its_line() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[node]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
@@ -217,7 +217,7 @@ fn a_mistake_in_the_configuration_is_named_with_its_line() {
 
 /// `${CLOUD:-}` in a compose file produces an empty variable.
 #[test]
-fn an_empty_variable_counts_as_not_set() {
+fn empty_environment_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let names = ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_NODE_ID"];
@@ -228,7 +228,7 @@ fn an_empty_variable_counts_as_not_set() {
 }
 
 #[test]
-fn a_wrong_broker_address_is_said_in_status_and_events_are_kept() {
+fn wrong_broker_address_shows_in_status_and_events_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n");
     assert_eq!(post(&edge, "application/json", &[], b"{\"kept\":true}").status, 202);
@@ -244,7 +244,7 @@ fn a_wrong_broker_address_is_said_in_status_and_events_are_kept() {
 /// The gateway must start even if a full disk prevents creating the directory, as after an upgrade in a long outage.
 /// Otherwise it could never drain the disk. A file at the directory's path fails in the same way.
 #[test]
-fn a_gateway_starts_although_the_files_of_pushed_configuration_cannot_be_used() {
+fn gateway_starts_despite_unusable_pushed_configuration_directory() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("data")).unwrap();
     std::fs::write(dir.path().join("data/downlink"), "in the way").unwrap();

@@ -64,7 +64,7 @@ fn assert_is_heat(event: &Event) {
 }
 
 #[tokio::test]
-async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
+async fn missed_sparkplug_birth_triggers_one_rebirth_request() {
     let mut gateway = start(MAPPINGS);
     let mut commands = Client::connect(gateway.mqtt, Options::v311("commands")).await;
     commands.subscribe("spBv1.0/g/NCMD/+", 0).await;
@@ -86,7 +86,7 @@ async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
 }
 
 #[tokio::test]
-async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
+async fn bridge_decodes_sparkplug_and_influx_and_keeps_aliases_across_kill() {
     let broker = Mosquitto::start();
     let mut gateway = start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
     gateway.wait_for_status("/bridges/site/connected", &json!(true));
@@ -108,7 +108,7 @@ async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
 }
 
 #[tokio::test]
-async fn the_lines_of_a_qos_2_message_are_stored_once_however_often_it_is_sent() {
+async fn influx_lines_of_repeated_qos_2_message_are_stored_once() {
     let mut gateway = start(MAPPINGS);
     for round in 0..3 {
         let mut client = Client::connect(gateway.mqtt, Options::new("a").stays()).await;
@@ -123,7 +123,7 @@ async fn the_lines_of_a_qos_2_message_are_stored_once_however_often_it_is_sent()
 }
 
 #[tokio::test]
-async fn a_message_that_cannot_be_decoded_is_acknowledged_and_stored_as_it_came() {
+async fn undecodable_mqtt_message_is_acknowledged_and_stored_unchanged() {
     let mut gateway = start(MAPPINGS);
     let mut client = Client::connect(gateway.mqtt, Options::new("a")).await;
     client.publish_and_wait("spBv1.0/g/NDATA/n", &DATA[..12]).await;
@@ -135,7 +135,7 @@ async fn a_message_that_cannot_be_decoded_is_acknowledged_and_stored_as_it_came(
 }
 
 #[tokio::test]
-async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
+async fn plain_text_body_becomes_influx_events_only_if_line_protocol() {
     let mut gateway = start("");
     let (status, body) = gateway.post_text("/v1/events", TELEGRAF, LINES);
     assert!(status == 202 && body.contains("\"accepted\":2"), "{status} {body}");
@@ -160,7 +160,7 @@ async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
 }
 
 #[tokio::test]
-async fn the_write_endpoints_of_influxdb_take_a_precision_and_a_bucket() {
+async fn influxdb_write_endpoints_accept_precision_and_bucket() {
     let mut gateway = start("");
     let token = ("authorization", "Token");
     assert_eq!(gateway.post_text("/write?db=plant&precision=s", TELEGRAF, "m v=1 1700000000").0, 204);
@@ -214,7 +214,7 @@ async fn assert_others_are_served(gateway: &Gateway, mut other: Client) {
 }
 
 #[tokio::test]
-async fn a_flood_of_compressed_sparkplug_blocks_no_other_client() {
+async fn compressed_sparkplug_flood_blocks_no_other_client() {
     let (gateway, payload, mut flood) = (with_one_thread(MAPPINGS), many_fields(), Vec::new());
     let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
     for n in 0..FLOOD {
@@ -228,7 +228,7 @@ async fn a_flood_of_compressed_sparkplug_blocks_no_other_client() {
 }
 
 #[tokio::test]
-async fn a_bridged_flood_of_compressed_sparkplug_blocks_no_client() {
+async fn bridged_compressed_sparkplug_flood_blocks_no_client() {
     let (broker, payload) = (Mosquitto::start(), many_fields());
     let mut gateway = with_one_thread(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
     gateway.wait_for_status("/bridges/site/connected", &json!(true));
@@ -241,7 +241,7 @@ async fn a_bridged_flood_of_compressed_sparkplug_blocks_no_client() {
 }
 
 #[tokio::test]
-async fn a_flood_of_small_gzip_bodies_blocks_no_other_client() {
+async fn flood_of_small_gzip_bodies_blocks_no_other_client() {
     let (gateway, body) = (with_one_thread(MAPPINGS), gzip(("\n".repeat(900_000) + "m v=1").as_bytes()));
     assert!(body.len() < 1024);
     let other = Client::connect(gateway.mqtt, Options::v311("other")).await;

@@ -81,7 +81,7 @@ fn poll(edge: &Tidegate, device: &str, query: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_survives_kill_nine_and_its_result_is_at_pulsar_before_it_is_over() {
+async fn command_survives_kill_and_closes_after_result_reaches_pulsar() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
     setup::provision(Path::new(BINARY), dir.path(), &broker, 1);
@@ -129,7 +129,7 @@ async fn a_command_survives_kill_nine_and_its_result_is_at_pulsar_before_it_is_o
 
 /// Behind a local proxy, every client appears to come from 127.0.0.1.
 #[test]
-fn to_be_on_this_machine_sends_events_and_answers_and_no_commands() {
+fn local_client_without_token_may_send_events_but_no_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let plain = |method: &str, path: &str| {
@@ -149,7 +149,7 @@ fn to_be_on_this_machine_sends_events_and_answers_and_no_commands() {
 }
 
 #[test]
-fn a_repetition_is_answered_and_a_conflict_and_every_bound_are_refused() {
+fn command_api_deduplicates_repeats_and_rejects_conflicts_and_overflow() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "[commands]\nmax_waiting = 3\nmax_bytes = \"64KiB\"\nmax_command = \"20KiB\"\n");
     let command = json!({ "id": "a", "name": "open", "data": 1 });
@@ -189,7 +189,7 @@ fn a_repetition_is_answered_and_a_conflict_and_every_bound_are_refused() {
 }
 
 #[test]
-fn a_connection_is_kept_after_a_body_in_chunks() {
+fn command_api_keeps_connection_after_chunked_body() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let mut stream = TcpStream::connect(edge.url().trim_start_matches("http://")).unwrap();
@@ -212,7 +212,7 @@ fn a_connection_is_kept_after_a_body_in_chunks() {
 }
 
 #[test]
-fn an_answer_means_that_the_disk_was_waited_for() {
+fn command_api_responds_only_after_disk_sync() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let syncs = || -> u64 {
@@ -236,7 +236,7 @@ fn an_answer_means_that_the_disk_was_waited_for() {
 }
 
 #[test]
-fn an_unanswered_command_expires_and_a_cancelled_one_ends_and_both_are_reported() {
+fn expired_and_canceled_commands_are_reported_upstream() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "");
     assert_eq!(send(&edge, "d", &json!({ "id": "short", "name": "n", "expires_in": "300ms" })).status, 201);
@@ -304,7 +304,7 @@ impl Stream {
 }
 
 #[test]
-fn a_stream_goes_on_after_what_was_seen_and_outlives_the_time_for_a_head() {
+fn command_stream_resumes_after_last_id_and_outlives_header_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "");
     assert_eq!(send(&edge, "d", &json!({ "id": "a", "name": "n", "data": { "x": 1 } })).status, 201);
@@ -338,7 +338,7 @@ fn a_stream_goes_on_after_what_was_seen_and_outlives_the_time_for_a_head() {
 }
 
 #[test]
-fn a_long_poll_ends_with_the_command_its_time_or_the_gateway() {
+fn long_poll_ends_on_command_timeout_or_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let capped = edge(&dir.path().join("capped"), "[commands]\nmax_wait = \"1s\"\n");
     let begun = Instant::now();
@@ -370,7 +370,7 @@ fn a_long_poll_ends_with_the_command_its_time_or_the_gateway() {
 }
 
 #[test]
-fn a_configuration_is_taken_when_it_is_another_one() {
+fn device_configuration_is_delivered_only_when_changed() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "");
     let path = "/v1/devices/d/config";
@@ -407,7 +407,7 @@ fn a_configuration_is_taken_when_it_is_another_one() {
 }
 
 #[test]
-fn a_configuration_that_changed_since_it_was_seen_is_not_overwritten() {
+fn stale_etag_prevents_overwriting_device_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let path = "/v1/devices/d/config";
@@ -430,7 +430,7 @@ fn a_configuration_that_changed_since_it_was_seen_is_not_overwritten() {
 const BYTES_PER_STREAM_MAX: u64 = 40 << 10;
 
 #[test]
-fn a_thousand_devices_listen_and_each_gets_its_own_command() {
+fn thousand_listening_devices_each_get_their_own_command() {
     const DEVICES: usize = 1000;
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
@@ -468,7 +468,7 @@ fn cpu_ticks(edge: &Tidegate) -> u64 {
 }
 
 #[test]
-fn listeners_leave_room_for_others() {
+fn command_listeners_leave_connections_for_other_requests() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[node]\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n");
@@ -487,7 +487,7 @@ fn listeners_leave_room_for_others() {
 }
 
 #[test]
-fn the_command_line_sends_lists_and_cancels() {
+fn cli_sends_lists_and_cancels_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let tidegate = |args: &[&str]| run(Path::new(BINARY), &[args, &["--config", edge.config()]].concat());

@@ -88,7 +88,7 @@ const TOPICS: &[(&str, &str)] = &[
 ];
 
 #[tokio::test]
-async fn all_presets_together_give_each_topic_its_type_and_device() {
+async fn combined_presets_give_each_topic_its_type_and_device() {
     let gateway = start_gateway("", "", &presets(&ALL));
     let mut client = gateway.client(Options::new("client-1")).await;
     for (topic, _) in TOPICS {
@@ -104,7 +104,7 @@ async fn all_presets_together_give_each_topic_its_type_and_device() {
 }
 
 #[tokio::test]
-async fn sample_messages_of_tasmota_shelly_and_chirpstack_keep_their_values() {
+async fn tasmota_shelly_and_chirpstack_samples_keep_their_values() {
     let sensor = r#"{"Time":"2026-01-01T12:00:00","ENERGY":{"Total":12.250,"Period": 0,"Power": 40}}"#;
     let status = r#"{"src":"plug-2","method":"NotifyStatus","params":{"ts":1767268800.25,"switch:0":{"apower":7.5}}}"#;
     let uplink = r#"{"deviceInfo":{"devEui":"0102030405060708"},"fCnt":7,"fPort":1,"data":"qg==","object":{"cm":170}}"#;
@@ -129,7 +129,7 @@ async fn sample_messages_of_tasmota_shelly_and_chirpstack_keep_their_values() {
 }
 
 #[tokio::test]
-async fn check_shows_a_preset_and_an_earlier_mapping_overrides_one_of_its_lines() {
+async fn check_lists_preset_mappings_and_earlier_mapping_overrides_one() {
     let own = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
     let gateway = start_gateway("", "", &format!("{own}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
     let shown = tidegate(&["check", text(&gateway.path("edge.toml"))]);
@@ -148,7 +148,7 @@ async fn check_shows_a_preset_and_an_earlier_mapping_overrides_one_of_its_lines(
 }
 
 #[tokio::test]
-async fn anonymous_thingsboard_devices_are_told_apart_by_their_tokens_without_revealing_them() {
+async fn anonymous_thingsboard_devices_get_distinct_subjects_without_leaking_tokens() {
     let gateway = start_gateway("", "", &presets(&["thingsboard"]));
     for token in ["secret-of-a", "secret-of-b", "secret-of-a"] {
         let mut client = gateway.client(Options { user: Some(token.into()), ..Options::v311("") }).await;
@@ -161,7 +161,7 @@ async fn anonymous_thingsboard_devices_are_told_apart_by_their_tokens_without_re
 }
 
 #[tokio::test]
-async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
+async fn each_device_behind_thingsboard_gateway_gets_its_own_subject() {
     let devices = device("hub", "publish = [\"v1/gateway/#\"]\nspeaks_for = [\"Pump *\"]");
     let gateway = start_gateway("mode = \"required\"", &devices, &presets(&["thingsboard"]));
     let mut client = gateway.client(with_token(Options::v311(""), "hub")).await;
@@ -180,7 +180,7 @@ async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
 }
 
 #[tokio::test]
-async fn the_property_bag_of_azure_becomes_attributes() {
+async fn azure_property_bag_becomes_event_attributes() {
     let gateway = start_gateway("mode = \"required\"", &device("press-7", ""), &presets(&["azure-iot"]));
     let mut client = gateway.client(with_token(Options::v311("press-7"), "press-7")).await;
     let long = format!("a={0}&b={0}", "x".repeat(600));
@@ -208,7 +208,7 @@ async fn the_property_bag_of_azure_becomes_attributes() {
 }
 
 #[tokio::test]
-async fn no_preset_lets_a_device_speak_as_another() {
+async fn no_preset_lets_a_device_impersonate_another() {
     let devices = device("a", "publish = [\"#\"]");
     let gateway = start_gateway("mode = \"required\"", &devices, &presets(&ALL));
     let options = with_token(Options::new("client-1"), "a").will("tele/press-7/LWT", "Offline");
@@ -227,7 +227,7 @@ async fn no_preset_lets_a_device_speak_as_another() {
 }
 
 #[tokio::test]
-async fn a_node_that_may_speak_for_its_subject_keeps_it_from_birth_to_death() {
+async fn authorized_sparkplug_node_keeps_its_subject_from_birth_to_death() {
     let devices = device("n", "publish = [\"spBv1.0/plant/+/n/#\"]\nspeaks_for = [\"plant/n\"]");
     let gateway = start_gateway("mode = \"required\"", &devices, &presets(&["sparkplug-b"]));
     let options = with_token(Options::v311("n"), "n");
@@ -241,7 +241,7 @@ async fn a_node_that_may_speak_for_its_subject_keeps_it_from_birth_to_death() {
 }
 
 #[tokio::test]
-async fn a_clients_new_message_does_not_overtake_its_will() {
+async fn new_message_of_a_client_does_not_overtake_its_will() {
     let gateway = start_gateway("", "", "[outbox]\ncommit_wait = \"300ms\"");
     let connect =
         async |name: &str| gateway.client(Options::new(name).will(&format!("devices/{name}/death"), "")).await;

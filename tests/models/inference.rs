@@ -133,7 +133,7 @@ fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
+async fn events_from_every_ingest_path_are_scored_and_alarm_once() {
     let mut gateway = start();
     gateway.post_reading("h-1", 1.0, 2.5);
     for _ in 0..3 {
@@ -196,28 +196,28 @@ async fn labels(mut gateway: Gateway, file: &str) -> (Vec<Value>, Vec<Value>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_label_of_a_two_class_forest_is_that_of_scikit_learn() {
+async fn binary_forest_labels_match_scikit_learn() {
     let (scores, trained) = labels(scoring("forest.onnx", "output = \"label\""), "forest.json").await;
     assert!(trained.contains(&json!(0)) && trained.contains(&json!(1)));
     assert_eq!(scores, trained);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_can_reach_the_rule_that_boosted_trees_have_for_it() {
+async fn missing_feature_reaches_missing_value_rule_of_boosted_trees() {
     let gateway = scoring("boosted.onnx", "output = \"label\"\nmissing = \"nan\"");
     let (scores, trained) = labels(gateway, "boosted.json").await;
     assert_eq!(scores, trained);
 }
 
 #[test]
-fn a_gateway_warns_when_untested_gaps_reach_a_forest() {
+fn gateway_warns_when_untested_missing_values_reach_a_forest() {
     let mut gateway = scoring("gaps-dropped.onnx", "missing = 0");
     gateway.wait_logged("the model has no self-test");
     gateway.wait_logged("the model's trees have no rule for missing values");
 }
 
 #[test]
-fn only_an_export_with_the_answers_from_training_is_signed() {
+fn model_is_signed_only_if_its_self_test_passes() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("anna.key");
     fs::write(&key, SecretKey::pem_of_seed(&[ARTIFACT; 32]).as_bytes()).unwrap();

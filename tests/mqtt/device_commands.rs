@@ -58,7 +58,7 @@ async fn next(client: &mut Client) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message() {
+async fn mqtt_device_receives_pending_commands_on_connect_and_publishes_results() {
     let mut edge = Gateway::builder().mqtt("").start();
     edge.send_command(&json!({ "id": "early", "name": "open", "data": { "valve": 3 } }));
     edge.process.kill9();
@@ -90,7 +90,7 @@ async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_is_retained_until_it_is_another_one() {
+async fn device_configuration_is_retained_on_mqtt_until_replaced() {
     let edge = Gateway::builder().mqtt("").start();
     let url = format!("{}/v1/devices/d/config", edge.process.url());
     let token = edge.process.bearer();
@@ -113,7 +113,7 @@ async fn a_configuration_is_retained_until_it_is_another_one() {
 
 /// Reads the properties with an independent client implementation.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
+async fn mqtt_5_command_carries_name_id_content_type_and_expiry() {
     use rumqttc::v5::mqttbytes::QoS;
     use rumqttc::v5::mqttbytes::v5::Packet;
     use rumqttc::v5::{AsyncClient, Event, MqttOptions};
@@ -139,7 +139,7 @@ async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
 
 /// Regression test: a client that was offline for five restarts got six copies.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often_the_gateway_starts() {
+async fn offline_session_gets_command_and_configuration_once_despite_restarts() {
     let mut edge = Gateway::builder().mqtt("").start();
     let mut device = edge.subscribe_to_commands(Options::new("device").stays()).await;
     device.subscribe("devices/d/config", 1).await;

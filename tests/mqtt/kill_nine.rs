@@ -84,7 +84,7 @@ impl Gateway {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
+async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
@@ -326,7 +326,7 @@ fn missing_downstream(ledger: &Ledger, received: &BTreeMap<usize, Vec<u32>>) -> 
 /// The gateway may be killed between creating a session and sending CONNACK. A device that then resumed its old session
 /// would cause duplicates itself.
 #[tokio::test]
-async fn a_device_asks_for_a_new_session_until_it_hears_of_one_and_forgets_the_old_one() {
+async fn test_device_requests_clean_session_until_connack_confirms_it() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let plan = Plan { address, devices: 1, window: 4, forgetful: 1, rate: 10_000, seed: 1, refusable: false };
@@ -365,7 +365,7 @@ async fn sent(stream: &mut TcpStream, read: &mut Vec<u8>) -> (u8, Vec<u8>) {
 }
 
 #[test]
-fn the_judge_finds_every_kind_of_fault() {
+fn mqtt_delivery_oracle_detects_every_kind_of_fault() {
     let judged = |arrived: &[u32]| {
         let mut verdict = Verdict::default();
         verdict.device(0, &[true, true, true, true, false], arrived, |_| 0, |at| at.to_string());

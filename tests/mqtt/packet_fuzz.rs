@@ -43,7 +43,7 @@ impl Drop for CaseGuard {
 }
 
 #[test]
-fn damaged_packets_are_refused_or_valid() {
+fn mutated_mqtt_packets_are_rejected_or_valid() {
     let seed = Random::from_environment().seed();
     let (first, cases) = (setting("TIDEGATE_FUZZ_FIRST", 0), setting("TIDEGATE_FUZZ_CASES", 200_000));
     let begun = Instant::now();
@@ -70,7 +70,7 @@ fn damaged_packets_are_refused_or_valid() {
 
 /// Ensures that mutations start from valid packets.
 #[test]
-fn the_seeds_are_valid() {
+fn mqtt_fuzz_seeds_are_valid_packets() {
     for v5 in [false, true] {
         for connect in mqtt_mutator::connects(v5) {
             for packet in mqtt_mutator::packets(v5) {

@@ -114,7 +114,7 @@ fn bearer(token: &str) -> String {
 const OPERATORS: &str = "[control]\noperators_file = \"{dir}/operators.toml\"";
 
 #[test]
-fn a_cloud_on_the_network_shows_nothing_to_other_machines_without_a_token() {
+fn cloud_requires_token_from_remote_clients() {
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
                    sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     for more in ["", OPERATORS] {
@@ -134,7 +134,7 @@ fn a_cloud_on_the_network_shows_nothing_to_other_machines_without_a_token() {
 }
 
 #[test]
-fn a_proxy_on_the_clouds_machine_does_not_make_strangers_local() {
+fn local_proxy_does_not_make_cloud_clients_local() {
     let cloud = Server::cloud("");
     for path in cloud.private_paths() {
         assert_eq!(cloud.local(&format!("GET {path}"), PROXIED, "").0, 401, "{path}");
@@ -143,7 +143,7 @@ fn a_proxy_on_the_clouds_machine_does_not_make_strangers_local() {
 
 /// A proxy need not add a header, so its requests look like these.
 #[test]
-fn without_anonymous_view_this_machine_needs_a_token_too() {
+fn cloud_requires_token_locally_when_anonymous_view_is_off() {
     let cloud = Server::cloud("anonymous_view = false");
     for path in cloud.private_paths() {
         assert_eq!(cloud.local(&format!("GET {path}"), "", "").0, 401, "{path}");
@@ -152,7 +152,7 @@ fn without_anonymous_view_this_machine_needs_a_token_too() {
 }
 
 #[test]
-fn anonymous_view_opens_events_to_all_and_documents_to_nobody() {
+fn anonymous_view_exposes_events_but_not_documents() {
     let cloud = Server::cloud("anonymous_view = true");
     assert_eq!((cloud.remote("/v1/stream", "").0, cloud.remote("/metrics", "").0), (200, 200));
     let document = format!("GET /v1/documents/{}", Sha256Digest::of(b"it may hold credentials"));
@@ -161,7 +161,7 @@ fn anonymous_view_opens_events_to_all_and_documents_to_nobody() {
 }
 
 #[test]
-fn check_warns_about_a_cloud_that_others_can_reach() {
+fn check_warns_about_network_reachable_cloud() {
     let dir = tempfile::tempdir().unwrap();
     let [certificate, key, _] = crate::support::certificates::certificates(dir.path(), &["localhost"]);
     let tls = format!("[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}");
@@ -182,7 +182,7 @@ fn check_warns_about_a_cloud_that_others_can_reach() {
 }
 
 #[test]
-fn the_clouds_readiness_gives_its_reasons_only_to_viewers() {
+fn cloud_readiness_shows_reasons_only_to_viewers() {
     let mut cloud = Server::cloud(OPERATORS);
     let has_address = |status: Value| status["lanes"].to_string().contains("pulsar://");
     cloud.process.wait_for("to fail", PATIENCE, |process| process.get("/v1/status").is_some_and(has_address));
@@ -193,7 +193,7 @@ fn the_clouds_readiness_gives_its_reasons_only_to_viewers() {
 }
 
 #[test]
-fn a_denied_stranger_learns_no_path_and_no_operators_name() {
+fn denied_request_reveals_no_path_or_operator_name() {
     let cloud = Server::cloud("");
     let (status, body) = cloud.remote("/v1/operator", "");
     assert!(status == 401 && !body.contains(cloud.path()), "{status} {body}");
@@ -207,7 +207,7 @@ fn a_denied_stranger_learns_no_path_and_no_operators_name() {
 }
 
 #[test]
-fn a_gateway_with_a_failing_disk_tells_probes_no_details() {
+fn health_probes_reveal_no_details_of_failing_disk() {
     let edge = Server::edge();
     let lane = edge.dir.path().join("data/outbox/telemetry");
     fs::rename(&lane, edge.dir.path().join("moved")).unwrap();
@@ -222,7 +222,7 @@ fn a_gateway_with_a_failing_disk_tells_probes_no_details() {
 }
 
 #[test]
-fn the_cloud_takes_no_array_for_an_object_and_no_empty_order_for_a_replay() {
+fn cloud_rejects_arrays_for_objects_and_empty_replay_requests() {
     let cloud = Server::cloud("");
     let orders = [
         ("/v1/replays", "[]", 400),
@@ -251,7 +251,7 @@ fn the_cloud_takes_no_array_for_an_object_and_no_empty_order_for_a_replay() {
 }
 
 #[test]
-fn the_gateway_takes_no_array_for_an_object() {
+fn gateway_rejects_json_array_in_place_of_object() {
     let edge = Server::edge();
     assert!(edge.local("POST /v1/devices/a/commands", "", r#"{"name":"reboot","id":"c1"}"#).0 < 300);
     for (path, body) in [
@@ -269,7 +269,7 @@ fn the_gateway_takes_no_array_for_an_object() {
 }
 
 #[test]
-fn a_support_bundle_has_the_status_of_a_protected_cloud_and_not_its_token() {
+fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
     for more in ["", OPERATORS] {
         let cloud = Server::cloud(&format!("anonymous_view = false\n{more}"));
         let (out, token_file) = (cloud.dir.path().join("bundle.tar.gz"), cloud.dir.path().join("wall.token"));
@@ -287,7 +287,7 @@ fn a_support_bundle_has_the_status_of_a_protected_cloud_and_not_its_token() {
 }
 
 #[test]
-fn doctor_finds_a_readable_password_of_a_cloud_that_has_only_a_database() {
+fn doctor_finds_world_readable_password_of_database_only_cloud() {
     let dir = tempfile::tempdir().unwrap();
     let [file, password, models] = ["cloud.toml", "password", "models"].map(|name| dir.path().join(name));
     fs::write(&password, "secret").unwrap();

@@ -113,7 +113,7 @@ fn send(process: &Tidegate, from: u8, request: &str, headers: &str, body: &str) 
 }
 
 #[test]
-fn a_rebound_page_reads_nothing_from_an_open_gateway() {
+fn dns_rebinding_page_cannot_read_from_open_gateway() {
     for config in [OPEN, ""] {
         let edge = Server::edge(config);
         for path in EDGE_READS {
@@ -129,7 +129,7 @@ fn a_rebound_page_reads_nothing_from_an_open_gateway() {
 }
 
 #[test]
-fn neither_a_rebound_page_nor_one_of_another_site_writes_to_an_open_gateway() {
+fn dns_rebinding_and_cross_site_pages_cannot_write_to_open_gateway() {
     let mut edge = Server::edge(OPEN);
     for request in EDGE_WRITES {
         assert_eq!(edge.ask(request, &format!("{REBOUND}origin: http://other.example:8800\r\n")).0, 403, "{request}");
@@ -139,7 +139,7 @@ fn neither_a_rebound_page_nor_one_of_another_site_writes_to_an_open_gateway() {
 }
 
 #[test]
-fn a_page_of_another_site_reads_nothing_from_an_open_gateway() {
+fn cross_site_page_cannot_read_from_open_gateway() {
     let edge = Server::edge(OPEN);
     for path in EDGE_READS {
         for headers in [OTHER_SITE, "host: localhost\r\nsec-fetch-site: cross-site\r\n"] {
@@ -149,7 +149,7 @@ fn a_page_of_another_site_reads_nothing_from_an_open_gateway() {
 }
 
 #[test]
-fn a_made_up_credential_does_not_get_a_rebound_page_in() {
+fn fake_credential_does_not_admit_dns_rebinding_page() {
     let edge = Server::edge(OPEN);
     for credential in ["authorization: Bearer made-up", "authorization: Basic YTpi", "dapr-api-token: made-up"] {
         let headers = format!("{REBOUND}{credential}\r\n");
@@ -164,7 +164,7 @@ fn a_made_up_credential_does_not_get_a_rebound_page_in() {
 }
 
 #[test]
-fn a_rebound_page_has_no_local_rights_on_a_gateway_that_requires_credentials() {
+fn dns_rebinding_page_has_no_local_privileges_on_protected_gateway() {
     let gateway = closed_gateway(&device("boss", "role = \"operator\""));
     for request in ["GET /v1/status", "GET /v1/devices", "GET /metrics"] {
         assert_eq!(send(&gateway.process, 1, request, REBOUND, "").0, 403, "{request}");
@@ -174,7 +174,7 @@ fn a_rebound_page_has_no_local_rights_on_a_gateway_that_requires_credentials() {
 }
 
 #[test]
-fn devices_and_prometheus_go_on_using_a_dns_name() {
+fn devices_and_prometheus_may_use_any_dns_name() {
     let (edge, named) = (Server::edge(OPEN), "host: gateway.plant.example:8800\r\n");
     assert_eq!(edge.ask("POST /v1/events", named).0, 202);
     assert_eq!(edge.ask("POST /v1.0/publish/pubsub/t", named).0, 204);
@@ -190,7 +190,7 @@ fn devices_and_prometheus_go_on_using_a_dns_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listed_names_admit_browsers_and_are_the_only_ones_for_reading() {
+async fn allowed_hosts_admit_browsers_and_restrict_reading() {
     let (listed, port) = ("allowed_hosts = [\"*.plant.example\"]\n", free_port());
     let edge = Server::edge(&format!("{listed}[mqtt]\nlisten = \"off\"\nws_listen = \"127.0.0.1:{port}\"\n{OPEN}"));
     let cloud = Server::cloud(listed);
@@ -213,7 +213,7 @@ async fn listed_names_admit_browsers_and_are_the_only_ones_for_reading() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_another_site_cannot_use_the_browsers_certificate_or_password() {
+async fn cross_site_page_cannot_use_browser_certificate_or_password() {
     use base64::Engine as _;
     let gateway = closed_gateway(&device("press", ""));
     let basic = base64::engine::general_purpose::STANDARD.encode(format!("press:{}", token("press")));
@@ -231,7 +231,7 @@ async fn a_page_of_another_site_cannot_use_the_browsers_certificate_or_password(
 }
 
 #[test]
-fn the_cloud_shows_nothing_to_a_rebound_page_on_any_machine_or_port() {
+fn cloud_denies_dns_rebinding_page_on_any_machine_or_port() {
     let cloud = Server::cloud("");
     for path in ["/v1/status", "/v1/audit", "/metrics", "/readyz"] {
         let request = format!("GET {path}");
@@ -245,7 +245,7 @@ fn the_cloud_shows_nothing_to_a_rebound_page_on_any_machine_or_port() {
 }
 
 #[test]
-fn clients_of_a_local_proxy_have_no_local_rights() {
+fn clients_of_local_proxy_have_no_local_privileges() {
     let (gateway, default) = (closed_gateway(&device("boss", "role = \"operator\"")), Server::edge(""));
     let local_token = format!("authorization: {}\r\n", default.process.bearer());
     for (process, credential) in [(&gateway.process, bearer("boss")), (&default.process, local_token)] {
@@ -286,7 +286,7 @@ fn assert_renamed(events: &[Value], count: usize) {
 }
 
 #[test]
-fn an_http_sender_cannot_set_the_gateways_attributes() {
+fn http_sender_cannot_set_reserved_gateway_attributes() {
     let mut edge = Server::edge("");
     let typed = |content_type: &str| format!("content-type: application/{content_type}\r\n");
     let binary = GATEWAY_ATTRIBUTES.map(|name| format!("ce-{name}: forged\r\n")).concat();
@@ -305,7 +305,7 @@ fn an_http_sender_cannot_set_the_gateways_attributes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cloudevent_over_mqtt_cannot_set_the_gateways_attributes() {
+async fn mqtt_cloudevent_cannot_set_reserved_gateway_attributes() {
     let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let mapping = "[[mapping]]\ntopic = \"events\"\npayload = \"cloudevents\"\n";
     let mut edge = Server::edge(&format!("[mqtt]\nlisten = \"{mqtt}\"\n{mapping}"));
@@ -314,7 +314,7 @@ async fn a_cloudevent_over_mqtt_cannot_set_the_gateways_attributes() {
 }
 
 #[test]
-fn an_import_keeps_the_attributes_that_a_gateway_has_set() {
+fn outbox_import_keeps_attributes_set_by_gateway() {
     let mut edge = Server::edge("");
     edge.process.kill9();
     let file = edge.dir.path().join("events.ndjson");

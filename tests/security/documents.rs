@@ -121,7 +121,7 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pushed_bridge_sends_a_file_only_after_the_local_configuration_allows_it() {
+async fn pushed_bridge_may_use_a_file_only_if_locally_allowed() {
     let mut site = start_site("confined").await;
     let (fake_cloud, node) = site.fake_cloud_and_gateway();
     let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
@@ -160,7 +160,7 @@ async fn stored_document_that_names_a_forbidden_file_does_not_run() {
 }
 
 #[test]
-fn no_key_of_a_document_opens_a_file_that_the_gateway_does_not_name() {
+fn pushed_document_cannot_open_files_unknown_to_local_configuration() {
     let keys = examples(|key, value| key.ends_with("_file") || value.starts_with("\"/") || value.starts_with("\"./"));
     assert!(keys.len() >= 17, "{keys:?}");
     for (key, document) in keys {
@@ -172,7 +172,7 @@ fn no_key_of_a_document_opens_a_file_that_the_gateway_does_not_name() {
 }
 
 #[test]
-fn a_document_cannot_send_the_token_for_pulsar_to_its_own_address() {
+fn pushed_document_cannot_redirect_the_pulsar_token() {
     for token in ["token = \"local\"", "token_file = \"/token\""] {
         let local = format!("[uplink]\npulsar = [\"pulsar+ssl://own\"]\n{token}\n");
         for (key, url) in [("pulsar = [\"", "pulsar+ssl://other:6651"), ("standby = [\"west ", "pulsar://own:6651")] {
@@ -183,7 +183,7 @@ fn a_document_cannot_send_the_token_for_pulsar_to_its_own_address() {
 }
 
 #[test]
-fn a_document_cannot_send_a_token_from_the_environment_to_its_own_address() {
+fn pushed_document_cannot_redirect_token_from_the_environment() {
     // The variable overrides the document's own token.
     let document = "[uplink]\npulsar = [\"pulsar://other\"]\ntoken = \"of-the-document\"\n";
     let errors = rejection("", &[("TIDEGATE_UPLINK_TOKEN", SECRET)], document);
@@ -194,7 +194,7 @@ fn a_document_cannot_send_a_token_from_the_environment_to_its_own_address() {
 }
 
 #[test]
-fn a_document_cannot_send_the_password_of_a_local_bridge_to_another_broker() {
+fn pushed_document_cannot_redirect_password_of_local_bridge() {
     let to =
         |url: &str| format!("[[bridge]]\nname = \"b\"\nurl = \"{url}\"\nuser_name = \"u\"\npassword_file = \"/p\"\n");
     let errors = rejection(&to("mqtts://own"), &[], &to("mqtts://other"));
@@ -203,7 +203,7 @@ fn a_document_cannot_send_the_password_of_a_local_bridge_to_another_broker() {
 
 /// Fails for a new key with an address until `servers` in the policy lists it.
 #[test]
-fn the_example_policy_judges_every_address_that_a_document_can_set() {
+fn example_policy_covers_every_address_a_document_can_set() {
     // The gateway never connects to an issuer.
     let keys = examples(|key, value| value.contains("://") && key != "jwt_issuer");
     assert!(keys.len() >= 4, "{keys:?}");
@@ -231,7 +231,7 @@ fn migrated_to(url: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_does_not_follow_a_migration_to_an_address_without_tls() {
+async fn token_is_not_sent_to_migration_target_without_tls() {
     let successor = Server::start(b"");
     let old = Server::start(&migrated_to(&format!("pulsar://{}", successor.address)));
     let downlink = Keys::usual().trusted("80s");
@@ -250,7 +250,7 @@ async fn a_token_does_not_follow_a_migration_to_an_address_without_tls() {
 const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
 #[test]
-fn the_command_line_follows_no_redirect() {
+fn cli_follows_no_http_redirects() {
     let other = Server::start(NOT_FOUND);
     let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\ncontent-length: 0\r\n\r\n", other.address);
     let cloud = Server::start(redirect.as_bytes());
@@ -260,7 +260,7 @@ fn the_command_line_follows_no_redirect() {
 }
 
 #[test]
-fn the_command_line_sends_a_token_for_this_machine_through_no_proxy() {
+fn cli_bypasses_proxy_when_sending_local_token() {
     let (proxy, cloud) = (Server::start(NOT_FOUND), Server::start(NOT_FOUND));
     let url = format!("http://{}", proxy.address);
     let variables = [("ALL_PROXY", url.as_str()), ("TIDEGATE_CLOUD_TOKEN", SECRET)];

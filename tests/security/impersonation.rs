@@ -47,7 +47,7 @@ async fn receive(client: &mut Client) -> String {
 }
 
 #[tokio::test]
-async fn a_client_id_does_not_let_a_device_speak_as_another() {
+async fn client_id_cannot_be_used_to_impersonate_another_device() {
     let by_client = mapping("devices/+/data", "subject = \"{client}\"");
     let mut gateway = start_gateway(REQUIRED, &(device("a", "") + &device("b", "")), &by_client);
     for options in [Options::new("b"), Options::v311("b"), Options::new("a")] {
@@ -60,7 +60,7 @@ async fn a_client_id_does_not_let_a_device_speak_as_another() {
 }
 
 #[tokio::test]
-async fn topic_levels_wills_and_decoded_lines_do_not_let_a_device_speak_as_another() {
+async fn topics_wills_and_decoded_lines_cannot_impersonate_another_device() {
     let mappings = mapping("devices/+/for/{who}", "subject = \"{who}\"")
         + &mapping("devices/+/lines/{device}", "payload = \"influx\"")
         + &mapping("devices/+/event/{user}", "subject = \"{user}\"\npayload = \"cloudevents\"");
@@ -79,7 +79,7 @@ async fn topic_levels_wills_and_decoded_lines_do_not_let_a_device_speak_as_anoth
 }
 
 #[tokio::test]
-async fn a_wide_publish_list_does_not_let_a_device_speak_as_another() {
+async fn wide_publish_permission_does_not_allow_impersonating_another_device() {
     let wide = "publish = [\"devices/#\"]";
     let devices = device("a", wide)
         + &device("a/c", "")
@@ -95,7 +95,7 @@ async fn a_wide_publish_list_does_not_let_a_device_speak_as_another() {
 }
 
 #[tokio::test]
-async fn the_lines_that_check_suggests_keep_the_subjects_of_earlier_versions() {
+async fn config_lines_suggested_by_check_preserve_legacy_subjects() {
     let mappings = mapping("old/#", "subject = \"{client}\"\nverify_subject = false")
         + &mapping("devices/{device}/{rest...}", "type = \"{rest}\"\nverify_subject = false");
     let gateway = start_gateway(REQUIRED, &device("a", "publish = [\"#\"]"), &mappings);
@@ -108,7 +108,7 @@ async fn the_lines_that_check_suggests_keep_the_subjects_of_earlier_versions() {
 }
 
 #[tokio::test]
-async fn only_devices_that_were_granted_a_group_can_take_its_jobs() {
+async fn only_authorized_devices_may_join_a_shared_subscription_group() {
     const JOBS: &str = "$share/workers/site/jobs";
     let devices = device("worker", &format!("subscribe = [{JOBS:?}]")) + &device("a", "") + &device("boss", BOSS);
     let gateway = start_gateway(&format!("{REQUIRED}\njoin_any_group = false"), &devices, "");
@@ -123,7 +123,7 @@ async fn only_devices_that_were_granted_a_group_can_take_its_jobs() {
 }
 
 #[tokio::test]
-async fn the_session_of_a_disabled_device_takes_no_jobs_from_its_group() {
+async fn disabled_device_session_receives_no_shared_group_messages() {
     let others = device("worker", "") + &device("boss", BOSS);
     let mut gateway = closed_gateway(&(device("stolen", "") + &others));
     for name in ["stolen", "worker"] {
@@ -144,7 +144,7 @@ async fn the_session_of_a_disabled_device_takes_no_jobs_from_its_group() {
 }
 
 #[tokio::test]
-async fn thingsboard_devices_do_not_receive_each_others_calls_in_open_mode() {
+async fn thingsboard_devices_do_not_receive_calls_of_others_in_open_mode() {
     let gateway = start_gateway("mode = \"open\"", "", "[[mapping]]\npreset = \"thingsboard\"");
     let (mut listener, mut caller) = (gateway.client(Options::new("a")).await, gateway.client(Options::new("b")).await);
     listener.subscribe("#", 1).await;
@@ -155,7 +155,7 @@ async fn thingsboard_devices_do_not_receive_each_others_calls_in_open_mode() {
 }
 
 #[tokio::test]
-async fn one_sparkplug_node_cannot_use_up_the_rebirth_requests_of_the_others() {
+async fn one_sparkplug_node_cannot_exhaust_rebirth_requests_of_others() {
     /// A payload with one metric that has only an alias and a value.
     const DATA: [u8; 6] = [0x12, 4, 0x10, 1, 0x50, 1];
     let own = "publish = [\"spBv1.0/{device}/#\"]\nsubscribe = [\"spBv1.0/{device}/#\"]";
@@ -173,7 +173,7 @@ async fn one_sparkplug_node_cannot_use_up_the_rebirth_requests_of_the_others() {
 }
 
 #[tokio::test]
-async fn a_canceled_command_does_not_reach_a_device_that_was_offline() {
+async fn canceled_command_does_not_reach_device_that_was_offline() {
     let gateway = closed_gateway(&(device("a", "") + &device("boss", BOSS)));
     let mut absent = connect(&gateway, "a", Options::new("absent").stays()).await;
     absent.subscribe("devices/a/commands/+", 1).await;

@@ -95,7 +95,7 @@ fn wait_for_file(process: &mut Tidegate, dir: &Path, limits: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_17th_client_of_one_name_is_in_the_log_once_and_in_metrics_and_doctor() {
+async fn per_device_connection_limit_shows_in_log_metrics_and_doctor() {
     let mut gateway = closed_gateway(&device("fleet", ""));
     assert_eq!(doctor(&gateway.process), Vec::<Value>::new());
     let mut clients = Vec::new();
@@ -112,7 +112,7 @@ async fn the_17th_client_of_one_name_is_in_the_log_once_and_in_metrics_and_docto
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_http_requests_are_reported() {
+async fn exceeded_http_limits_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!(
         "max_body = \"4KiB\"\nmax_batch = 2\n[node]\nid = \"gate\"\ndata_dir = {:?}\n[state]\nmax_keys = 1\n\
@@ -138,7 +138,7 @@ async fn limits_of_http_requests_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_the_mqtt_broker_are_reported() {
+async fn exceeded_mqtt_limits_are_reported() {
     let (dir, mqtt) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], free_port())));
     let config = format!(
         "[node]\nid = \"gate\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\nmax_packet = \"4KiB\"\nmax_queued = 1\n\
@@ -169,7 +169,7 @@ async fn limits_of_the_mqtt_broker_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lockout_and_a_client_that_waits_for_its_quota_are_reported() {
+async fn login_lockout_and_quota_throttling_are_reported() {
     let devices = device("slow", "max_events_per_second = 1") + &device("typo", "");
     let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 1", &devices, "");
     let mut slow = gateway.client(with_token(Options::v311("slow"), "slow")).await;
@@ -192,7 +192,7 @@ async fn each_influx_line_of_an_mqtt_message_counts_toward_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_doctor_names_the_connection_limit_that_keeps_the_doctor_out_too() {
+async fn doctor_names_the_connection_limit_that_blocks_doctor_itself() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config =
@@ -205,7 +205,7 @@ async fn the_doctor_names_the_connection_limit_that_keeps_the_doctor_out_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_the_cloud_are_reported_to_a_doctor_without_a_token() {
+async fn doctor_without_token_reports_exceeded_cloud_limits() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = cloud(dir.path(), "max_listeners = 1");
     let mut subscriber = Http::over(TcpStream::connect(address(&process)).await.unwrap());
@@ -223,7 +223,7 @@ async fn limits_of_the_cloud_are_reported_to_a_doctor_without_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_repeats_a_stale_token_does_not_use_up_the_requests_of_operators_at_its_address() {
+async fn stale_token_client_does_not_consume_operator_request_quota() {
     let dir = tempfile::tempdir().unwrap();
     let process = cloud(dir.path(), "max_requests = 3");
     for _ in 0..2 {

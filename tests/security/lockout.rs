@@ -47,7 +47,7 @@ async fn lock_out(gateway: &Gateway, user: &str, password: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_with_a_wrong_password_locks_out_no_other_credential_at_its_address() {
+async fn wrong_password_locks_out_no_other_credential_at_same_address() {
     let (gateway, key, _dir) = gateway_with_jwt();
     let certificate = gateway.certificate("shown");
     let basic = format!("authorization: Basic {}\r\n", STANDARD.encode("pump:right"));
@@ -66,7 +66,7 @@ async fn a_device_with_a_wrong_password_locks_out_no_other_credential_at_its_add
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forged_jwt_locks_out_neither_valid_jwts_nor_passwords() {
+async fn forged_jwt_locks_out_neither_valid_jwts_nor_passwords() {
     let (gateway, key, _dir) = gateway_with_jwt();
     let (forged, valid) = (jwt(&rcgen::KeyPair::generate().unwrap()), jwt(&key));
     for password in [valid.as_str(), "right"] {
@@ -76,7 +76,7 @@ async fn a_forged_jwt_locks_out_neither_valid_jwts_nor_passwords() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guesser_who_varies_names_causes_few_hashes_and_locks_out_nobody() {
+async fn guessing_many_user_names_causes_few_hashes_and_no_lockout() {
     let (gateway, _, _dir) = gateway_with_jwt();
     let started = Instant::now();
     for n in 0..24 {

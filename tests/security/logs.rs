@@ -40,7 +40,7 @@ async fn leave_will(gateway: &Gateway, client: &str, topic: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_cannot_forge_a_log_line_in_either_format() {
+async fn topic_cannot_forge_a_log_line_in_either_format() {
     for format in ["human", "json"] {
         let mut gateway = open_site(format);
         leave_will(&gateway, "a", &format!("devices/a/{FORGERY}")).await;
@@ -57,7 +57,7 @@ async fn a_topic_cannot_forge_a_log_line_in_either_format() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_topic_makes_a_short_log_line() {
+async fn long_topic_is_truncated_in_the_log() {
     let mut gateway = open_site("human");
     leave_will(&gateway, "a", &format!("devices/a/\t{}", "x".repeat(20_000))).await;
     gateway.process.wait_for("to log the will", SOON, |process| process.log().contains(UNSTORED_WILL));
@@ -81,7 +81,7 @@ fn assert_throttled(process: &mut Tidegate, words: &str, times: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_cannot_cause_a_log_line_per_connection() {
+async fn mqtt_client_cannot_cause_a_log_line_per_connection() {
     let mut gateway = open_site("human");
     for n in 0..200 {
         leave_will(&gateway, &format!("client-{n}"), &format!("devices/a/\t{n}")).await;
@@ -90,7 +90,7 @@ async fn a_client_cannot_cause_a_log_line_per_connection() {
 }
 
 #[test]
-fn a_stranger_cannot_cause_a_log_line_per_request_in_the_cloud() {
+fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
     let dir = tempfile::tempdir().unwrap();
     let (events, port) = (dir.path().join("events"), free_port());
     let config =
@@ -106,7 +106,7 @@ fn a_stranger_cannot_cause_a_log_line_per_request_in_the_cloud() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_cannot_control_the_terminal_of_who_reads_the_audit_log() {
+async fn topic_cannot_inject_terminal_escapes_into_audit_log() {
     let mut gateway = closed_gateway(&device("press-7", ""));
     let mut client = gateway.client(with_token(Options::new("a"), "press-7")).await;
     let topic = format!("other/{FORGERY}");
@@ -121,7 +121,7 @@ fn outbox(gateway: &Gateway, words: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_cannot_control_the_terminal_of_who_inspects_the_outbox() {
+async fn event_cannot_inject_terminal_escapes_into_outbox_inspection() {
     let mut gateway = closed_gateway(&device("press-7", "speaks_for = [\"*\"]"));
     let data = serde_json::json!({ "note": FORGERY });
     let answer = gateway.call("POST /v1/devices/a%E2%80%AEb/events", &bearer("press-7"), &data.to_string()).await;
@@ -143,7 +143,7 @@ async fn an_event_cannot_control_the_terminal_of_who_inspects_the_outbox() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_in_a_denied_topic_reaches_no_log() {
+async fn token_in_denied_topic_is_not_logged() {
     let (mut gateway, key) = gateway_with_jwt();
     let signed = jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600);
     let mut client = gateway.client(with_password(Options::new("c"), "press-9", &signed)).await;
@@ -153,7 +153,7 @@ async fn a_token_in_a_denied_topic_reaches_no_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_credential_in_a_client_id_reaches_no_log_event_or_session() {
+async fn credential_in_client_id_reaches_no_log_event_or_session() {
     let (mut gateway, key) = gateway_with_jwt();
     let (signed, token) = (jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600), token("press-7"));
     let logins = [

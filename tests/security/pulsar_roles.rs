@@ -81,7 +81,7 @@ fn is_refused(edge: &Tidegate) -> bool {
 }
 
 #[test]
-fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
+fn gateway_role_has_required_pulsar_permissions_until_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let secured = Secured::shared();
     let broker = &secured.broker;
@@ -160,7 +160,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface and Python"]
-async fn each_cell_of_the_security_table_holds_after_the_production_checklist() {
+async fn security_table_holds_after_the_production_checklist() {
     let secured = Secured::shared();
     access_table::check_production(&secured.broker, &secured.ca).await;
 }

@@ -59,7 +59,7 @@ impl Machine {
 
 #[test]
 #[ignore = "needs root"]
-fn doctor_writes_only_where_the_service_may_write() {
+fn doctor_as_root_writes_only_where_the_service_may() {
     let machine = Machine::new();
     let (code, out) = machine.run(&["doctor"]);
     assert!(code == 0 && out.contains("syncing 4 KiB takes"), "{out}");
@@ -74,7 +74,7 @@ fn doctor_writes_only_where_the_service_may_write() {
 
 #[test]
 #[ignore = "needs root"]
-fn outbox_commands_create_no_file_through_a_link_and_none_of_roots() {
+fn outbox_commands_as_root_follow_no_symlinks_and_keep_ownership() {
     let machine = Machine::new();
     machine.link("data/lock", "private/made");
     for command in ["verify", "peek", "export", "status"] {
@@ -88,7 +88,7 @@ fn outbox_commands_create_no_file_through_a_link_and_none_of_roots() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_model_rollback_creates_no_file_through_a_link() {
+fn model_rollback_as_root_creates_no_file_through_symlink() {
     let machine = Machine::new();
     machine.link("data/models", "private");
     let (code, out) = machine.run(&["model", "rollback", "anomaly"]);
@@ -97,7 +97,7 @@ fn a_model_rollback_creates_no_file_through_a_link() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_secret_of_roots_is_not_sent_as_the_local_token() {
+fn root_only_secret_is_not_sent_as_local_token() {
     let mut machine = Machine::new();
     fs::rename(machine.path("data/local.token"), machine.path("private/secret")).unwrap();
     machine.link("data/local.token", "private/secret");
@@ -110,7 +110,7 @@ fn a_secret_of_roots_is_not_sent_as_the_local_token() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_support_bundle_holds_nothing_from_behind_a_link() {
+fn support_bundle_does_not_follow_symlinks() {
     let machine = Machine::new();
     fs::write(machine.path("private/notes"), "only for root\n").unwrap();
     fs::create_dir(machine.path("private/plans")).unwrap();
@@ -125,7 +125,7 @@ fn a_support_bundle_holds_nothing_from_behind_a_link() {
 
 #[test]
 #[ignore = "needs root"]
-fn keys_and_devices_use_no_file_of_roots_through_a_link() {
+fn keys_and_devices_commands_follow_no_symlinks_to_root_files() {
     let machine = Machine::new();
     let (data, private) = (machine.path("data"), machine.path("private"));
     let attempt = |words: &[&str]| run(Path::new(BINARY), words).0;
@@ -147,13 +147,13 @@ fn keys_and_devices_use_no_file_of_roots_through_a_link() {
 }
 
 #[test]
-fn logrotate_runs_as_the_service() {
+fn logrotate_runs_as_the_service_user() {
     let rules = fs::read_to_string("deploy/openrc/tidegate.logrotate").unwrap();
     assert!(rules.lines().any(|line| line.trim() == "su tidegate tidegate"), "{rules}");
 }
 
 #[test]
-fn the_docker_example_requires_a_token_and_tls() {
+fn docker_example_requires_token_and_tls() {
     let volume = tempfile::tempdir().unwrap();
     let file = fs::read_to_string("deploy/docker/Dockerfile").unwrap().replace("\\\n#", "");
     let mut checked = String::new();

@@ -1,7 +1,7 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
 //!
-//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh the_first_cluster_comes_and_goes` is the long version.
+//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh each_event_is_stored_once_while_primary_cluster_flaps` is the long version.
 
 use std::path::Path;
 use std::process::Command;
@@ -83,7 +83,7 @@ fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
 }
 
 #[test]
-fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
+fn each_event_is_stored_once_while_primary_cluster_flaps() {
     let rounds = crate::support::setting("TIDEGATE_TEST_FAIL_OVERS", 2);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();

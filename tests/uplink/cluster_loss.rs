@@ -16,7 +16,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_the_lost_cluster_had_is_in_the_database_once() {
+async fn events_held_only_by_lost_cluster_reach_database_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.
     let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));

@@ -110,7 +110,7 @@ async fn limit_messages(broker: &Broker, topic: &str, bytes: u64) {
 const DROPPED: (u64, u64) = (u64::MAX, u64::MAX);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_that_straddles_what_is_stored_is_dropped_and_acknowledged_by_pulsar() {
+async fn pulsar_acknowledges_but_drops_batch_overlapping_stored_events() {
     let broker = Broker::shared();
     broker.create_namespace("trap/telemetry");
     broker.create_partitioned_topic("trap/telemetry/telemetry", 1);
@@ -129,7 +129,7 @@ async fn a_batch_that_straddles_what_is_stored_is_dropped_and_acknowledged_by_pu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_uplink_in_the_same_situation_loses_nothing() {
+async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
     let broker = Broker::shared();
     broker.create_namespace("rule/telemetry");
     broker.create_partitioned_topic("rule/telemetry/telemetry", 1);
@@ -167,7 +167,7 @@ fn dead(edge: &InProcessUplink, words: &[&str]) -> String {
 /// Once the broker stores a later message, deduplication prevents resending a rejected one. The size limit is per
 /// topic, so clients do not learn it.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_topic_refuses_for_its_size_becomes_a_dead_letter_and_the_rest_arrives_in_order() {
+async fn event_over_topic_size_limit_is_dead_lettered_preserving_order() {
     const TOPIC: &str = "limit/telemetry/telemetry";
     let (broker, within) = (Broker::shared(), std::time::Duration::from_secs(60));
     broker.create_namespace("limit/telemetry");

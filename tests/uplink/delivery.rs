@@ -11,7 +11,7 @@ use tidegate_config::edge::Compression;
 const TOPIC: &str = "telemetry/telemetry";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_arrive_with_their_attributes_and_after_a_restart_nothing_is_sent_twice() {
+async fn uplink_delivers_attributes_and_resends_nothing_after_restart() {
     let broker = Broker::shared();
     broker.create_namespace("plain/telemetry");
     broker.create_partitioned_topic(&format!("plain/{TOPIC}"), 4);

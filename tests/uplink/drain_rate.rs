@@ -24,7 +24,7 @@ fn client() -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, not a test"]
-async fn drain_of_a_million_events_against_pulsars_own_client() {
+async fn benchmark_draining_million_events_against_official_pulsar_client() {
     let broker = Broker::pulsar();
     broker.create_namespace("drain/telemetry");
     for round in 1..=3 {

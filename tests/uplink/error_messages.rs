@@ -27,7 +27,7 @@ async fn delivers(edge: &InProcessUplink) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_without_deduplication_is_warned_about() {
+async fn uplink_warns_about_namespace_without_deduplication() {
     let broker = Broker::shared();
     broker.create_namespace("nodedup/telemetry");
     broker.set_dedup("nodedup/telemetry", false);
@@ -51,7 +51,7 @@ async fn a_namespace_without_deduplication_is_warned_about() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_topic_asks_for_provision_and_is_used_once_it_exists() {
+async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
     let broker = Broker::shared();
     broker.create_namespace("notopic/telemetry");
     let mut edge = InProcessUplink::start(config(&broker.service_url(), "notopic"));
@@ -63,7 +63,7 @@ async fn a_missing_topic_asks_for_provision_and_is_used_once_it_exists() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
+async fn uplink_reports_wrong_addresses_and_tries_the_next() {
     // Only Pulsar has an admin port that can be mistaken for the service port.
     let broker = Broker::pulsar();
     broker.create_namespace("address/telemetry");
@@ -89,7 +89,7 @@ async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_whose_producer_name_stays_busy_takes_another() {
+async fn gateway_switches_producer_name_when_its_own_stays_busy() {
     let broker = Broker::shared();
     broker.create_namespace("twin/telemetry");
     broker.create_partitioned_topic("twin/telemetry/telemetry", 2);
@@ -112,7 +112,7 @@ async fn gateway_whose_producer_name_stays_busy_takes_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_larger_than_the_broker_takes_becomes_a_dead_letter_and_holds_nothing_up() {
+async fn event_over_broker_size_limit_is_dead_lettered_without_blocking() {
     let broker = Broker::shared();
     broker.create_namespace("large/telemetry");
     broker.create_partitioned_topic("large/telemetry/telemetry", 1);
@@ -134,7 +134,7 @@ async fn an_event_larger_than_the_broker_takes_becomes_a_dead_letter_and_holds_n
 }
 
 #[test]
-fn an_outage_is_a_line_for_each_address_and_not_for_each_attempt() {
+fn outage_logs_one_line_per_address_not_per_attempt() {
     let (dir, [one, other]) = (tempfile::tempdir().unwrap(), crate::support::ports::free_ports());
     let config = format!(
         "[node]\nid = \"away\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:{one}\", \

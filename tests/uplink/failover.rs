@@ -33,7 +33,7 @@ async fn settled(edge: &InProcessUplink, cluster: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_go_to_the_second_cluster_while_the_first_is_away() {
+async fn events_fail_over_to_standby_cluster_while_primary_is_down() {
     let (east, west) = (Broker::start(), Broker::start());
     for broker in [&east, &west] {
         broker.create_namespace("two/telemetry");
@@ -75,7 +75,7 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
 }
 
 #[test]
-fn the_control_link_goes_where_the_events_go() {
+fn control_link_follows_uplink_failover() {
     let binary = Path::new(env!("CARGO_BIN_EXE_tidegate"));
     let (east, west, dir) = (Broker::start(), Broker::start(), tempfile::tempdir().unwrap());
     setup::provision(binary, dir.path(), &east, 1);

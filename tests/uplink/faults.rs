@@ -13,7 +13,7 @@ const EVENTS: u64 = 200_000;
 const CUTS: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
+async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     let proxy = broker.proxy();
     broker.create_namespace("faults/telemetry");
@@ -56,7 +56,7 @@ async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_that_goes_silent_is_found_and_replaced() {
+async fn silent_uplink_connection_is_detected_and_replaced() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     let proxy = broker.proxy();
     broker.create_namespace("silent/telemetry");

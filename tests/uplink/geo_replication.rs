@@ -15,7 +15,7 @@ use crate::support::witness::{Witness, arrivals};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 #[test]
-fn an_event_acknowledged_at_one_cluster_arrives_once_at_the_other() {
+fn gateway_events_arrive_once_at_the_replicated_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (west, east) = (Broker::pulsar(), Broker::pulsar());
     setup::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);

@@ -31,7 +31,7 @@ fn post(gateway: &Tidegate, node: u64, numbers: std::ops::Range<u64>) {
 }
 
 #[test]
-fn key_shared_workers_get_each_device_at_one_worker_and_in_order() {
+fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     let broker = Broker::shared();
     broker.create_namespace("workers/telemetry");
     broker.create_partitioned_topic("workers/telemetry/telemetry", 4);

@@ -23,7 +23,7 @@ const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
 
 #[test]
-fn acknowledged_events_survive_kill_nine_of_edge_and_broker() {
+fn acknowledged_events_survive_kills_of_gateway_and_broker() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 0));
 }

@@ -58,7 +58,7 @@ async fn alarms(edge: &InProcessUplink, n: u64, every: Duration, during: Duratio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarms_pass_a_backlog_that_keeps_its_share_and_limits_hold_on_the_wire() {
+async fn alarms_overtake_backlog_and_rate_limits_hold_on_real_link() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     broker.create_namespace("slow/telemetry");
     for (lane, partitions) in [("alarms", 1), ("telemetry", 4)] {
@@ -115,7 +115,7 @@ async fn alarms_pass_a_backlog_that_keeps_its_share_and_limits_hold_on_the_wire(
 
 /// Checks the drain time that `/v1/status` predicts under steady conditions.
 #[test]
-fn a_backlog_is_gone_when_it_was_told_to_be() {
+fn backlog_drains_within_its_predicted_time() {
     const EVENTS: u64 = 16_000;
     let (binary, dir, broker) =
         (Path::new(env!("CARGO_BIN_EXE_tidegate")), tempfile::tempdir().unwrap(), Broker::shared());

@@ -16,7 +16,7 @@ async fn says(edge: &InProcessUplink, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
+async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
     let admin = token("admin", 3600);
@@ -60,7 +60,7 @@ async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_name_in_a_certificate_is_a_role() {
+async fn uplink_authenticates_with_certificate_name_as_role() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
     let admin = token("admin", 3600);

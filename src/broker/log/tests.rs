@@ -34,7 +34,7 @@ proptest! {
 
     /// The file has three commits of three entries. Only the last one can have been interrupted.
     #[test]
-    fn damage_costs_only_its_records_and_a_torn_commit_keeps_a_prefix(start in 0_usize..700, length in 1_usize..100) {
+    fn broker_log_recovery_loses_only_damaged_records_or_torn_tail(start in 0_usize..700, length in 1_usize..100) {
         let dir = tempfile::tempdir().unwrap();
         let mut segment = Segment::new(dir.path().into(), 1, 1, 0);
         (0..3).for_each(|n| append(&mut segment, &Dedup::default(), 3 * n..3 * n + 3, 30));
@@ -55,7 +55,7 @@ proptest! {
 }
 
 #[test]
-fn without_its_snapshot_the_last_segment_gets_the_producers_from_the_one_before() {
+fn producer_state_is_recovered_from_previous_segment_without_snapshot() {
     let (dir, mut dedup) = (tempfile::tempdir().unwrap(), Dedup::default());
     dedup.store("old", 5, 0);
     let mut segments = [(1, 0), (2, 2)].map(|(ledger, base)| Segment::new(dir.path().into(), 1, ledger, base));
@@ -67,7 +67,7 @@ fn without_its_snapshot_the_last_segment_gets_the_producers_from_the_one_before(
 }
 
 #[test]
-fn entries_are_found_by_id_and_by_time_across_segments() {
+fn broker_log_seeks_by_id_and_time_across_segments() {
     let dir = tempfile::tempdir().unwrap();
     for (ledger, base) in [(4, 10), (8, 20)] {
         append(&mut Segment::new(dir.path().into(), 1, ledger, base), &Dedup::default(), base..base + 10, 30_000);

@@ -71,7 +71,7 @@ impl Site {
 }
 
 #[test]
-fn permits_count_messages_and_a_partly_acknowledged_batch_says_which_are_left() {
+fn subscription_permits_count_messages_and_partial_batch_acks_are_tracked() {
     let mut site = Site::new(SubType::Exclusive);
     site.join(1, 0, 4).unwrap();
     assert_eq!(site.join(2, 0, 1).unwrap_err().code, ServerError::ConsumerBusy);
@@ -87,7 +87,7 @@ fn permits_count_messages_and_a_partly_acknowledged_batch_says_which_are_left() 
 }
 
 #[test]
-fn failover_moves_to_the_better_priority_after_a_pause_and_back_at_once() {
+fn failover_subscription_switches_consumers_by_priority() {
     let mut site = Site::new(SubType::Failover);
     site.join(1, 5, 10).unwrap();
     site.join(2, 9, 10).unwrap();
@@ -103,7 +103,7 @@ fn failover_moves_to_the_better_priority_after_a_pause_and_back_at_once() {
 }
 
 #[test]
-fn shared_consumers_take_turns_and_get_delayed_and_rejected_entries_later() {
+fn shared_subscription_alternates_consumers_and_defers_delayed_and_rejected_entries() {
     let mut site = Site::new(SubType::Shared);
     (1..=2).for_each(|key| site.join(key, 0, 10).unwrap());
     [7, 0, 0].into_iter().for_each(|deliver_at_ms| site.publish(Metadata { deliver_at_ms, ..Metadata::default() }));
@@ -115,7 +115,7 @@ fn shared_consumers_take_turns_and_get_delayed_and_rejected_entries_later() {
 }
 
 #[test]
-fn all_chunks_of_a_message_go_to_one_consumer_although_others_join() {
+fn all_chunks_of_a_message_go_to_one_consumer() {
     for kind in [SubType::Shared, SubType::KeyShared] {
         let mut site = Site::new(kind);
         for chunk in 0..20 {
@@ -127,7 +127,7 @@ fn all_chunks_of_a_message_go_to_one_consumer_although_others_join() {
 }
 
 #[test]
-fn lost_entries_are_skipped_and_hold_no_cursor_back() {
+fn subscription_cursor_skips_lost_entries() {
     let mut site = Site::new(SubType::Exclusive);
     (0..3).for_each(|_| site.publish(Metadata::default()));
     site.join(1, 0, 10).unwrap();
@@ -169,7 +169,7 @@ impl Model {
 
 proptest! {
     #[test]
-    fn shared_subscriptions_deliver_everything_and_keep_each_key_in_order_while_consumers_come_and_go(
+    fn shared_subscriptions_deliver_everything_in_key_order_despite_consumer_churn(
         is_keyed: bool,
         steps in prop::collection::vec((0..12, 0_u64..4), 0..150),
     ) {

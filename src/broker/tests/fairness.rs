@@ -43,7 +43,7 @@ impl Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_announces_large_frames_and_sends_nothing_delays_no_other_role() {
+async fn stalled_large_frames_of_one_role_do_not_delay_other_roles() {
     const FRAME_BYTES: usize = 6 << 20; // 22 of these fill the whole memory
     let (site, mut idle) = (Site::with_roles().await, Vec::new());
     for _ in 0..30 {
@@ -61,7 +61,7 @@ async fn a_role_that_announces_large_frames_and_sends_nothing_delays_no_other_ro
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_may_only_produce_cannot_shut_other_producers_out() {
+async fn produce_only_role_cannot_lock_out_other_producers() {
     let site = Site::with_roles().await;
     let mut writer = site.login("writer").await;
     for mode in [Exclusive, WaitForExclusive, ExclusiveWithFencing] {
@@ -73,7 +73,7 @@ async fn a_role_that_may_only_produce_cannot_shut_other_producers_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_has_filled_half_of_the_catalog_creates_nothing_more_but_others_do() {
+async fn broker_role_is_limited_to_half_of_the_catalog() {
     let site = Site::with_roles().await;
     let (mut greedy, mut other) = (site.login("a").await, site.login("b").await);
     greedy.subscribe(true).await;
@@ -104,7 +104,7 @@ async fn a_role_that_has_filled_half_of_the_catalog_creates_nothing_more_but_oth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gaps_between_acknowledgments_are_not_saved_in_a_catalog_that_is_nearly_full() {
+async fn acknowledgment_gaps_are_not_saved_in_nearly_full_catalog() {
     let site = Site::start().await;
     let (mut consumer, (mut producer, _)) = (site.consumer().await, site.producer().await.unwrap());
     for owner in 0..24 {
@@ -124,7 +124,7 @@ async fn gaps_between_acknowledgments_are_not_saved_in_a_catalog_that_is_nearly_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_backlog_of_a_partitioned_topic_leaves_disk_space_for_other_topics() {
+async fn partitioned_topic_backlog_leaves_disk_space_for_other_topics() {
     let site = Site::start().await;
     site.admin("PUT", "persistent/public/default/lane/partitions", "1");
     site.admin("PUT", "persistent/public/default/lane/subscription/s", "");
@@ -137,7 +137,7 @@ async fn the_backlog_of_a_partitioned_topic_leaves_disk_space_for_other_topics()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunk_that_is_too_large_for_consumers_is_refused() {
+async fn broker_rejects_chunk_too_large_for_consumers() {
     let mut site = Site::start().await;
     site.config.broker.message_max = 1 << 10;
     site.restart().await;
@@ -158,7 +158,7 @@ fn large_request(producer_id: u64, bytes: usize) -> BaseCommand {
 }
 
 #[test]
-fn a_command_cannot_use_the_room_of_a_message() {
+fn broker_commands_have_a_smaller_size_limit_than_messages() {
     for (bytes, is_accepted) in [(COMMAND_BYTES_MAX - 1000, true), (COMMAND_BYTES_MAX, false)] {
         let command = large_request(1, bytes).encode_to_vec();
         let frame = [&[0; 4][..], &(command.len() as u32).to_be_bytes(), &command].concat();
@@ -167,7 +167,7 @@ fn a_command_cannot_use_the_room_of_a_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_is_not_read_while_its_waiting_requests_are_large() {
+async fn broker_stops_reading_connection_with_large_pending_requests() {
     let site = Site::start().await;
     let ((first, _), mut second) = (site.producer().await.unwrap(), site.connect().await);
     (1..=2).for_each(|id| second.0.queue(&large_request(id, 600_000)));

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_seeks_is_closed_and_finds_its_new_position_when_it_returns() {
+async fn seeking_reader_is_closed_and_reconnects_at_new_position() {
     let site = Site::start().await;
     let (mut producer, _) = site.producer().await.unwrap();
     for sequence in [10, 20, 30] {
@@ -25,7 +25,7 @@ async fn a_reader_that_seeks_is_closed_and_finds_its_new_position_when_it_return
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_name_stays_with_a_client_that_answers_and_passes_on_from_a_silent_one() {
+async fn producer_name_is_taken_over_only_from_unresponsive_client() {
     let site = Site::start().await;
     let (mut first, _) = site.producer().await.unwrap();
     tokio::select! {
@@ -36,7 +36,7 @@ async fn a_producer_name_stays_with_a_client_that_answers_and_passes_on_from_a_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_waits_for_exclusive_access_until_the_other_one_is_gone() {
+async fn producer_waits_for_exclusive_access_until_current_producer_leaves() {
     let site = Site::start().await;
     let ((first, _), mut second) = (site.producer().await.unwrap(), site.connect().await);
     second.0.queue(&requests::producer(TOPIC, 1, 1, "q", ProducerAccessMode::WaitForExclusive));
@@ -47,7 +47,7 @@ async fn a_producer_waits_for_exclusive_access_until_the_other_one_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_not_authenticated_yet_may_send_only_a_small_frame() {
+async fn unauthenticated_broker_client_may_send_only_small_frames() {
     let site = Site::start().await;
     for (bytes, is_answered) in [(1 << 10, true), (20 << 10, false)] {
         let connect = CommandConnect { client_version: "x".repeat(bytes), ..Default::default() };
@@ -58,7 +58,7 @@ async fn a_client_that_is_not_authenticated_yet_may_send_only_a_small_frame() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn web_pages_cannot_use_the_admin_api() {
+async fn broker_admin_api_denies_requests_from_web_pages() {
     let site = Site::start().await;
     for (method, path, header, value) in [
         ("PUT", "tenants/t", "origin", "http://evil.example"),

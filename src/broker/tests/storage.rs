@@ -11,7 +11,7 @@ use crate::topic::Trim;
 const RETENTION: &str = "namespaces/public/default/retention";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_acknowledgments_and_sequence_ids_survive_a_restart() {
+async fn broker_entries_acknowledgments_and_sequence_ids_survive_restart() {
     let mut site = Site::start().await;
     let (mut consumer, (mut producer, _)) = (site.consumer().await, site.producer().await.unwrap());
     for sequence in 1..=3 {
@@ -29,7 +29,7 @@ async fn entries_acknowledgments_and_sequence_ids_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn message_ids_rise_after_a_topic_is_emptied_and_after_it_is_deleted() {
+async fn message_ids_increase_after_topic_is_emptied_or_deleted() {
     let mut site = Site::start().await;
     let first = site.producer().await.unwrap().0.send(1, 10).await.unwrap();
     site.admin("DELETE", "persistent/public/default/t/truncate", "");
@@ -47,7 +47,7 @@ async fn message_ids_rise_after_a_topic_is_emptied_and_after_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn at_the_disk_limit_producers_are_refused_until_a_consumer_catches_up() {
+async fn broker_disk_limit_blocks_producers_until_consumer_catches_up() {
     let site = Site::start().await;
     let (mut consumer, (mut producer, _)) = (site.consumer().await, site.producer().await.unwrap());
     let mut stored = 0;
@@ -71,7 +71,7 @@ async fn at_the_disk_limit_producers_are_refused_until_a_consumer_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_deletes_old_segments_but_never_those_that_are_kept_forever() {
+async fn broker_retention_deletes_old_segments_unless_retention_is_infinite() {
     let site = Site::start().await;
     site.admin("POST", RETENTION, r#"{"retentionTimeInMinutes":-1,"retentionSizeInMB":-1}"#);
     let (mut producer, _) = site.producer().await.unwrap();

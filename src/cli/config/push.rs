@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn named_gateways_get_it_at_once_and_many_in_waves() {
+    fn config_push_uses_waves_except_for_named_gateways() {
         assert!(plan(&["--node", "a"]).unwrap().wait_for_all);
         let of =
             |plan: RolloutPlan| plan.waves.iter().map(|w| (w.share_ppm, w.soak_ms, w.approval)).collect::<Vec<_>>();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_gateways_may_fail_as_the_operator_says() {
+    fn config_push_tolerates_the_configured_share_of_failures() {
         for (share, most) in [("10%", 1), ("20%", 2), ("50%", 5), ("100%", 9)] {
             let plan = plan(&["--all", "--waves", "100%", "--failures-share", share]).unwrap();
             assert_eq!([most, most + 1].map(|failed| goes_on(plan.clone(), failed)), [true, false], "{share}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_said() {
+    fn config_push_rejects_invalid_rollout_options() {
         for (args, words) in [
             (&["--all", "--waves", "10"][..], "\"10\" is not a valid percentage"),
             (&["--all", "--waves", "10%"], "last wave must cover all"),

@@ -238,7 +238,7 @@ name = \"gate\"
 ";
 
     #[test]
-    fn comments_and_order_stay() {
+    fn devices_file_edit_preserves_comments_and_order() {
         let text = DevicesText::new("f", FILE).unwrap();
         let new = text.add("saw", &[("role", quoted("operator"))]).unwrap();
         assert_eq!(new, format!("{FILE}\n[[device]]\nname = \"saw\"\nrole = \"operator\"\n"));
@@ -258,7 +258,7 @@ name = \"gate\"
     }
 
     #[test]
-    fn a_removed_device_keeps_what_it_showed_and_can_be_added_again() {
+    fn removed_device_keeps_its_credentials_and_can_be_added_again() {
         let hash = to_hex(&[7; 32]);
         let file = format!(
             "[[device]]\nname = \"a\"\ncertificate = \"a.example\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"operator\"\n"
@@ -278,7 +278,7 @@ name = \"gate\"
     }
 
     #[test]
-    fn the_first_device_and_a_file_without_an_end_of_line_are_no_trouble() {
+    fn devices_file_edit_handles_empty_file_and_missing_newline() {
         assert_eq!(DevicesText::new("f", "").unwrap().add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
         let text = DevicesText::new("f", "[[device]]\nname = \"a\"").unwrap();
         let off = Device { disabled: true, ..text.devices()[0].clone() };
@@ -288,7 +288,7 @@ name = \"gate\"
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn devices_file_edit_rejects_unsupported_layout_and_unknown_device() {
         let inline = DevicesText::new("f", "device = [ { name = \"a\" } ]\n").unwrap();
         let off = Device { disabled: true, ..inline.devices()[0].clone() };
         assert_eq!(inline.set("a", "disabled", Some("true"), &off), Err(EditError::UnsupportedFormat("a".into())));
@@ -309,7 +309,7 @@ name = \"gate\"
     proptest! {
         /// For any file layout, an edit either makes exactly the intended change or fails.
         #[test]
-        fn an_edit_is_the_one_that_was_meant_or_none(
+        fn devices_file_edit_makes_exactly_the_intended_change_or_fails(
             lines in proptest::collection::vec(
                 prop_oneof![
                     Just("[[device]]"), Just("name = \"a\""), Just("name = \"b\""), Just("name = 'c'"), Just(""),

@@ -396,7 +396,7 @@ mod tests {
     use crate::shared::error::EXIT_USAGE;
 
     #[test]
-    fn a_file_that_is_not_there_is_not_listed_as_an_empty_one_and_adding_makes_it() {
+    fn missing_devices_file_fails_listing_and_is_created_by_add() {
         let dir = tempfile::tempdir().unwrap();
         let file = DevicesFile { path: dir.path().join("devices.toml"), unnamed: true };
         let error = list(&file).unwrap_err();

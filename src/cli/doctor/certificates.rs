@@ -118,7 +118,7 @@ mod tests {
     use tidegate_config::edge::Secret;
 
     #[test]
-    fn a_token_tells_its_end() {
+    fn doctor_reports_expired_and_expiring_tokens() {
         let (clock, _) = Clock::set_to(1_000 * DAY_S * 1000);
         let with = |claims: String| {
             let token = format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims));

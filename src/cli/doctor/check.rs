@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checks_run_side_by_side_and_a_panic_is_a_finding() {
+    fn doctor_runs_checks_concurrently_and_reports_panics_as_findings() {
         let (meet, met) = std::sync::mpsc::channel();
         let (back, came) = std::sync::mpsc::channel();
         let checks = vec![

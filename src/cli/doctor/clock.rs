@@ -140,7 +140,7 @@ mod tests {
     const NOW: i64 = 1_795_413_600_000;
 
     #[test]
-    fn a_clock_of_1970_or_one_that_went_back_is_found() {
+    fn doctor_detects_unset_clock_and_backward_clock_jump() {
         let (clock, hand) = Clock::set_to(5_000);
         let found = check(&clock, &[], &[]);
         assert_eq!((found[0].level, found.len()), (Level::Error, 1));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn seconds_are_fine_and_minutes_are_not() {
+    fn doctor_grades_clock_skew_by_its_size() {
         let levels = [-4_000, 4_000, 30_000, -90_000].map(|skew| skew_finding(skew, "http://a/").level);
         assert_eq!(levels, [Level::Ok, Level::Ok, Level::Warning, Level::Error]);
         assert!(skew_finding(90_000, "http://a/").what.contains("90 s behind http://a/"));

@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_the_server_certificate_is_checked_as_a_secret() {
+    fn doctor_checks_server_certificate_key_as_a_secret() {
         let mut config = CloudConfig::default();
         config.tls.key_file = Some("server.key".into());
         assert!(files_of(&config).iter().any(|file| file.key == "tls.key_file" && file.secret));

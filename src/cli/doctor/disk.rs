@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_checks_can_measure_one_directory_at_once() {
+    fn two_disk_checks_can_measure_one_directory_concurrently() {
         let dir = tempfile::tempdir().unwrap();
         let first = BenchDir::create(dir.path()).unwrap();
         drop(BenchDir::create(dir.path()).unwrap());
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_to_be_is_measured_above_and_nothing_is_left_behind() {
+    fn disk_check_of_missing_directory_probes_parent_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let budget = |max| Some((max, "outbox.max_bytes"));
         let store = |max| DiskTarget { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max) };
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_no_place_for_data() {
+    fn doctor_rejects_regular_file_as_data_directory() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_there_is_no_room_for_the_outbox() {
+    fn free_space_check_counts_only_outbox_files_as_available() {
         const HAS: u64 = 1 << 40;
         for (part, level) in [("models", Level::Warning), ("outbox", Level::Ok)] {
             let dir = tempfile::tempdir().unwrap();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_what_its_files_have() {
+    fn directory_size_is_the_sum_of_its_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("a")).unwrap();
         fs::write(dir.path().join("a/b"), [0; 1000]).unwrap();

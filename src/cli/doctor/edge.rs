@@ -175,7 +175,7 @@ mod tests {
     use tidegate_config::edge::Bridge;
 
     #[test]
-    fn a_disk_that_hangs_keeps_nothing_back_of_what_is_said_of_pulsar() {
+    fn hanging_disk_does_not_block_doctor_findings_about_pulsar() {
         let (dir, mut config) = outbox::testing::config(&["a"]);
         // Opening a FIFO for reading blocks until a writer opens it.
         std::fs::create_dir(dir.path().join("outbox")).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_client_certificates_are_checked_as_secrets() {
+    fn doctor_checks_client_certificate_keys_as_secrets() {
         let bridge = Bridge { key_file: Some("bridge.key".into()), ..Bridge::default() };
         let mut config = EdgeConfig { bridges: vec![bridge], ..EdgeConfig::default() };
         config.uplink.key_file = Some("gateway.key".into());

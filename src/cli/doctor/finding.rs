@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_says_what_why_and_what_to_do() {
+    fn doctor_output_lists_problem_reason_and_remedy() {
         let findings = [
             Finding::ok("clock", "right"),
             Finding::from_error("pulsar", &"no way: lost; check it", "events wait", "-"),

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_is_told_lane_by_lane() {
+    fn doctor_reports_gateway_status_per_lane() {
         let lane = |link: Value, refusing: Value| json!({ "name": "a", "backlog_events": 7, "refusing": refusing, "link": link });
         let said =
             |lane: Value| status_findings(&json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }), Some(42));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named_with_its_key() {
+    fn doctor_reports_port_in_use_with_its_config_key() {
         let mut config = EdgeConfig::default();
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         config.http.listen = taken.local_addr().unwrap();

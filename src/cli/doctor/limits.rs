@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recent_refusal_is_a_warning_with_harmless_text_and_an_old_one_is_not() {
+    fn doctor_warns_only_about_recent_limit_rejections_and_escapes_text() {
         let refused = |last_seconds_ago| RefusalSummary {
             limit: "mqtt.max_sessions".into(),
             what: "MQTT sessions".into(),

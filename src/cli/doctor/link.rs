@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_address_has_its_answer_in_the_words_of_its_section() {
+    async fn doctor_reports_each_unreachable_pulsar_address_with_matching_remedy() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("pulsar://{free}");
         let lane = LaneTarget { node: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_broker_remembers_tells_of_deduplication() {
+    fn doctor_infers_broker_deduplication_from_last_sequence_id() {
         let levels =
             [(Some(7), 7), (None, 0), (None, 7)].map(|(last, confirmed)| dedup_finding("t/n/a", last, confirmed).level);
         assert_eq!(levels, [Level::Ok, Level::Ok, Level::Error]);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_allowed_must_fit() {
+    fn doctor_checks_configured_limits_against_machine_resources() {
         assert_eq!((files(10, 11, false).level, files(10, 10, true).level), (Level::Ok, Level::Warning));
         let memory = |total: u64, available: u64| MemoryInfo { total: total << 20, available: available << 20 };
         let levels = [memory(512, 400), memory(512, 40), memory(2048, 1000)].map(|m| check_memory(m, 700 << 20).level);

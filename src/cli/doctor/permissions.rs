@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_stopped_where_the_bits_say() {
+    fn permission_check_finds_the_path_that_blocks_a_user() {
         let dir = tempfile::tempdir().unwrap();
         let (inner, file) = (dir.path().join("tls"), dir.path().join("tls/key"));
         fs::create_dir(&inner).unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_doctor_makes_itself_is_no_strangers() {
+    fn ownership_check_ignores_files_created_by_doctor() {
         let dir = tempfile::tempdir().unwrap();
         let service = User { uid: 4711, gid: 4711 };
         fs::create_dir(dir.path().join(format!("{BENCH_DIR_PREFIX}7"))).unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_directory_a_missing_file_and_a_readable_secret_are_found() {
+    fn doctor_finds_open_directory_missing_file_and_readable_secret() {
         let dir = tempfile::tempdir().unwrap();
         chmod(dir.path(), 0o750);
         let token = dir.path().join("token");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_directory_below_a_shut_one_is_open_to_nobody() {
+    fn doctor_accepts_open_directory_inside_private_parent() {
         let dir = tempfile::tempdir().unwrap();
         let events = dir.path().join("events");
         fs::create_dir(&events).unwrap();

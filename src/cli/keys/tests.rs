@@ -26,7 +26,7 @@ fn text(dir: &Path, file: &str) -> String {
 }
 
 #[test]
-fn keys_are_for_their_owner_alone_and_the_next_steps_are_said() {
+fn keys_command_creates_private_files_and_prints_next_steps() {
     let dir = tempfile::tempdir().unwrap();
     let tls = dir.path().join("deep/tls");
     let said = server(&for_host(&tls), &clock()).unwrap();
@@ -54,7 +54,7 @@ fn keys_are_for_their_owner_alone_and_the_next_steps_are_said() {
 }
 
 #[test]
-fn renewing_keeps_the_keys_and_the_authority() {
+fn certificate_renewal_keeps_the_keys_and_the_ca() {
     let dir = tempfile::tempdir().unwrap();
     server(&for_host(dir.path()), &clock()).unwrap();
     device(&for_device(dir.path(), "a"), &clock()).unwrap();
@@ -68,7 +68,7 @@ fn renewing_keeps_the_keys_and_the_authority() {
 }
 
 #[test]
-fn what_this_did_not_make_is_not_overwritten() {
+fn keys_command_does_not_overwrite_foreign_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     server(&for_host(dir.path()), &clock()).unwrap();
@@ -97,7 +97,7 @@ fn what_this_did_not_make_is_not_overwritten() {
 }
 
 #[test]
-fn names_clocks_and_authorities_that_will_not_do_are_refused() {
+fn keys_command_rejects_bad_names_clocks_and_ca_files() {
     let dir = tempfile::tempdir().unwrap();
     let e = device(&for_device(dir.path(), "a"), &clock()).unwrap_err().message;
     assert!(e.contains("tidegate keys server --dir"), "{e}");

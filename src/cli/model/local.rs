@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn models_that_cannot_be_looked_at_are_not_said_to_be_missing() {
+    fn unreadable_model_directory_is_not_reported_as_empty() {
         let dir = tempfile::tempdir().unwrap();
         assert!(find_models(dir.path()).unwrap_err().message.contains("no models found"));
         // A symlink loop causes an error even for root.

@@ -153,7 +153,7 @@ mod tests {
     use tidegate_fleet::manifest::SignedManifest;
 
     #[test]
-    fn what_is_signed_is_the_file() {
+    fn signed_manifest_has_size_and_hash_of_model_file() {
         let dir = tempfile::tempdir().unwrap();
         let (file, key) = (dir.path().join("m.ONNX"), dir.path().join("k"));
         std::fs::write(&file, b"weights").unwrap();

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn gates_are_read_and_what_cannot_be_meant_is_said() {
+    fn model_rollout_gate_options_are_parsed_and_validated() {
         assert_eq!(gates(&[]), Ok(Gates::default()));
         let all =
             ["--gate-events=50", "--gate-alarms=5%", "--gate-errors=0.5%", "--gate-latency=2ms", "--gate-backlog=1MiB"];

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nan_from_python_is_a_gap_and_names_stay_as_they_are() {
+    fn self_test_json_converts_nan_values_to_null_outside_strings() {
         assert_eq!(nan_to_null(r#"{"a\"NaN":[NaN,1],"NaN":NaN}"#), r#"{"a\"NaN":[null,1],"NaN":null}"#);
     }
 }

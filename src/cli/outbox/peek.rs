@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_has_no_room_for_its_lane_comes_back_without() {
+    fn exported_event_at_extension_limit_round_trips_without_lane_attribute() {
         let extension = |name: String| (name, "v".to_owned());
         let full = (0..EXTENSIONS_MAX).map(|i| extension(format!("e{i}"))).collect();
         for extensions in [full, vec![extension(LANE_ATTRIBUTE.to_owned())]] {
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exported_event_comes_back_byte_for_byte() {
+    fn exported_outbox_event_round_trips_byte_for_byte() {
         let deep = format!("{}{}", "[".repeat(128), "]".repeat(128));
         let json = Some("application/json");
         for (data, content_type) in [

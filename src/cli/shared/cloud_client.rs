@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_without_its_beginning_is_refused_with_what_is_missing() {
+    fn cloud_url_without_scheme_is_rejected_with_hint() {
         for command in ["nodes --cloud", "tail --cloud", "command list press-7 --url", "command send a b --cloud"] {
             let with = |url| format!("tidegate {command} {url}");
             let parsed = |line: String| crate::help::command().try_get_matches_from(line.split(' '));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_http_to_a_port_with_tls_is_told_to_say_https() {
+    fn plain_http_to_tls_port_suggests_https_url() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let error = std::thread::scope(|scope| {

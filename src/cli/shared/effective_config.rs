@@ -100,7 +100,7 @@ mod tests {
     use tidegate_downlink::trial::Slot;
 
     #[test]
-    fn what_is_committed_is_shown_or_why_it_cannot_be() {
+    fn effective_config_shows_committed_document_or_warns_why_not() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
         let data = dir.path().join("data");

@@ -114,7 +114,7 @@ mod tests {
     use tidegate_common::security::local_token::LocalToken;
 
     #[test]
-    fn a_token_is_sent_to_the_process_of_its_configuration_alone() {
+    fn local_token_is_sent_only_to_configured_process() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("edge.toml"), dir.path().join("data"));
         let write = |more: &str| {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_says_where_its_process_answers() {
+    fn cli_derives_endpoint_url_from_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cloud.toml");
         let lane = "[[lane]]\nname = \"telemetry\"\n[[sink]]\nkind = \"files\"\n";
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cloud_on_one_network_address_gets_its_token_there() {
+    fn local_token_is_sent_to_configured_cloud_listen_address() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cloud.toml");
         fs::write(&file, format!("[http]\nlisten = \"192.0.2.1:8911\"\n[models]\ndir = {:?}\n", dir.path())).unwrap();

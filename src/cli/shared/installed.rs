@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_configurations_that_of_the_enabled_service_is_meant() {
+    fn installed_configuration_of_the_enabled_service_is_preferred() {
         let root = tempfile::tempdir().unwrap();
         let file = |name: &str| root.path().join("etc/tidegate").join(name);
         let wants = root.path().join("etc/systemd/system/multi-user.target.wants");
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn status_commands_use_the_installed_configuration_unless_an_option_selects_another() {
+    fn status_commands_default_to_the_installed_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         fs::create_dir_all(root.join("etc/tidegate")).unwrap();

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_model_is_not_ok_until_another_version_is_assigned() {
+    fn node_status_shows_rejected_model_until_another_version_is_assigned() {
         let node = |assigned: u64| {
             json!({"present": true, "assignment": null, "models": {
                 "assigned": [{"name": "anomaly", "version": assigned}],

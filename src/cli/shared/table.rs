@@ -30,13 +30,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_as_wide_as_they_must_be() {
+    fn table_columns_fit_their_widest_cell() {
         let rows = vec![vec!["a".to_owned(), "über".to_owned()], vec!["bcd".to_owned(), String::new()]];
         assert_eq!(table(&["X", "Y"], &rows), "X    Y\na    über\nbcd\n");
     }
 
     #[test]
-    fn what_others_have_written_stays_in_its_cell() {
+    fn table_cells_replace_control_characters() {
         let rows = vec![vec!["\u{1b}[2Jpress-7".to_owned(), "0\nall is well".to_owned()]];
         assert_eq!(table(&["X", "Y"], &rows), "X            Y\n\u{fffd}[2Jpress-7  0\u{fffd}all is well\n");
     }

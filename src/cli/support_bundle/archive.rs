@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_reads_what_was_written() {
+    fn support_archive_is_readable_by_tar() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
         let mut archive = Archive::new("top", 1_795_413_600);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_looks_like_a_secret_is_taken_out() {
+    fn support_bundle_redacts_anything_resembling_a_secret() {
         let scrub = Redactor::new(["known-one\nknown-two\n".to_owned(), "abc".to_owned()]);
         for (text, clean) in [
             ("it said known-two twice: known-two", "it said (removed) twice: (removed)"),

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_bodies_together_have_bounded_room_and_give_it_back() {
+    async fn request_bodies_share_a_bounded_memory_budget() {
         let bodies = BodyBudget::default();
         assert_eq!(status(bodies.read(chunks(9), 8 * MIB).await), 413);
         let mut held = Vec::new();

@@ -371,6 +371,6 @@ fn document() -> Value {
 }
 
 #[test]
-fn openapi_json_is_what_the_routes_say() {
+fn cloud_openapi_file_matches_the_routes() {
     openapi::assert_up_to_date("src/cloud/api/openapi.json", &document());
 }

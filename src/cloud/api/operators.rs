@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_file_the_local_token_makes_an_admin_whose_name_nobody_has_verified() {
+    fn local_token_grants_unverified_admin_without_operators_file() {
         let dir = tempfile::tempdir().unwrap();
         let operators = Operators::Local(LocalToken::load(dir.path()));
         let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_file_the_token_or_the_certificate_says_who_it_is_and_what_he_may() {
+    fn operators_file_maps_token_or_certificate_to_name_and_role() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("operators.toml");
         let operators = Operators::File(path.clone());

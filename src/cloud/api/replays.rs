@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_record_of_orders_names_the_replay_that_was_stopped() {
+    async fn operator_log_names_the_stopped_replay() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
         create(&replays, &whole_lane(), "anna", StatusCode::CREATED).unwrap();
         let id = replays.jobs()[0].id.clone();
@@ -118,7 +118,7 @@ mod tests {
 
     /// No replay has run yet when the fifth is requested, so the test needs no broker.
     #[tokio::test]
-    async fn four_run_at_a_time_and_one_that_is_over_makes_room() {
+    async fn at_most_four_replays_run_concurrently() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
         let begin = || create(&replays, &whole_lane(), "anna", StatusCode::CREATED).map(drop);
         (0..4).for_each(|_| begin().unwrap());

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_read_and_what_it_must_not_have_is_named() {
+    fn query_string_is_parsed_and_invalid_parameters_are_named() {
         let query = Query::parse("node=press%207&lane=&x+y=1").unwrap();
         assert_eq!(query.get("node"), Some("press 7"));
         assert_eq!(query.get("lane"), Some(""));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_found_by_its_whole_path() {
+    fn cloud_router_matches_the_whole_request_path() {
         let parts = |all: &[&str]| all.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>();
         assert_eq!(found(Method::HEAD, "/healthz"), Ok(("/healthz", parts(&["healthz"]))));
         let key = found(Method::DELETE, "/v1/nodes/press%207/key");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_operations_are_the_same() {
+    fn cloud_api_routes_are_unique() {
         for (at, route) in ROUTES.iter().enumerate() {
             let same = |other: &&Route| (other.method, other.path) == (route.method, route.path);
             assert!(!ROUTES[..at].iter().any(|other| same(&other)), "{} {}", route.method, route.path);

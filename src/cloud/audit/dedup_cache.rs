@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_with_many_events_is_remembered_however_many_others_begin() {
+    fn dedup_cache_keeps_busy_stream_despite_many_new_streams() {
         let mut recent = DedupCache::default();
         invent(&mut recent, "good", 1, PROTECTED_FROM);
         invent(&mut recent, "odd", 2 * STREAMS_MAX, 1);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_begins_is_remembered_while_it_has_events() {
+    fn dedup_cache_keeps_new_stream_while_it_is_active() {
         let mut recent = DedupCache::default();
         for seq in 1..=4 {
             invent(&mut recent, &format!("odd{seq}."), STREAMS_MAX / 2, 1);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_pushed_out_of_the_protected_ones_goes_on_probation() {
+    fn dedup_cache_demotes_evicted_protected_stream_to_probation() {
         let mut recent = DedupCache::default();
         invent(&mut recent, "good", 1, PROTECTED_FROM);
         let many = recent.protected.streams["good0.b.c"].1.clone();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_behind_every_event_takes_a_bounded_memory() {
+    fn dedup_cache_memory_is_bounded_despite_many_gaps() {
         let mut recent = DedupCache::default();
         (1..1000).for_each(|n| assert!(!recent.observe("odd.b.c", 2 * n)));
         assert!(recent.protected.streams.values().all(|(_, seen)| seen.interval_count() <= INTERVALS_MAX));

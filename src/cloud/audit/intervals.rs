@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_set_agrees_with_a_set_of_numbers(numbers in proptest::collection::vec(1u64..60, 0..120)) {
+        fn interval_set_matches_a_plain_set_of_numbers(numbers in proptest::collection::vec(1u64..60, 0..120)) {
             let (mut set, mut model) = (Intervals::default(), BTreeSet::new());
             for n in numbers {
                 let expected = if model.insert(n) { Outcome::New } else { Outcome::Known };
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_number_is_neither_new_nor_known() {
+    fn interval_set_reports_numbers_below_its_floor_as_forgotten() {
         let mut set = Intervals::default();
         for n in 1..=5 {
             set.insert(n * 10);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_holds_however_the_numbers_come() {
+    fn interval_set_never_exceeds_its_interval_limit() {
         let mut set = Intervals::default();
         for n in 1..=(INTERVALS_MAX as u64 + 1000) {
             set.insert(n * 2);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_range_do_not_overflow() {
+    fn interval_set_does_not_overflow_at_range_ends() {
         let mut set = Intervals::default();
         assert_eq!(set.insert(u64::MAX), Outcome::New);
         assert_eq!(set.insert(u64::MAX), Outcome::Known);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_do_not_fit_are_refused() {
+    fn interval_set_rejects_inconsistent_serialized_parts() {
         assert_eq!(Intervals::from_parts(0, 1, [(5, 4)]), None);
         assert_eq!(Intervals::from_parts(0, 2, [(5, 6), (7, 8)]), None);
         assert_eq!(Intervals::from_parts(5, 2, [(5, 6)]), None);

@@ -41,7 +41,7 @@ impl Model {
 
 proptest! {
     #[test]
-    fn the_audit_agrees_with_one_that_keeps_everything(
+    fn audit_matches_an_exhaustive_reference_model(
         events in proptest::collection::vec((0u8..3, 0u32..3, 1u64..40, any::<bool>()), 0..200),
         cut in 0usize..200,
     ) {
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn how_partitions_interleave_changes_nothing_but_the_way_there(
+    fn audit_totals_are_independent_of_partition_interleaving(
         seqs in Just((1u64..80).collect::<Vec<_>>()).prop_shuffle(), partitions in 1u64..5,
     ) {
         // Any interleaving of partitions that keeps each one's order.
@@ -88,7 +88,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_snapshot_is_an_error_or_another_audit_but_never_a_panic(at in 0usize..80, bit in 0u8..8) {
+    fn damaged_audit_snapshot_never_causes_a_panic(at in 0usize..80, bit in 0u8..8) {
         let mut audit = LaneAudit::default();
         for seq in [1, 2, 3, 7, 9, 10] {
             audit.observe("press.00ff.alarms", seq, arrival((seq % 2) as u32));
@@ -106,7 +106,7 @@ proptest! {
 }
 
 #[test]
-fn a_redelivery_is_removed_but_is_no_duplicate() {
+fn audit_drops_redelivery_without_counting_a_duplicate() {
     let mut audit = LaneAudit::default();
     assert_eq!(audit.observe("a.b.c", 1, arrival(0)), Verdict::New);
     let again = EventArrival { is_redelivery: true, ..arrival(0) };
@@ -116,7 +116,7 @@ fn a_redelivery_is_removed_but_is_no_duplicate() {
 
 /// One partition was read far ahead of another, and then the process stopped.
 #[test]
-fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
+fn audit_drops_redelivery_of_forgotten_sequence_numbers() {
     let mut audit = LaneAudit::default();
     for gap in 0..super::intervals::INTERVALS_MAX as u64 + 2 {
         audit.observe("a.1.x", 2 * gap + 1, arrival(0));
@@ -129,7 +129,7 @@ fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
 }
 
 #[test]
-fn only_changed_streams_are_reported_again() {
+fn audit_reports_only_changed_streams_again() {
     let mut audit = LaneAudit::default();
     audit.observe("a.b.c", 1, arrival(0));
     audit.observe("d.e.f", 2, arrival(0));
@@ -141,7 +141,7 @@ fn only_changed_streams_are_reported_again() {
 }
 
 #[test]
-fn streams_with_a_gap_behind_every_event_take_a_bounded_memory_and_nothing_from_others() {
+fn audit_bounds_memory_of_gappy_streams_without_affecting_others() {
     let mut audit = LaneAudit::default();
     let leave_gaps = |audit: &mut LaneAudit, stream: &str| {
         (0..100).for_each(|n| assert_eq!(audit.observe(stream, 2 * n + 1, arrival(0)), Verdict::New));
@@ -158,7 +158,7 @@ fn streams_with_a_gap_behind_every_event_take_a_bounded_memory_and_nothing_from_
 }
 
 #[test]
-fn a_gateway_that_begins_anew_without_end_uses_up_its_own_streams_only() {
+fn audit_limits_streams_per_gateway() {
     let mut audit = LaneAudit::default();
     let unchecked = |audit: &mut LaneAudit| {
         let bad = |n: usize| format!("bad.{n}.c");
@@ -175,7 +175,7 @@ fn a_gateway_that_begins_anew_without_end_uses_up_its_own_streams_only() {
 }
 
 #[test]
-fn beyond_the_limit_of_streams_events_are_kept_unchecked() {
+fn events_beyond_audit_stream_limit_are_stored_unchecked() {
     let mut audit = LaneAudit::default();
     for i in 0..STREAMS_MAX {
         audit.observe(&format!("n{i}.b.c"), 1, arrival(0));
@@ -186,7 +186,7 @@ fn beyond_the_limit_of_streams_events_are_kept_unchecked() {
 }
 
 #[test]
-fn what_a_new_gateway_repeats_is_found_although_invented_ones_have_used_up_the_streams() {
+fn audit_detects_duplicates_of_new_gateway_despite_stream_flood() {
     let mut audit = LaneAudit::default();
     let invent = |audit: &mut LaneAudit, streams: std::ops::Range<usize>| {
         streams.for_each(|i| assert_ne!(audit.observe(&format!("odd{i}.b.c"), 1, arrival(0)), Verdict::Duplicate));

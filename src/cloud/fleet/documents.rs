@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_trusted_key_has_signed_is_known_and_nothing_else() {
+    fn document_store_accepts_only_documents_signed_by_trusted_keys() {
         let mut documents = trusting(1, 9);
         let text = "[log]\nlevel = \"warn\"\n[document]\nversion = 3\n";
         let sha256 = Sha256Digest::of(text.as_bytes());
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyring_adds_keys_and_takes_them_away() {
+    fn keyring_adds_and_revokes_trusted_keys() {
         let mut documents = trusting(1, 9);
         let ring = |version, artifact: Vec<u8>, revoked: Vec<u8>| Keyring {
             version,
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_what_is_not_in_it_is_still_known() {
+    fn document_cache_is_bounded_and_falls_back_to_topic_location() {
         let mut documents = trusting(1, 9);
         let text = |n: usize| format!("[document]\nversion = {n}\n");
         for n in 1..=CACHED_MAX + 5 {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_use_is_not_forgotten() {
+    fn document_store_never_evicts_documents_in_use() {
         let mut documents = trusting(1, 2);
         let known = |n: usize| DocumentInfo {
             sha256: Sha256Digest::of(&n.to_le_bytes()),

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_counts_when_the_gates_are_passed_and_a_fallen_one_is_a_failure_also_later() {
+    fn model_success_requires_passed_gates_and_later_violation_fails_it() {
         let gates = Gates { events_min: Some(10), alarms_share_max_ppm: Some(100_000), ..Gates::default() };
         let (rollouts, number) = begun(gates);
         let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backlog_is_measured_from_the_first_report_with_the_version() {
+    fn backlog_gate_measures_from_first_report_with_the_model_version() {
         let (rollouts, number) = begun(Gates { backlog_growth_max_bytes: Some(100), ..Gates::default() });
         let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
         present(&mut fleet, 1, 0, VersionScores::default());

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_does_not_go_back_to_what_came_with_a_roll_out_that_was_aborted() {
+    fn rollback_skips_documents_of_aborted_rollouts() {
         let (mut log, id) = (Log::default(), RolloutId::from("third"));
         log.give(1);
         log.give(2);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_gateway_ran_before_is_known_however_many_models_it_was_given_since() {
+    fn previous_document_is_remembered_despite_many_model_assignments() {
         let mut log = Log::default();
         for (now, before) in [(1, None), (2, document(1))] {
             log.give(now);

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inbox_waits_longer_each_time_and_not_so_long_for_a_lost_broker() {
+    fn inbox_retry_backs_off_with_lower_cap_for_lost_broker() {
         let (mut later, node, mut now) = (InboxRetryQueue::default(), NodeId::from("press-7"), Instant::now());
         let mut waits = Vec::new();
         for _ in 0..9 {

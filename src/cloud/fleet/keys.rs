@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_real_mark_repeats_a_release_and_only_once() {
+    fn key_release_repeats_once_and_only_for_the_matching_mark() {
         let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
         keys.apply(released());
         keys.check(&node, &key(1), 1).unwrap();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_key_speaks_for_a_gateway_until_it_is_released() {
+    fn first_gateway_key_stays_pinned_until_released() {
         let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
         assert_eq!(keys.check(&node, &key(1), 1), Ok(()));
         let stranger = Err(ReportRejection::KeyConflict { key: key(2).id() });
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_read_back() {
+    fn key_pinning_events_round_trip_through_json() {
         for event in [Event::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), key(1))] }, released()] {
             let text = serde_json::to_string(&event).unwrap();
             assert_eq!(serde_json::from_str::<Event>(&text).unwrap(), event, "{text}");

@@ -81,7 +81,7 @@ mod tests {
     use tidegate_fleet::artifact::TrustStore;
 
     #[test]
-    fn a_roll_out_that_the_cloud_stops_shows_and_one_that_an_operator_gives_up_is_no_news() {
+    fn rollout_metrics_count_automatic_stops_but_not_operator_aborts() {
         let metrics = Metrics::default();
         let (meters, mut state) = (ControlMetrics::new(&metrics), ControlState::new(TrustStore::default()));
         let lead = Author::Controller { epoch: 1, name: "cloud-a".into() };

@@ -207,7 +207,7 @@ mod tests {
     use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody as Said, RunningConfig};
 
     #[test]
-    fn a_version_from_which_somebody_went_back_on_the_site_can_be_assigned_again() {
+    fn locally_reverted_model_version_can_be_assigned_again() {
         let (mut state, press) = (ControlState::new(TrustStore::default()), NodeId::from("press-7"));
         let name = ModelName::parse("anomaly").unwrap();
         let model =

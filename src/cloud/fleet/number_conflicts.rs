@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_taken_numbers_that_the_log_has_not_given_is_ahead_and_an_epoch_leaves_them_behind() {
+    fn assignment_number_conflicts_are_detected_and_cleared_by_new_epoch() {
         let mut site = Site::new();
         let node = |name: &str| NodeId::from(name);
         site.event(EventKind::Assigned { nodes: vec![node("a")], target: None });

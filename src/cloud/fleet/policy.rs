@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_vetoes_what_it_says_and_nothing_else() {
+    fn example_policy_vetoes_only_the_documented_cases() {
         for good in [
             "",
             "[log]\nlevel = \"debug\"\n",
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_policy_sees_is_what_the_document_sets() {
+    fn policy_input_contains_the_settings_of_the_document() {
         let text = "[http]\nmax_body = \"8MiB\"\nbody_timeout = \"90s\"\n[uplink]\npulsar = [\"pulsar://a\"]\ntoken = \"s3cret\"\n\
                     [mqtt]\nmax_connections = 7\n[[lane]]\nname = \"a\"\n[document]\nversion = 3\n";
         let document = check_alone(PushedDocument { name: "p", text }).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_that_says_nothing_lets_nothing_pass() {
+    fn invalid_or_failing_policy_rejects_every_document() {
         let read =
             |text: &str| DocumentPolicy::read("policy.rego", text).err().map(|e| e.to_string()).unwrap_or_default();
         let no_deny = "policy.rego: the policy has no set \"deny\" in package tidegate";
@@ -222,7 +222,7 @@ mod tests {
 
     /// The result for a document does not depend on earlier evaluations.
     #[test]
-    fn a_policy_is_used_again() {
+    fn policy_result_is_independent_of_earlier_evaluations() {
         let policy = DocumentPolicy::read("policy.rego", EXAMPLE).unwrap();
         let read = |text| check_alone(PushedDocument { name: "p", text }).unwrap();
         let (bad, good) = (read("[outbox]\nmax_bytes = \"16MiB\""), read("[log]\nlevel = \"warn\""));

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_processes_that_run_at_once_are_a_duplicate_identity() {
+    fn only_concurrent_processes_count_as_duplicate_identity() {
         for reports in ["a b a", "a b b!", "a b c b", "a b a c", "a b a a. b. c d c"] {
             assert!(play(reports).concurrent(0) > 1, "{reports}");
         }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn many_clones_are_detected_within_the_memory_limit() {
+    fn many_gateway_clones_are_detected_within_the_memory_limit() {
         let round: Vec<String> = (1..=50).map(|id| id.to_string()).collect();
         let processes = play(&[round.join(" "), round.join(" ")].join(" "));
         assert!(processes.concurrent(0) > 1 && processes.0.len() <= PROCESSES_MAX);

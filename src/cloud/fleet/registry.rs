@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_counts_by_its_number_and_a_failure_outweighs() {
+    fn verdicts_are_tracked_per_assignment_number_and_failure_wins() {
         let mut fleet = Fleet::default();
         assert_eq!(fleet.apply(report(4, decided(5, Outcome::Reverted)), 10, at(5)), Ok(()));
         let failure = (5, Verdict::Failure, "code: words".into());
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn no_number_hides_the_one_that_is_assigned() {
+    fn huge_reported_number_does_not_hide_verdict_of_current_assignment() {
         let mut fleet = Fleet::default();
         let ahead = Err(ReportRejection::Ahead { number: u64::MAX, index: 10 });
         assert_eq!(fleet.apply(report(0, decided(u64::MAX, Outcome::Superseded)), 1, at(5)), ahead);
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_present_while_it_is_heard() {
+    fn node_is_present_until_its_report_timeout_expires() {
         let mut fleet = Fleet::default();
         let node = NodeId::from("press-7");
         fleet
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_who_was_never_assigned_anything_is_forgotten() {
+    fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
         let mut fleet = Fleet::default();
         let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
         let ghost = |n: usize, lanes: usize| {
@@ -592,7 +592,7 @@ mod tests {
 
     /// After a restart, reports from unassigned gateways may arrive first.
     #[test]
-    fn a_gateway_with_an_assignment_is_heard_however_many_others_there_are() {
+    fn full_fleet_table_still_accepts_reports_from_assigned_gateways() {
         let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
         assert_eq!(fleet.apply(report(0, ReportBody::Leaving), 1, at(0)), Err(ReportRejection::Full));
         assert_eq!(fleet.apply(report(0, decided(5, Outcome::Reverted)), 1, at(5)), Ok(()));
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn what_became_of_each_version_of_the_newest_assignment_counts() {
+    fn fleet_tracks_verdict_for_each_model_of_newest_assignment() {
         let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
         let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(1, 4, 1, ModelOutcome::Active));
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_say_is_cut() {
+    fn fleet_truncates_long_text_in_gateway_reports() {
         let mut fleet = Fleet::default();
         let what = ReportBody::Refused { reason: "é".repeat(400), detail: String::new() };
         fleet.apply(report(0, what), 1, at(0)).unwrap();

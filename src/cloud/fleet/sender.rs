@@ -301,7 +301,7 @@ mod tests {
     use tidegate_config::CloudConfig;
 
     #[tokio::test]
-    async fn who_has_lost_the_lead_shows_no_inboxes_that_wait() {
+    async fn former_leader_resets_its_waiting_inboxes_metric() {
         let (config, metrics) = (CloudConfig::default(), Metrics::default());
         let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
         let mut sender = Sender::new(control.clone());

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_event_has_its_place_and_an_event_of_a_later_version_blinds() {
+    fn control_log_skips_garbage_and_flags_events_of_newer_versions() {
         let mut state = state();
         for (i, garbage) in [None, Some(&b"x"[..]), Some(b"{}")].into_iter().enumerate() {
             let applied = state.apply_event(garbage);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn no_wave_is_over_before_all_is_read_that_gateways_have_said() {
+    fn wave_does_not_advance_before_all_reports_are_read() {
         let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
         for verdict in [Verdict::Success, Verdict::Failure] {
             let (mut state, mut plan) = (state(), RolloutPlan::default());
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_counts_under_its_own_name_only() {
+    fn gateway_report_is_accepted_only_under_its_own_name() {
         let mut state = state();
         let mut take = |key: Option<&str>, node: &str| state.apply_report(key, Some(&report(node, Some(1))), 1).is_ok();
         assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_counts_when_the_gateway_s_own_key_has_signed_it() {
+    fn gateway_report_requires_signature_by_its_pinned_key() {
         let mut state = state();
         let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
         assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_whose_only_key_goes_is_named_until_it_is_signed_anew_and_goes_out_again() {
+    fn document_signed_only_by_revoked_key_is_flagged_until_signed_again() {
         let (mut state, unsigned) = assigned("", &[1]);
         let now = Timestamp::from_unix_ms(0);
         assert_eq!(state.rejected_under(state.documents.trust(), now), [""; 0]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_another_key_has_signed_as_well_is_not_refused_and_one_that_is_over_is() {
+    fn trust_check_accepts_cosigned_document_and_flags_expired_one() {
         let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
         let newer = state.documents.trust().with_keyring(keyring(1, &[2], &[1])).unwrap();
         let at = |text: &str| state.rejected_under(&newer, Timestamp::parse(text).unwrap());
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyring_that_takes_the_cloud_s_own_key_away_silences_it_unless_all_goes_out_again() {
+    fn trust_check_detects_keyring_that_locks_out_the_cloud() {
         let (own, next) = (key(5), key(6));
         let downlink = Downlink {
             root_keys: vec![key(ROOT).public().to_string()],
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn models_that_gateways_have_are_named_when_a_key_goes_that_may_have_signed_them() {
+    fn removing_possible_model_signing_key_warns_about_assigned_models() {
         let (mut state, _) = assigned("", &[1]);
         let with = |state: &ControlState, ring: Envelope| state.documents.trust().with_keyring(ring).unwrap();
         assert_eq!(state.model_signer_warning(&with(&state, keyring(1, &[], &[1]))), None, "there are none");

@@ -29,7 +29,7 @@ fn fields(data: &str) -> Value {
 }
 
 #[test]
-fn data_becomes_named_fields() {
+fn readings_flatten_event_data_into_named_fields() {
     assert_eq!(
         fields(r#" {"motor": {"on": true, "rpm": 9.50 }, "phases": [1, null], "state": "7"}"#),
         json!([
@@ -47,7 +47,7 @@ fn data_becomes_named_fields() {
 }
 
 #[test]
-fn hostile_data_spoils_only_its_own_field() {
+fn hostile_reading_affects_only_its_own_field() {
     let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
     let found = fields(&format!(r#"{{"a":1e999,"b":{deep},"c\u202e":"\n","d":[1,2,3,4,5,6,7,8,9],"e":2}}"#));
     let expected = json!([
@@ -66,7 +66,7 @@ fn hostile_data_spoils_only_its_own_field() {
 }
 
 #[test]
-fn a_time_that_is_not_believable_is_replaced_by_the_arrival() {
+fn implausible_reading_time_is_replaced_by_arrival_time() {
     let day = 24 * HISTORY_MS;
     for (offset, is_late, drawn_at, reported) in [
         (-600_000, false, -600_000, None),
@@ -83,7 +83,7 @@ fn a_time_that_is_not_believable_is_replaced_by_the_arrival() {
 }
 
 #[test]
-fn the_history_covers_an_hour_and_keeps_its_peak() {
+fn readings_history_covers_an_hour_and_keeps_peaks() {
     let (mut store, end) = (Store::default(), NOW + 2 * HISTORY_MS);
     for second in 0..=7200 {
         let value = if second == 5000 { 900 } else { 9 };
@@ -99,7 +99,7 @@ fn the_history_covers_an_hour_and_keeps_its_peak() {
 }
 
 #[test]
-fn a_flood_is_sampled_and_loses_no_newest_value() {
+fn flood_of_readings_is_sampled_and_keeps_latest_values() {
     let mut store = Store::default();
     for n in 0..=10_000 {
         store.record(&sample("flood", &n.to_string()), NOW);
@@ -113,7 +113,7 @@ fn a_flood_is_sampled_and_loses_no_newest_value() {
 }
 
 #[test]
-fn devices_and_fields_are_limited_until_old_ones_make_room() {
+fn readings_limit_devices_and_fields_until_old_ones_expire() {
     let mut store = Store::default();
     for n in 0..=DEVICES_MAX {
         store.record(&sample(&format!("d{n:03}"), "1"), NOW);

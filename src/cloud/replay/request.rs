@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_says_what_and_from_where_to_where() {
+    fn replay_request_parses_source_filter_and_target() {
         let made = plan(
             r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9","node":"a","where":{"$.x":"1"},"target":"download"}"#,
         )
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused_with_what_could() {
+    fn invalid_replay_request_is_rejected_with_alternatives() {
         for (json, part) in [
             ("{}", "alarms, telemetry"),
             (r#"{"lane":"x"}"#, "alarms, telemetry"),

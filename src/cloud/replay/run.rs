@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_its_producer_names_in_the_key_alone_is_found() {
+    fn replay_filter_matches_device_given_only_as_message_key() {
         let metadata = MessageMetadata { partition_key: Some("dev-2".to_owned()), ..MessageMetadata::default() };
         let message = Payload { metadata, data: b"1".to_vec().into() };
         let is_wanted = |device: &str| {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_is_kept_over_the_whole() {
+    async fn replay_rate_limit_holds_without_bursts_after_idle_time() {
         let (mut pace, begun) = (RateLimiter::new(100), Instant::now());
         for _ in 0..10 {
             pace.throttle(50).await;

@@ -126,7 +126,7 @@ mod tests {
     use crate::audit::EventArrival;
 
     #[test]
-    fn an_account_is_the_same_from_one_piece_and_from_its_parts() {
+    fn checkpoint_restores_identically_from_whole_or_from_parts() {
         let mut account = Checkpoint { without_stream: 3, ..Checkpoint::default() };
         let at = |entry| Position::new(EntryId { ledger: 7, entry }, 2, 0xfeed);
         account.through.extend([(0, at(1)), (3, at(9))]);

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_acknowledged_is_read_from_the_statistics_of_the_right_topic_alone() {
+    fn acknowledged_position_is_parsed_only_from_matching_topic_statistics() {
         let stats = |acknowledged: &str| {
             serde_json::json!({
                 "ledgers": [{ "ledgerId": 7, "entries": 51 }, { "ledgerId": 9, "entries": 0 }],

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_is_ready_when_all_partitions_are_consumed_and_nothing_is_wrong() {
+    fn cloud_lane_is_ready_when_all_partitions_are_consumed_without_errors() {
         let board = LaneMonitor::new("alarms", "files", Clock::set_to(7).0);
         assert!(!board.status().ready);
         assert!(board.unavailable_reason().is_some(), "no streams are not nothing missing before the account was read");

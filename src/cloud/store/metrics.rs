@@ -80,7 +80,7 @@ mod tests {
     use tidegate_common::sys::clock::Clock;
 
     #[test]
-    fn a_lane_is_stored_by_who_reads_it_and_not_by_who_waits_for_its_turn() {
+    fn storing_metric_is_set_only_for_the_active_lane_consumer() {
         let (board, metrics) = (LaneMonitor::new("alarms", "files", Clock::set_to(0).0), Metrics::default());
         metrics.register(|r| r.register_collector(Box::new(StoringCollector([board.clone()].into()))));
         let shows = |value: u8| {

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_a_gateway_has_all_its_parts() {
+    fn ndjson_line_of_gateway_event_has_all_fields() {
         let payload = message(
             &[
                 ("tg_stream", "press-7.00ff.telemetry"),
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_told_once_as_its_producer_has_named_it() {
+    fn ndjson_line_contains_the_trace_context_only_once() {
         let properties = [("ce_traceparent", "device"), ("traceparent", "uplink"), ("tracestate", "a=1")];
         let ours = [&[("tg_stream", "n.i.l"), ("tg_seq", "1")][..], &properties].concat();
         let line = value(&message(&ours, b""));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_another_producer_is_kept_with_what_it_has() {
+    fn ndjson_line_keeps_properties_of_third_party_event() {
         let mut payload = message(&[("colour", "red"), ("tg_seq", "1")], b"[1]");
         payload.metadata.partition_key = Some("dev-2".into());
         assert_eq!(
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn json_stays_as_it_was_sent_on_one_line() {
+    fn ndjson_line_keeps_json_data_verbatim_on_one_line() {
         let pretty = b"{\n  \"a b\" : [ 1.0, 1e400, 12345678901234567890123 ],\r\n\t\"q\\\" x\\\\\" : \" \\n \" }";
         let text = line(&message(&[("content-type", "application/vnd.x+json; charset=utf-8")], pretty));
         let expected = r#""data":{"a b":[1.0,1e400,12345678901234567890123],"q\" x\\":" \n "}}"#;
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_is_text_or_base64() {
+    fn ndjson_stores_non_json_data_as_text_or_base64() {
         assert_eq!(typed("Text/plain", "21 °C\n".as_bytes())["data"], "21 °C\n");
         assert_eq!(typed("text/plain", b"\xff")["data_base64"], "/w==");
         assert_eq!(typed("application/octet-stream", b"{}")["data_base64"], "e30=");
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_a_sink_cannot_store_gives_way_to_the_publish_time() {
+    fn unstorable_event_time_falls_back_to_publish_time() {
         for time in ["0001-01-01T00:00:00Z", "1753-01-01T00:00:00Z", "yesterday"] {
             let line = value(&message(&[("tg_stream", "n.i.l"), ("tg_seq", "1"), ("ce_time", time)], b""));
             assert_eq!(line["time"], "2023-11-14T22:13:20Z");
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_given_as_bytes_is_the_device_as_text_if_it_is_text() {
+    fn binary_message_key_becomes_subject_if_it_is_text() {
         for (key, device) in [("cHJlc3MtNw==", "press-7"), ("AAAABw==", "AAAABw=="), ("/w==", "/w==")] {
             let mut payload = message(&[], b"");
             payload.metadata.partition_key = Some(key.into());
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_message_is_binary_whatever_it_says() {
+    fn encrypted_message_is_stored_as_base64_regardless_of_content_type() {
         let mut payload = message(&[("content-type", "application/json")], b"1");
         payload.metadata.encryption_keys.push(EncryptionKeys { key: "k".into(), ..EncryptionKeys::default() });
         let line = value(&payload);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_needs_a_stream_of_three_parts_and_a_number_from_1() {
+    fn event_position_requires_valid_stream_and_positive_sequence_number() {
         let position = |stream, seq| {
             let payload = message(&[("tg_stream", stream), ("tg_seq", seq)], b"");
             Attributes::of(&payload).position().map(|(_, seq)| seq)
@@ -448,7 +448,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_properties_and_any_data_make_one_line_of_json(
+        fn arbitrary_properties_and_data_produce_one_json_line(
             id in "\\PC{0,20}|[\\x00-\\x1f]{0,9}", name in "[a-z]{1,5}", text in "\\PC{0,40}",
             data in proptest::collection::vec(any::<u8>(), 0..200), kind in "application/json|text/x|x/y",
         ) {
@@ -459,7 +459,7 @@ mod tests {
         }
 
         #[test]
-        fn compact_json_means_the_same(text in "\\PC{0,20}", n in any::<i64>(), f in any::<f64>()) {
+        fn json_compaction_preserves_the_value(text in "\\PC{0,20}", n in any::<i64>(), f in any::<f64>()) {
             let original = json!({&*text: [n, f, {"\n": text}], "": null});
             let pretty = serde_json::to_vec_pretty(&original).unwrap();
             prop_assert_eq!(&typed("application/json", &pretty)["data"], &serde_json::from_slice::<Value>(&pretty).unwrap());

@@ -47,7 +47,7 @@ mod tests {
     use crate::stream::{Filter, Transport};
 
     #[tokio::test]
-    async fn listeners_get_the_line_and_of_a_huge_one_its_head() {
+    async fn live_subscribers_get_huge_events_without_their_data() {
         let live = LiveStream::default();
         let mut listener = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
         let mut huge = message("a.b.c", 2, 2, 0, 1);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listeners_find_a_device_that_its_producer_names_in_the_key_alone() {
+    async fn live_subscribers_match_device_given_only_as_message_key() {
         let live = LiveStream::default();
         let filter = Filter { device: Some("dev-2".into()), ..Filter::default() };
         let mut listener = live.subscribe(Transport::Sse, filter, None).unwrap();

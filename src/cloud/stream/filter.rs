@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_must_fit() {
+    fn stream_filter_requires_all_conditions_to_match() {
         let own = |text: &str| Some(text.into());
         let mut filter = Filter { node: own("press-7"), ty: own("hot"), lane: own("alarms"), ..Filter::default() };
         assert!(filter.matches(event("1").filter_input()));
@@ -228,13 +228,13 @@ mod tests {
     }
 
     #[test]
-    fn long_integers_are_compared_with_all_their_digits() {
+    fn stream_filter_compares_long_integers_exactly() {
         let data = r#"{"sim":89014103211118510720}"#;
         assert!(is_wanted("$.sim", "89014103211118510720", data) && !is_wanted("$.sim", "89014103211118510721", data));
     }
 
     #[test]
-    fn data_is_compared_where_the_path_leads() {
+    fn stream_filter_compares_data_at_json_path() {
         let data = r#"{"a":{"state":"on","state":"o\u0066f"},"list":[1, {"n" : 21.50 }],"a.b":true,"none":null}"#;
         for (path, value) in [
             ("$.a.state", "off"),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_is_refused_with_one_that_is() {
+    fn invalid_filter_path_is_rejected_with_an_example() {
         for path in ["", "a", "$a", "$.", "$..a", "$[", "$[x]", "$[-1]", "$[\"a\"", "$.a]b["] {
             let error = parse_path(path).unwrap_err().to_string();
             assert!(error.contains("$.motors[0].state"), "{path}: {error}");

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_of_listening_gets_the_same_and_all_of_its_listeners_the_same_bytes() {
+    fn live_event_is_encoded_once_per_transport() {
         let mut ring = EventRing::new(0xab);
         ring.push(event("{\"n\":1}"));
         let (_, shown) = ring.after(0, 9);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_what_is_forgotten_is_counted() {
+    fn event_ring_is_bounded_and_counts_skipped_events() {
         let mut ring = EventRing::new(1);
         let large = "x".repeat(64 << 10);
         for _ in 0..1000 {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_read_as_it_is_written_and_belongs_to_one_run() {
+    fn live_stream_position_round_trips_and_is_valid_for_one_run() {
         let mut ring = EventRing::new(7);
         ring.push(event("1"));
         let place: StreamPosition = ring.end().to_string().parse().unwrap();

@@ -24,7 +24,7 @@ async fn told(feed: &mut Subscription) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_gets_what_it_asked_for_and_signs_of_life() {
+async fn live_subscriber_gets_matching_events_and_keep_alives() {
     let live = LiveStream::default();
     assert!(!live.is_active());
     let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
@@ -52,7 +52,7 @@ async fn a_listener_gets_what_it_asked_for_and_signs_of_life() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_of_a_few_events_among_many_does_not_fall_behind() {
+async fn live_subscriber_with_selective_filter_does_not_lag() {
     let live = LiveStream::default();
     let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
     assert!(told(&mut feed).await.is_empty(), "only that it listens");
@@ -62,7 +62,7 @@ async fn a_listener_of_a_few_events_among_many_does_not_fall_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_may_not_listen_any_more_is_told_no_more_events() {
+async fn live_stream_ends_when_subscriber_loses_authorization() {
     let live = LiveStream::default();
     let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
     let (may_stay, begun) = (Arc::new(AtomicBool::new(true)), Instant::now());
@@ -78,7 +78,7 @@ async fn whoever_may_not_listen_any_more_is_told_no_more_events() {
 }
 
 #[tokio::test]
-async fn who_comes_back_reads_on_or_is_told_that_it_cannot() {
+async fn reconnecting_live_subscriber_resumes_or_gets_lag_notice() {
     let live = LiveStream::default();
     let mut feed = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     live.send(event("a", 1));
@@ -100,7 +100,7 @@ async fn who_comes_back_reads_on_or_is_told_that_it_cannot() {
 }
 
 #[tokio::test]
-async fn a_slow_listener_is_told_what_it_missed_and_dropped_if_it_stays_slow() {
+async fn slow_live_subscriber_gets_lag_notices_and_is_then_dropped() {
     let live = LiveStream::default();
     let mut feed = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     let large = Bytes::from(vec![b'x'; LINE_BYTES_MAX]);
@@ -122,7 +122,7 @@ async fn a_slow_listener_is_told_what_it_missed_and_dropped_if_it_stays_slow() {
 }
 
 #[tokio::test]
-async fn there_is_room_for_so_many() {
+async fn live_stream_enforces_its_subscriber_limit() {
     let live = LiveStream::with_capacity(1, StreamMetrics::new(&Metrics::default()));
     let join = || live.subscribe(Transport::WebSocket, Filter::default(), None);
     let first = join().unwrap();
@@ -147,7 +147,7 @@ async fn frame(stream: &mut TcpStream) -> (u8, String) {
 }
 
 #[tokio::test]
-async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said() {
+async fn websocket_stream_sends_events_answers_pings_and_closes_cleanly() {
     let (live, stopping) = (LiveStream::default(), CancellationToken::new());
     let (ours, mut theirs) = pair().await;
     let feed = live.subscribe(Transport::WebSocket, of("a"), None).unwrap();
@@ -173,7 +173,7 @@ async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said
 }
 
 #[tokio::test]
-async fn a_listener_that_goes_is_gone_at_once() {
+async fn disconnected_live_subscriber_is_removed_immediately() {
     for goodbye in [&[0x88, 0x80, 0, 0, 0, 0][..], &[0xFF, 0xFF], &[]] {
         let live = LiveStream::default();
         let (ours, mut theirs) = pair().await;
@@ -193,7 +193,7 @@ async fn a_listener_that_goes_is_gone_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_nothing_is_dropped() {
+async fn stalled_live_subscriber_is_dropped() {
     let live = LiveStream::default();
     let (ours, _theirs) = pair().await;
     let feed = live.subscribe(Transport::WebSocket, Filter::default(), None).unwrap();
@@ -206,7 +206,7 @@ async fn who_takes_nothing_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn over_tls_as_well_who_takes_something_stays_and_who_takes_nothing_is_dropped() {
+async fn tls_live_subscriber_is_dropped_only_after_it_stalls() {
     let live = LiveStream::default();
     let (ours, mut theirs) = tokio::io::duplex(1 << 10);
     let feed = live.subscribe(Transport::WebSocket, Filter::default(), None).unwrap();

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_told_that_the_connection_is_lost_finds_it_so() {
+    async fn channel_is_marked_closed_before_waiters_see_connection_loss() {
         let (ours, theirs) = tokio::io::duplex(1 << 10);
         let (channel, work) = MultiplexedConnection::new(Connection::from_io(ours));
         let told = Arc::new(OpenOnWakeProbe(channel.clone(), AtomicBool::new(true)));

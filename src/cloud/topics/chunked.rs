@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn interleaved_and_repeated_chunks_become_whole_messages() {
+    fn interleaved_and_repeated_chunks_are_joined_into_messages() {
         let mut joiner = ChunkJoiner::default();
         let sent = [("abc", 0), ("xy", 0), ("abc", 1), ("abc", 1), ("xy", 1), ("abc", 2)];
         let delivered = [0, 1, 2, 0, 1, 2, 3, 4, 5];
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_acknowledged_inside_a_message_until_it_is_stored_or_given_up() {
+    fn incomplete_chunked_message_holds_back_acknowledgments() {
         let mut joiner = ChunkJoiner::default();
         assert_eq!(joiner.join(at(3), chunk("ab", 0)), None);
         assert!(joiner.may_acknowledge(at(2)) && !joiner.may_acknowledge(at(3)));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_without_its_start_or_without_room_is_passed_on() {
+    fn chunk_without_start_or_buffer_capacity_is_passed_through() {
         let mut joiner = ChunkJoiner::default();
         assert_eq!(joiner.join(at(0), chunk("ab", 1)), Some(chunk("ab", 1)));
         let mut huge = chunk("ab", 0);

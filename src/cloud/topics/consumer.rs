@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_topic_can_be_subscribed_to_whatever_its_last_message_is() {
+    async fn subscribing_succeeds_regardless_of_last_message_in_topic() {
         let (cluster, speaks) = broker(Vec::new()).await;
         let (opened, _stream) =
             tokio::join!(Consumer::open(&cluster, "topic", CommandSubscribe::default(), 1000), speaks);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_is_not_waited_for_when_its_topic_moves() {
+    async fn fetch_fails_promptly_when_its_topic_moves() {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
         let (cluster, speaks) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
         let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), speaks);
@@ -293,7 +293,7 @@ mod tests {
 
     /// Otherwise a reader would never find the end of a topic that is never idle.
     #[tokio::test]
-    async fn the_end_of_a_topic_is_known_once_something_has_come_behind_what_nobody_can_read() {
+    async fn consumer_finds_topic_end_past_an_unreadable_entry() {
         let last = MessageIdData { ledger_id: 1, entry_id: 7, ..Default::default() };
         let found = CommandGetLastMessageIdResponse { last_message_id: last, request_id: 5, ..Default::default() };
         let found = BaseCommand { get_last_message_id_response: Some(found), ..Default::default() };
@@ -304,7 +304,7 @@ mod tests {
 
     /// Small entries fill the buffer, and then a large one replaces each entry that is consumed.
     #[tokio::test(start_paused = true)]
-    async fn what_waits_for_a_slow_store_has_a_bounded_size_whatever_comes_next() {
+    async fn consumer_buffer_stays_bounded_behind_slow_sink() {
         let (mut consumer, pump, mut broker) = subscribed();
         let sent = Cell::new(0);
         let sends = async {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_to_be_delivered_again_while_an_entry_comes() {
+    async fn consumer_requests_no_redelivery_while_an_entry_is_arriving() {
         let (mut consumer, pump, mut broker) = subscribed();
         let entry = delivered(0, 1 << 10);
         let (beginning, rest) = entry.split_at(100);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_broker_hears_for_ever_of_a_consumer_whose_store_takes_nothing() {
+    async fn consumer_keeps_broker_connection_alive_while_sink_is_stalled() {
         let (_consumer, pump, broker) = subscribed();
         let (mut input, mut output) = split(broker);
         let sends = async {

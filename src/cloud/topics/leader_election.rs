@@ -117,7 +117,7 @@ mod tests {
     use tidegate_config::CloudConfig;
 
     #[tokio::test(start_paused = true)]
-    async fn a_broker_that_cannot_be_reached_is_asked_less_and_less_often() {
+    async fn leader_election_backs_off_from_unreachable_broker() {
         let mut pulsar = CloudConfig::default().pulsar;
         pulsar.service = "pulsar://127.0.0.1:1".to_owned();
         let (lead, asked) =

@@ -140,7 +140,7 @@ mod tests {
     use tidegate_config::CloudConfig;
 
     #[tokio::test]
-    async fn what_is_wrong_is_named() {
+    async fn topic_connection_error_names_the_missing_ca_file() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = CloudConfig::default().pulsar;
         config.service = format!("pulsar+ssl://{}", listener.local_addr().unwrap());

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_entry_does_not_become_a_large_one_in_memory() {
+    fn unpacking_small_entry_cannot_exhaust_memory() {
         // Properties of two bytes each.
         let single = b"\x0a\x00".repeat(1 << 20);
         let one = [&(single.len() as u32 + 2).to_be_bytes()[..], &single, b"\x18\x00"].concat();
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn snappy_is_unpacked_up_to_the_limit() {
+    fn snappy_payload_is_decompressed_up_to_the_size_limit() {
         let metadata = MessageMetadata { compression: Some(CompressionType::Snappy as i32), ..Default::default() };
         let unpack = |data: Vec<u8>| messages(Payload { metadata: metadata.clone(), data: data.into() });
         assert_eq!(unpack(snap::raw::Encoder::new().compress_vec(b"ON").unwrap()).unwrap()[0].data, "ON");
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_of_a_larger_message_stays_as_it_is() {
+    fn unpacking_leaves_message_chunk_unchanged() {
         let metadata = MessageMetadata { num_chunks_from_msg: Some(2), ..Default::default() };
         let piece = Payload { metadata, data: Bytes::from_static(b"x") };
         assert_eq!(messages(piece.clone()), Ok(vec![piece]));

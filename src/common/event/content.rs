@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_sender_says_belongs_to_the_content() {
+    fn content_fingerprint_covers_every_sender_attribute() {
         let text = || Some("x".to_owned());
         let later = Timestamp::from_unix_ms(sample("1").time.unix_ms() + 1);
         let events = [
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_gateway_adds_and_what_differs_from_attempt_to_attempt_does_not() {
+    fn content_fingerprint_ignores_gateway_and_per_attempt_attributes() {
         let first = sample("1");
         for name in VARIABLE {
             assert_eq!(fed(&Content::of(&with(name, "x"))), fed(&Content::of(&first)), "{name}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_event_is_known_by_its_repetition_with_and_without_a_time() {
+    fn stored_event_matches_fingerprint_of_retry_with_or_without_time() {
         let mut bytes = Vec::new();
         record::encode(&sample("1"), &mut bytes);
         let stored = Content::of_stored(&record::decode(&bytes).unwrap().0);

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_content_type_the_bytes_decide() {
+    fn data_without_content_type_is_classified_by_its_bytes() {
         for content_type in [None, Some("My sensor")] {
             let of = |text: &'static str| classify(content_type, text.as_bytes());
             for json in ["{}", " [1e3, 2.50]\n", "0", "-7", "21.5", "21.0", "21.5\r\n", "18446744073709551615"] {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_zero_bytes_and_a_byte_order_mark_are_not_data() {
+    fn trailing_zero_bytes_and_byte_order_mark_are_stripped_from_data() {
         for content_type in [None, Some("application/json")] {
             for sent in ["{\"a\":1}\0", "{\"a\":1}\0\0\0", "\u{feff}{\"a\":1}"] {
                 assert_eq!(classify(content_type, sent.as_bytes()), Data::Json("{\"a\":1}"));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_content_type_wins_as_far_as_the_bytes_allow() {
+    fn content_type_classifies_data_unless_bytes_contradict_it() {
         for (content_type, sent, expected) in [
             ("application/json", "12e4", Data::Json("12e4")),
             ("Application/Vnd.X+JSON; v=1", "true", Data::Json("true")),

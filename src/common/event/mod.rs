@@ -140,14 +140,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_well_formed_event_passes() {
+    fn well_formed_event_passes_validation() {
         assert_eq!(sample("1").check(), Ok(()));
         assert_eq!(sample("1").key(), "dev-1");
         assert_eq!(Event { subject: None, ..sample("1") }.key(), "urn:test");
     }
 
     #[test]
-    fn every_limit_refuses_with_the_attribute_named() {
+    fn event_limit_errors_name_the_attribute() {
         let refused = |e: Event| e.check().unwrap_err();
         assert!(refused(Event { id: String::new(), ..sample("") }).contains("\"id\""));
         assert!(refused(Event { source: "x".repeat(1025), ..sample("1") }).contains("1025"));

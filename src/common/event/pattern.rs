@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_any_run() {
+    fn star_pattern_matches_any_substring() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("a*c", "abbc", true),
@@ -56,7 +56,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_as_defined(pattern in "[ab*]{0,6}", text in "[ab]{0,8}") {
+        fn pattern_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", text in "[ab]{0,8}") {
             prop_assert_eq!(matches(&pattern, &text), by_definition(pattern.as_bytes(), text.as_bytes()));
         }
     }

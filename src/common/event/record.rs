@@ -184,7 +184,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_event_survives_the_disk_format() {
+    fn event_record_round_trips() {
         let mut out = b"before".to_vec();
         encode(&sample("1"), &mut out);
         assert_eq!(out.len() - 6, encoded_len(&sample("1")));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn event_record_detects_every_bit_flip_and_truncation() {
         let mut record = Vec::new();
         encode(&sample("1"), &mut record);
         for i in 0..record.len() {
@@ -209,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_length_is_never_taken_for_a_short_one() {
+    fn maximum_record_length_is_not_mistaken_for_short_record() {
         assert!(peek_len(&[0xff; 4]).unwrap() >= u32::MAX as usize);
         assert_eq!(decode(&[0xff; 64]), Err(RecordError::Short));
     }
 
     proptest! {
         #[test]
-        fn any_event_survives(
+        fn arbitrary_event_record_round_trips(
             id in "\\PC{1,40}", subject in proptest::option::of("\\PC{1,40}"), ours in any::<bool>(),
             ns in any::<i64>(), names in proptest::collection::btree_map("[a-z0-9]{1,9}", "\\PC{0,20}", 0..5),
             data in proptest::collection::vec(any::<u8>(), 0..2000),
@@ -231,7 +231,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn event_record_decoder_never_panics_on_random_bytes(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&noise);
         }
     }

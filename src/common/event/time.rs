@@ -85,7 +85,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn offsets_become_utc() {
+    fn timestamp_offsets_are_converted_to_utc() {
         let t = Timestamp::parse("2026-01-31T12:00:00.25+02:00").unwrap();
         assert_eq!(t.to_string(), "2026-01-31T10:00:00.250Z");
         assert_eq!(Timestamp::from_unix_ms(-1).unix_ms(), -1);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zero_times_of_programs_are_no_event_times() {
+    fn zero_value_timestamps_count_as_missing_event_time() {
         for zero in [
             "0001-01-01T00:00:00Z",
             "0001-01-01T00:00:00",
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(ns in any::<i64>()) {
+        fn timestamp_round_trips_through_text(ns in any::<i64>()) {
             let t = Timestamp::from_unix_ns(ns);
             prop_assert_eq!(Timestamp::parse(&t.to_string()), Ok(t));
         }

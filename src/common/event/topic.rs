@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_standards_examples() {
+    fn topic_filters_follow_the_mqtt_standard_examples() {
         // MQTT 5.0 §4.7.1.2
         let player = "sport/tennis/player1";
         for (pattern, topics) in [
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_gateways_own_dollar_topics_are_reserved() {
+    fn only_gateway_dollar_topics_are_reserved() {
         for topic in ["$SYS", "$SYS/broker/uptime", "$SYS/broker/connection/a", "$share/g/a", "$dapr/pubsub/orders"] {
             assert!(is_reserved(topic), "{topic}");
         }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_texts_are_refused_for_their_reason() {
+    fn invalid_topics_and_filters_are_rejected_with_specific_errors() {
         use TopicError::*;
         let levels = |n: usize| vec!["a"; n].join("/");
         let long = "a".repeat(TOPIC_BYTES_MAX + 1);
@@ -366,7 +366,7 @@ mod tests {
     /// Checks every pair of filters of up to three levels against every topic of up to four. The level "z" stands for
     /// all other names.
     #[test]
-    fn a_filter_covers_another_if_it_matches_all_its_topics() {
+    fn topic_filter_covers_another_if_it_matches_all_its_topics() {
         let topics = all(&["a", "", "$SYS", "z"], 4);
         let mut filters = all(&["a", "", "$SYS", "+", "#"], 3);
         filters.retain(|filter| Filter::parse(filter).is_ok());
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_overlap_if_a_topic_can_match_both() {
+    fn topic_filters_overlap_if_a_topic_matches_both() {
         for (a, b, expected) in [
             ("a/#", "a", true),
             ("#", "a/b", true),
@@ -402,7 +402,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(20_000))]
 
         #[test]
-        fn matches_as_the_standard_says(
+        fn topic_matching_agrees_with_reference_implementation(
             text in joined(&["a", "b", "", "$SYS", "$", "+", "#", "a+"], 5),
             topic in joined(&["a", "b", "", "$SYS", "$"], 5),
         ) {

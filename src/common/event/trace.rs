@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_traceparent_is_read_as_the_recommendation_says() {
+    fn traceparent_is_parsed_according_to_w3c_specification() {
         let parent = TraceParent::parse(PARENT).unwrap();
         assert_eq!((parent.to_string().as_str(), parent.is_sampled()), (PARENT, true));
         assert!(!TraceParent::parse(&PARENT.replace("-01", "-00")).unwrap().is_sampled());
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tracestate_is_one_valid_list_or_left_out() {
+    fn tracestate_is_merged_truncated_or_dropped_if_invalid() {
         let read = |states: &[&str]| context(&[PARENT], states).unwrap().tracestate;
         assert_eq!(read(&["a=1 2 , b@c=x", "", " ,e=5"]).as_deref(), Some("a=1 2,b@c=x,e=5"));
         let many = (0..33).map(|i| format!("k{i}=v")).collect::<Vec<_>>();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_keeps_its_own_word_and_is_never_refused_for_another() {
+    fn trace_context_never_overrides_event_attributes_or_invalidates_event() {
         let given = context(&[PARENT], &["a=1"]).unwrap();
         let mut event = sample("1");
         given.apply_to(&mut event, 1 << 20);
@@ -267,14 +267,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(trace in any::<[u8; 16]>(), span in any::<[u8; 8]>()) {
+        fn traceparent_round_trips_through_text(trace in any::<[u8; 16]>(), span in any::<[u8; 8]>()) {
             let parent = TraceParent::new(trace, span);
             let expected = (trace != [0; 16] && span != [0; 8]).then_some(parent);
             prop_assert_eq!(TraceParent::parse(&parent.to_string()), expected);
         }
 
         #[test]
-        fn noise_never_panics(noise in "\\PC{0,80}|[0-9a-f-]{50,60}", state in "\\PC{0,80}") {
+        fn trace_context_parser_never_panics_on_random_text(noise in "\\PC{0,80}|[0-9a-f-]{50,60}", state in "\\PC{0,80}") {
             let _ = context(&[&noise], &[&state]);
         }
     }

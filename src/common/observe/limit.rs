@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documentation_lists_exactly_these_limits() {
+    fn limits_documentation_matches_the_limit_table() {
         let page = include_str!("../../../docs/reference/limits.md");
         let listed: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
         let row = |info: &LimitInfo| format!("| `{}` | {} | {} |", info.name, info.what, info.remedy);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_named_after_a_key_tells_to_change_that_key() {
+    fn limit_named_after_config_key_mentions_it_in_remedy() {
         for info in TABLE.iter().filter(|info| info.name.contains('.')) {
             assert!(info.remedy.contains(info.name), "{info:?}");
         }

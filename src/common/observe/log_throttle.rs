@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lasts_is_a_line_an_hour_however_its_words_change() {
+    fn log_throttle_limits_lasting_error_despite_changing_text() {
         let (news, begin) = (LogThrottle::default(), Instant::now());
         let lines = |hour: u64, word: &dyn Fn(u64) -> String| {
             let at = |second| begin + Duration::from_secs(hour * 3600 + second);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_over_is_said_when_it_comes_again() {
+    fn log_throttle_logs_error_again_after_recovery() {
         let (news, begin) = (LogThrottle::default(), Instant::now());
         let minutes =
             [0, 1, 9, 18, 30, 31].map(|minute| news.should_log_at(begin + Duration::from_secs(minute * 60), "full"));

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_can_say_more_than_the_rest() {
+    fn log_filter_sets_levels_per_module() {
         let filter = filter("info, tidegate::uplink=debug").unwrap();
         assert!(filter.would_enable("tidegate_uplink::lane", &Level::DEBUG));
         assert!(filter.would_enable("tidegate_storage::outbox", &Level::INFO));

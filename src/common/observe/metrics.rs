@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_makes_metrics_for_one_or_for_each_label() {
+    fn metrics_table_registers_plain_and_labeled_metrics() {
         let metrics = Metrics::default();
         RequestMetrics::new(&metrics).open.set(2);
         let cars = AllCars::new(&metrics);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registered_counter_is_in_the_text() {
+    fn registered_counter_appears_in_metrics_text() {
         let metrics = Metrics::default();
         let counter: Counter = Counter::default();
         metrics.register(|r| r.register("things", "Things seen", counter.clone()));

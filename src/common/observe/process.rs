@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_does_not_end_shows_while_it_lasts() {
+    fn oldest_work_metric_shows_unfinished_work() {
         let work = WatchedWork::new("shown in the metrics");
         let _piece = work.start();
         std::thread::sleep(Duration::from_millis(50));
@@ -69,12 +69,12 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_shows_as_it_is_and_not_as_it_should_be() {
+    fn clock_metric_reports_the_uncorrected_system_time() {
         assert_eq!(shown(&Metrics::of_process(&Clock::set_to(7_500).0), "tidegate_clock_timestamp_seconds"), 7.5);
     }
 
     #[test]
-    fn the_start_changes_with_the_process_and_not_with_the_clock() {
+    fn process_start_metric_is_unaffected_by_clock_changes() {
         let (clock, hand) = Clock::set_to(7_500);
         let start = |metrics: &Metrics| shown(metrics, "tidegate_start_timestamp_seconds");
         let first = Metrics::of_process(&clock);

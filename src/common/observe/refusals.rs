@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_counted_in_full_and_takes_few_lines_and_little_memory() {
+    fn rejection_flood_is_fully_counted_with_bounded_logs_and_memory() {
         let mut tally = Tally::default();
         assert_eq!((0..1000).filter(|_| tally.add("press-7", 1)).count(), 1);
         assert!(tally.add("press-8", 2), "one client does not hide another");

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_lane_writes_is_read_under_its_name() {
+    fn link_status_is_stored_per_lane_name() {
         let links = Links::default();
         links.clone().update("alarms", |l| l.state = LinkState::Up);
         links.update("alarms", |l| l.in_flight = 3);

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_end_of_a_certificate_that_we_show_is_told_and_then_that_of_the_one_in_its_place() {
+    async fn client_certificate_expiry_metric_follows_certificate_replacement() {
         let dir = tempfile::tempdir().unwrap();
         let (file, tasks, metrics) = (dir.path().join("gateway.pem"), Tasks::new(), Metrics::default());
         let told = async |end: &str| {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_to_end_counts_and_warnings_come_once_each() {
+    fn earliest_certificate_expiry_counts_and_each_warning_is_logged_once() {
         let chain = [certificate((2024, 1, 22)), certificate((2024, 1, 11))];
         let expiry = Expiry::of(Path::new("a.pem"), &chain).unwrap();
         assert_eq!(expiry.not_after_s, 1_704_931_200);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_is_whole_or_broken_at_a_place() {
+    fn certificate_chain_check_locates_the_broken_link() {
         let named = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.distinguished_name.push(rcgen::DnType::CommonName, name);

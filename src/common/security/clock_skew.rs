@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_behind_keeps_nobody_out_and_lets_nobody_in() {
+    fn slow_clock_accepts_valid_certificates_and_rejects_expired_or_forged() {
         let ours = authority();
         let mut roots = RootCertStore::empty();
         roots.add(ours.as_ref().der().clone()).unwrap();

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_takes_all_that_he_gets_leaves_places_for_others() {
+    fn connection_limit_leaves_slots_for_other_addresses() {
         let places = ConnectionLimit::new(100);
         let greedy: Vec<ConnectionPermit> = std::iter::from_fn(|| enter(&places, [10, 0, 0, 1])).collect();
         assert_eq!(greedy.len(), 75);
@@ -92,13 +92,13 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_on_this_machine_may_have_all() {
+    fn local_proxy_may_use_all_connection_slots() {
         let places = ConnectionLimit::new(100);
         assert_eq!(std::iter::from_fn(|| enter(&places, [127, 0, 0, 1])).collect::<Vec<_>>().len(), 100);
     }
 
     #[test]
-    fn a_few_places_can_all_be_taken_by_one() {
+    fn single_address_may_use_all_of_a_tiny_connection_limit() {
         let places = ConnectionLimit::new(2);
         assert_eq!(std::iter::from_fn(|| enter(&places, [10, 0, 0, 1])).collect::<Vec<_>>().len(), 2);
     }

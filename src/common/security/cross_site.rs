@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_on_other_machines_may_use_any_name() {
+    fn remote_non_browser_clients_may_use_any_host_name() {
         for more in [
             "",
             "|user-agent: ESP32HTTPClient",
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_browser_must_use_a_private_or_listed_name() {
+    fn browser_must_use_private_or_allowed_host_name() {
         let browses = |host: &str, allowed: &[&str]| {
             let read = passes(THERE, &format!("GET|host: {host}|accept-language: "), Audience::Monitors, allowed);
             let post = passes(THERE, &format!("POST|host: {host}|origin: http://{host}"), Audience::Devices, allowed);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_without_browser_headers_needs_a_known_name_on_this_machine_or_once_names_are_listed() {
+    fn host_name_check_applies_to_local_reads_without_browser_headers() {
         let (bare, proxied) = ("GET|host: gw.example:8800", "GET|host: gw.example:8800|x-forwarded-for: 10.0.0.9");
         assert!(!passes(HERE, bare, Audience::Devices, &[]));
         assert!(!passes(THERE, bare, Audience::Devices, &["a.example"]));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn own_pages_work_over_tls_and_behind_a_proxy_that_ends_it() {
+    fn same_origin_requests_pass_over_tls_and_behind_tls_proxy() {
         for head in [
             "GET|host: gw.example|sec-fetch-site: same-origin|accept-language: en",
             "POST|host: gw.example|origin: https://gw.example",
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_another_site_needs_a_token_of_its_own() {
+    fn cross_site_request_needs_an_explicit_bearer_token() {
         for page in [
             "origin: http://other.example",
             "origin: https://other.example",
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_websocket_may_come_from_any_port_of_the_same_host() {
+    fn websocket_origin_may_be_any_port_of_same_host() {
         let opens = |host: &str, origin: &str| {
             with(THERE, &format!("GET|host: {host}|origin: {origin}"), |source| source.check_websocket(&[]).is_ok())
         };
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headers_of_a_proxy_only_take_local_rights_away() {
+    fn proxy_headers_can_only_remove_local_privileges() {
         let is_local = |peer, head: &str| with(peer, head, |source| source.is_local());
         assert!(is_local(HERE, "GET|host: localhost") && is_local("::ffff:127.0.0.1", "GET|host: [::1]"));
         assert!(!is_local(HERE, "GET|host: gw.example"));

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_is_private_and_stays_until_its_file_is_lost() {
+    fn local_token_is_private_and_persists_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("new/data");
         assert_eq!(read(&data_dir).unwrap(), None);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_that_start_together_have_the_same_token() {
+    fn concurrently_starting_processes_share_one_local_token() {
         let dir = tempfile::tempdir().unwrap();
         let load = || LocalToken::load(dir.path()).hash.unwrap();
         let hashes =
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_a_token_that_cannot_be_written() {
+    fn unwritable_local_token_matches_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();

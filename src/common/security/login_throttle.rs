@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_up_to_the_longest_and_success_forgives() {
+    fn login_delay_doubles_up_to_cap_and_resets_on_success() {
         let mut t = LoginThrottle::new(3, s(10));
         assert_eq!((t.failed(v4(1), ME, s(0)), t.failed(v4(1), ME, s(0)), t.wait(v4(1), ME, s(0))), (None, None, None));
         let mut now = s(0);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn one_right_password_does_not_help_to_guess_another() {
+    fn successful_login_does_not_reset_failures_of_another_name() {
         let mut t = LoginThrottle::new(3, s(10));
         t.failed(v4(1), 1, s(0));
         t.succeeded(v4(1), 2);
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_name_does_not_lock_other_names_at_its_address() {
+    fn login_lockout_spares_other_names_at_same_address() {
         let mut t = LoginThrottle::new(1, s(10));
         assert_eq!(t.failed(v4(1), 1, s(0)), Some(s(1)));
         assert_eq!(t.wait(v4(1), 2, s(0)), None);
     }
 
     #[test]
-    fn old_failures_are_forgotten() {
+    fn old_login_failures_expire() {
         let mut t = LoginThrottle::new(2, s(10));
         t.failed(v4(1), ME, s(0));
         assert_eq!(t.failed(v4(1), ME, s(10)), None);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_is_one_source_and_a_mapped_ipv4_address_is_ipv4() {
+    fn login_throttle_groups_ipv6_networks_and_unmaps_ipv4_addresses() {
         let at = |text: &str| source(text.parse().unwrap());
         assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::9"));
         assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded_and_loses_the_oldest() {
+    fn login_throttle_table_is_bounded_and_evicts_oldest() {
         let mut t = LoginThrottle::bounded(1, s(300), 2);
         for n in 1..=3 {
             t.failed(v4(n), ME, s(u64::from(n)));
@@ -192,7 +192,7 @@ mod tests {
         /// For any call sequence, the throttle stays bounded and consistent, and allows no more attempts than its
         /// delays permit.
         #[test]
-        fn guesses_are_few(
+        fn login_throttle_bounds_attempts_for_any_call_sequence(
             steps in proptest::collection::vec((0_u8..4, 0_u64..4, any::<bool>(), 0_u64..3), 1..200),
         ) {
             let (after, most) = (3, s(16));

@@ -388,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_certificate_that_begins_later_is_in_force_from_then_on() {
+    fn future_server_certificate_is_activated_once_valid() {
         let dir = tempfile::tempdir().unwrap();
         let [certificate, key] = ["server.pem", "server.key"].map(|file| dir.path().join(file));
         let pair = KeyPair::generate().unwrap();
@@ -415,7 +415,7 @@ mod tests {
 
     /// With the clock at 1970, no certificate is valid yet. A certificate that starts in 2080 simulates this.
     #[tokio::test]
-    async fn a_clock_that_is_behind_keeps_no_device_out() {
+    async fn slow_clock_does_not_reject_device_certificates() {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, "an authority");

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_private_authority_is_read_and_a_wrong_file_is_named() {
+    fn private_ca_is_loaded_and_bad_ca_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ca.pem");
         assert!(client(Some(&path)).unwrap_err().to_string().contains("ca.pem"));

@@ -61,7 +61,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn waits_grow_to_the_cap_and_start_over(random in any::<u64>(), failures in 1usize..200) {
+        fn backoff_grows_to_its_cap_and_resets(random in any::<u64>(), failures in 1usize..200) {
             let mut backoff = Backoff::default();
             prop_assert!(backoff.after_failure(random) <= Duration::from_millis(FIRST_MS));
             let last = (0..failures).map(|_| backoff.after_failure(random)).last().unwrap();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_differ_and_stay_within_their_bound() {
+    fn jittered_delays_vary_within_their_bounds() {
         let mut jitter = Jitter::new(7);
         let most = Duration::from_millis(800);
         let waits: Vec<_> = (0..1000).map(|_| jitter.up_to(most)).collect();

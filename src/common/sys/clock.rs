@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_clock_follows_its_hand() {
+    fn test_clock_returns_the_time_that_was_set() {
         let (clock, hand) = Clock::set_to(5);
         assert_eq!((clock.unix_ms(), clock.unix_ns()), (5, 5_000_000));
         hand.store(-7, Ordering::Relaxed);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_follows_a_correction_but_not_a_fall_to_1970_or_behind_a_confirmed_time() {
+    fn expiry_clock_follows_corrections_but_not_implausible_backward_jumps() {
         const DAY_MS: i64 = 86_400_000;
         let (clock, hand) = Clock::set_to(0);
         let day_at = |wall_ms: i64| {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_time_in_the_future_does_not_expire_credentials() {
+    fn signed_future_time_does_not_expire_credentials() {
         let (right_ms, wrong_ms) = (EARLIEST_MS + 1000, 2 * EARLIEST_MS);
         let (clock, hand) = Clock::set_to(0);
         clock.observe_signed(wrong_ms);

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_seen_once() {
+    fn file_watcher_reports_each_change_once() {
         let dir = tempfile::tempdir().unwrap();
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         std::fs::write(&a, "1").unwrap();
@@ -153,7 +153,7 @@ mod tests {
 
     /// Root may move a new key into place first and grant the service access afterward.
     #[test]
-    fn a_change_of_rights_is_seen() {
+    fn file_watcher_detects_permission_change() {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         std::fs::write(&key, "1").unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_could_not_be_used_are_read_again_now_and_then_and_the_same_reason_is_no_news() {
+    fn file_watcher_retries_unusable_files_and_reports_same_error_once() {
         let mut watched = FileWatcher::new([]);
         let looks = |watched: &mut FileWatcher| (1..100).find(|_| watched.is_due(ReloadTrigger::Interval));
         assert_eq!(looks(&mut watched), None);

@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaced_file_has_the_new_content_and_leaves_nothing_behind() {
+    fn atomic_file_replace_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         create_dir_durable(path.parent().unwrap()).unwrap();
@@ -300,14 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_in_place_of_the_temporary_file_is_not_followed() {
+    fn file_replace_does_not_follow_symlink_at_temporary_path() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("other", dir.path().join("a.new")).unwrap();
         assert!(replace(&dir.path().join("a"), b"one").is_err() && !dir.path().join("other").exists());
     }
 
     #[test]
-    fn a_new_data_directory_is_closed_to_others_and_an_old_one_keeps_its_mode() {
+    fn new_data_directory_is_private_and_existing_one_keeps_mode() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let mode = || fs::metadata(&data).unwrap().mode() & 0o777;
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_file_keeps_its_mode_and_a_new_one_gets_it() {
+    fn new_secret_file_is_private_and_existing_one_keeps_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let mode = || fs::metadata(&path).unwrap().mode() & 0o777;
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_owner() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = DirLock::take(dir.path()).unwrap();
         assert!(first.is_some());
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_directory_is_told_without_taking_it() {
+    fn directory_lock_holder_is_identified_without_locking() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let file = dir.path().join("file");
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_stop_at_their_limit() {
+    fn bounded_file_reads_stop_at_their_limit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         fs::write(&path, "abcd").unwrap();
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn free_space_is_known() {
+    fn free_disk_space_is_reported() {
         assert!(free_bytes(Path::new(".")).unwrap() > 0);
     }
 }

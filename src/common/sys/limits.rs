@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_never_lowered() {
+    fn open_file_limit_is_never_lowered() {
         let before = raise_open_files(0).unwrap();
         assert!(before > 0);
         assert_eq!(raise_open_files(1).unwrap(), before);

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_as_the_kernel_writes_it() {
+    fn memory_info_is_parsed_from_proc_meminfo() {
         let text = "MemTotal:         945672 kB\nMemFree:           73180 kB\nMemAvailable:     531288 kB\n";
         assert_eq!(MemoryInfo::read(text), Some(MemoryInfo { total: 945_672 << 10, available: 531_288 << 10 }));
         assert_eq!(MemoryInfo::read("MemTotal: x kB"), None);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_in_memory_is_known() {
+    fn in_memory_file_system_is_detected() {
         assert_eq!(FileSystem::of(Path::new("/proc")).unwrap(), FileSystem::Disk, "what is not known counts as one");
         if Path::new("/dev/shm").is_dir() {
             assert_eq!(FileSystem::of(Path::new("/dev/shm")).unwrap(), FileSystem::Memory);

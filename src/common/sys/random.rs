@@ -35,13 +35,13 @@ mod tests {
 
     /// `trace.sample` compares the whole number with a threshold, so a fixed bit would distort the sampling rate.
     #[test]
-    fn no_random_bit_is_fixed() {
+    fn random_numbers_have_no_fixed_bit() {
         let (any, all) = (0..200).map(|_| bits()).fold((0, u64::MAX), |(any, all), bits| (any | bits, all & bits));
         assert_eq!((any, all), (u64::MAX, 0));
     }
 
     #[test]
-    fn identifiers_have_their_length_and_differ() {
+    fn random_ids_are_distinct_and_have_expected_length() {
         assert_eq!(hex16().len(), 16);
         assert_ne!(hex16(), hex16());
         assert_eq!(uuid_v7().len(), 36);

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_waits_for_the_disk_does_not_hold_up_the_end() {
+    fn thread_blocked_on_disk_does_not_delay_shutdown() {
         let (release, hangs) = std::sync::mpsc::channel::<()>();
         let (done, ended) = std::sync::mpsc::channel();
         let main = crate::sys::tasks::thread("main", move || {

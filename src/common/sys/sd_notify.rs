@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_hears_by_a_path_and_by_an_abstract_name() {
+    fn systemd_notify_works_with_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("tidegate-test-{}", process::id());
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watchdog_is_for_the_process_it_names() {
+    fn systemd_watchdog_applies_only_to_the_named_process() {
         let of = |micros: &str, pid: Option<&str>| watchdog_of(Some(micros.into()), pid.map(Into::into), 7);
         assert_eq!(of("60000000", None), Some(Duration::from_secs(60)));
         assert_eq!(of("60000000", Some("7")), Some(Duration::from_secs(60)));
@@ -145,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_one_line_whatever_is_in_it() {
+    fn systemd_status_is_one_bounded_line() {
         assert_eq!(one_line("down: no\nWATCHDOG=trigger"), "down: no WATCHDOG=trigger");
         assert_eq!(one_line(&"é".repeat(999)).chars().count(), STATUS_CHARS_MAX);
     }
 
     #[test]
-    fn the_monotonic_clock_goes_on() {
+    fn monotonic_clock_never_goes_backward() {
         let before = monotonic_us();
         assert!(before > 0 && monotonic_us() >= before);
     }

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_stops_the_group_and_is_reported_by_name() {
+    async fn task_panic_stops_its_group_and_names_the_task() {
         let tasks = Tasks::new();
         tasks.spawn("breaks", async {
             if true {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_contained_panic_ends_nothing_else() {
+    async fn contained_task_panic_does_not_stop_the_group() {
         let tasks = Tasks::new();
         tasks.spawn_contained("one request", async { panic!("only here") });
         tokio::task::yield_now().await;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_stops_alone_or_with_the_whole_and_its_failure_is_the_wholes() {
+    async fn child_task_group_stops_separately_and_propagates_failures() {
         let sleeps = |tasks: &Tasks| {
             let stop = tasks.stopping().clone();
             tasks.spawn("sleeps", async move {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stopping_is_bounded() {
+    async fn stopping_tasks_returns_after_its_timeout() {
         let tasks = Tasks::new();
         tasks.spawn("sleeps", async {
             std::future::pending::<()>().await;

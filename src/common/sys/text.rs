@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_and_jwts_are_masked_and_similar_words_are_not() {
+    fn token_masking_hides_tokens_and_jwts_but_not_similar_words() {
         let rest = "a".repeat(43);
         assert_eq!(mask_tokens(&format!("ä/tgd_{rest}/x app-eyJ{rest}.b.c")), "ä/[token]/x app-[token]");
         let harmless = format!("tgd_short eyJ{rest}{rest} eye.plant.example");
@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn controls_separators_and_changes_of_direction_are_escaped() {
+    fn control_and_bidirectional_characters_are_escaped() {
         let text = "ä\n\r\t\u{1b}\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}";
         assert_eq!(escape(text), r"ä\n\u000d\u0009\u001b\u007f\u009b\u2028\u202e\u2066");
         assert_eq!(escape_lines(text), "ä\n \t\\u001b\\u007f\\u009b\\u2028\\u202e\\u2066");
     }
 
     #[test]
-    fn no_character_is_split() {
+    fn truncation_never_splits_a_character() {
         assert_eq!([0, 1, 2, 3, 4].map(|bytes_max| truncate("aä", bytes_max)), ["", "a", "a", "aä", "aä"]);
     }
 }

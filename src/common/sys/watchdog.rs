@@ -170,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn a_deadlock_is_stuck_once_patience_is_over() {
+    fn watchdog_reports_deadlock_after_its_timeout() {
         let seen = course(|_| None);
         assert!(seen[..5].iter().all(|health| *health == Liveness::Healthy));
         assert!(seen[5..].iter().all(|health| matches!(health, Liveness::Stuck(name, _) if name == "commit")));
     }
 
     #[test]
-    fn one_long_wait_is_the_disks_for_as_long_as_it_lasts() {
+    fn watchdog_attributes_long_disk_wait_to_the_disk() {
         let seen = course(|_| Some(1));
         assert!(seen[2..].iter().all(|health| matches!(health, Liveness::DiskStalled(..))), "{seen:?}");
         // The disk wait ends, but the work stays stuck on something else.
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_disk_does_not_excuse_a_deadlock() {
+    fn watchdog_detects_deadlock_despite_busy_disk() {
         assert!(matches!(course(|i| Some(i * 1000))[6], Liveness::Stuck(..)));
         assert!(
             matches!(course(|i| Some(i * 40))[6], Liveness::DiskStalled(..)),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_under_way_until_it_is_dropped() {
+    fn watched_work_is_in_progress_until_dropped() {
         let work = WatchedWork::new("of the test");
         let is_oldest = || {
             ALL.lock()
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_account_is_understood() {
+    fn disk_wait_is_parsed_from_thread_status() {
         let status = |state| {
             format!(
                 "Name:\tD (x)\nState:\t{state}\nTgid:\t1\nvoluntary_ctxt_switches:\t41\nnonvoluntary_ctxt_switches:\t5\n"

@@ -189,7 +189,7 @@ mod tests {
     use tidegate_downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
 
     #[test]
-    fn what_is_committed_is_started_also_with_a_devices_file_that_a_power_cut_has_ruined() {
+    fn committed_configuration_starts_despite_corrupt_devices_file() {
         let dir = tempfile::tempdir().unwrap();
         let [own, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
         std::fs::write(&own, format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path())).unwrap();

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_start_in_1970_goes_on_from_the_saved_time() {
+    async fn start_with_unset_clock_resumes_from_saved_time() {
         const NOW_MS: i64 = 1_800_000_000_000;
         let (dir, stopped) = (tempfile::tempdir().unwrap(), CancellationToken::new());
         let start_in_1970 = || {

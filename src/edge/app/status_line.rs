@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateways_line_says_what_waits_and_why() {
+    fn gateway_status_line_shows_backlog_and_its_cause() {
         let says = |lanes: &[LaneStatus], links, line: &str| assert_eq!(edge_line(lanes, &links), line);
         says(&[lane(0, None)], BTreeMap::new(), "accepting events; no backlog; no uplink is configured");
         says(&[lane(0, None)], link(LinkState::Up, Some("old")), "accepting events; no backlog; link up");

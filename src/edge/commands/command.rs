@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_stays_as_it_is_on_disk() {
+    fn command_hash_is_stable_across_versions() {
         // FNV-1a of an empty part's length (eight zero bytes), computed independently.
         let by_hand = (0..8)
             .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |h, _| h.wrapping_mul((1 << 88) + (1 << 8) + 0x3b));

@@ -35,7 +35,7 @@ fn answer(core: &mut CommandQueue, now: Millis, device: &str, id: &str, status: 
 }
 
 #[test]
-fn a_repetition_is_the_first_and_another_content_is_a_conflict() {
+fn repeated_command_is_idempotent_and_different_content_conflicts() {
     let mut core = CommandQueue::new(LIMITS);
     let (added, record) = core.add(5, new("d", "a", "open", 1)).unwrap();
     let AddResult::New(first) = added else { panic!("{added:?}") };
@@ -51,7 +51,7 @@ fn a_repetition_is_the_first_and_another_content_is_a_conflict() {
 }
 
 #[test]
-fn every_limit_refuses_and_what_is_over_makes_room() {
+fn command_queue_enforces_limits_and_evicts_closed_commands() {
     let mut core = CommandQueue::new(LIMITS);
     assert!(matches!(
         core.add(0, new("d", "a", "n", 1001)),
@@ -76,7 +76,7 @@ fn every_limit_refuses_and_what_is_over_makes_room() {
 }
 
 #[test]
-fn an_order_per_device_and_a_place_to_go_on_from() {
+fn commands_are_ordered_per_device_and_resumable_by_position() {
     let mut core = CommandQueue::new(LIMITS);
     for (device, id) in [("d", "z"), ("e", "m"), ("d", "a"), ("d", "k")] {
         core.add(0, new(device, id, "n", 1)).unwrap();
@@ -90,7 +90,7 @@ fn an_order_per_device_and_a_place_to_go_on_from() {
 }
 
 #[test]
-fn the_first_answer_counts_however_many_come_at_once() {
+fn first_of_concurrent_command_results_wins() {
     let mut core = CommandQueue::new(LIMITS);
     core.add(0, new("d", "a", "n", 1)).unwrap();
     let AnswerDecision::Report(subject, first) = core.claim("d", "a", &Outcome::plain(Status::Done)) else { panic!() };
@@ -106,7 +106,7 @@ fn the_first_answer_counts_however_many_come_at_once() {
 }
 
 #[test]
-fn an_answer_that_was_not_stored_is_forgotten_unless_there_is_doubt() {
+fn command_result_can_be_replaced_after_definite_storage_failure() {
     let mut core = CommandQueue::new(LIMITS);
     core.add(0, new("d", "a", "n", 1)).unwrap();
     for (doubtful, expected) in [(false, Status::Failed), (true, Status::Done)] {
@@ -121,7 +121,7 @@ fn an_answer_that_was_not_stored_is_forgotten_unless_there_is_doubt() {
 }
 
 #[test]
-fn an_answer_after_the_end_counts_when_the_gateway_had_ended_it() {
+fn late_device_result_overrides_gateway_expiry_or_cancellation() {
     let mut core = CommandQueue::new(LIMITS);
     for id in ["a", "b"] {
         core.add(0, new("d", id, "n", 1)).unwrap();
@@ -139,7 +139,7 @@ fn an_answer_after_the_end_counts_when_the_gateway_had_ended_it() {
 }
 
 #[test]
-fn what_is_over_is_forgotten_by_age_and_number() {
+fn closed_commands_are_forgotten_by_age_and_count() {
     let limits = Limits { bytes_max: u64::MAX, ..LIMITS };
     let mut core = CommandQueue::new(limits);
     for n in 0..REMEMBERED_MAX + 5 {
@@ -156,7 +156,7 @@ fn what_is_over_is_forgotten_by_age_and_number() {
 
 /// Pulsar redelivers commands to a new subscription, for example on the standby cluster after a failover.
 #[test]
-fn an_answered_command_is_not_carried_out_again_before_it_expires() {
+fn answered_command_is_not_executed_again_before_expiry() {
     const YEAR: Millis = 365 * REMEMBERED_MS;
     let mut core = CommandQueue::new(Limits { bytes_max: u64::MAX, ..LIMITS });
     let order = |id: &str, expires_in| NewCommand { expires_in, ..new("d", id, "open", 0) };
@@ -178,7 +178,7 @@ fn an_answered_command_is_not_carried_out_again_before_it_expires() {
 }
 
 #[test]
-fn commands_of_a_sender_who_may_send_none_any_more_are_cancelled_also_after_a_restart() {
+fn commands_of_revoked_sender_are_canceled_even_after_restart() {
     let mut core = CommandQueue::new(LIMITS);
     let (device, mut records): (Arc<str>, _) = ("d".into(), Vec::new());
     for (id, sender) in [("cloud", None), ("thief", Some("thief")), ("boss", Some("boss"))] {
@@ -196,7 +196,7 @@ fn commands_of_a_sender_who_may_send_none_any_more_are_cancelled_also_after_a_re
 }
 
 #[test]
-fn what_was_published_is_known_after_a_restart_and_a_tidying() {
+fn command_published_flag_survives_restart_and_compaction() {
     let mut core = CommandQueue::new(LIMITS);
     let mut records = Vec::new();
     for id in ["a", "b", "c"] {
@@ -223,7 +223,7 @@ fn what_was_published_is_known_after_a_restart_and_a_tidying() {
 }
 
 #[test]
-fn the_newest_configuration_wins_and_its_tag_changes_with_it() {
+fn newest_device_configuration_wins_and_changes_its_tag() {
     let mut core = CommandQueue::new(LIMITS);
     let set = |core: &mut CommandQueue, text: &'static str| {
         core.configure(1, "d".into(), Some("text/plain".into()), Bytes::from_static(text.as_bytes())).unwrap()
@@ -542,7 +542,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn the_core_does_what_the_model_does_across_crashes(steps in proptest::collection::vec(step(), 1..60)) {
+    fn command_queue_matches_reference_model_across_crashes(steps in proptest::collection::vec(step(), 1..60)) {
         let mut run = ModelRun::new();
         for step in &steps {
             run.step(step);

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_survives_and_no_cut_or_longer_one_passes() {
+    fn command_records_round_trip_and_reject_wrong_lengths() {
         for record in every() {
             let bytes = record.encode();
             assert_eq!(CommandRecord::decode(&bytes), Ok(record.clone()));
@@ -310,7 +310,7 @@ mod tests {
 
     /// Written by version 1; every later version must read it.
     #[test]
-    fn the_golden_records_are_read() {
+    fn golden_command_records_round_trip() {
         let golden = [
             "0101050064 65762d310200633104006f70656e0a00746578742f706c61696e070000000000000001000000000000000200000000000000040000003530 2025",
             "0102050064 65762d3102006331010007000000 22737475636b220300000000000000",
@@ -334,7 +334,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..12_u8) {
+        fn command_record_decoder_never_panics_on_random_bytes(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..12_u8) {
             let _ = CommandRecord::decode(&noise);
             let _ = CommandRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }

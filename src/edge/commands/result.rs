@@ -86,7 +86,7 @@ mod tests {
     use crate::command::{DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 
     #[test]
-    fn an_answer_is_read_as_it_was_meant_or_refused() {
+    fn command_result_is_parsed_or_rejected() {
         let read = |text: &str| parse(text.as_bytes());
         for done in ["", " \n", "{}", r#"{"status":"done"}"#, r#"{"status":"done","detail":null}"#] {
             assert_eq!(read(done).unwrap().status, Status::Done, "{done}");
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_names_still_make_a_valid_event() {
+    fn command_result_with_longest_names_makes_a_valid_event() {
         let subject = CommandRef {
             device: "ä".repeat(DEVICE_BYTES_MAX / 2).into(),
             id: "i".repeat(ID_BYTES_MAX).into(),

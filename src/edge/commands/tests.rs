@@ -110,7 +110,7 @@ async fn waiting(commands: &Commands, device: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_a_restart() {
+async fn commands_and_their_results_survive_restart() {
     let mut site = Site::new(|_| {});
     for id in ["b", "a"] {
         assert!(matches!(site.now().add(request("d", id)).await.unwrap(), AddResult::New(_)));
@@ -131,7 +131,7 @@ async fn what_was_answered_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_command_is_not_over_before_its_result_is_stored() {
+async fn command_stays_open_until_its_result_is_stored() {
     let site = Site::new(|_| {});
     site.now().add(request("d", "a")).await.unwrap();
     site.sink.refuse.store(true, Ordering::SeqCst);
@@ -158,7 +158,7 @@ async fn a_command_is_not_over_before_its_result_is_stored() {
 }
 
 #[tokio::test]
-async fn who_waits_is_woken_and_leaves_nothing_behind() {
+async fn command_watcher_is_notified_and_removed_on_drop() {
     let site = Site::new(|_| {});
     let mut watch = site.now().subscribe("d");
     let mut other = site.now().subscribe("e");
@@ -175,7 +175,7 @@ async fn who_waits_is_woken_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
+async fn expired_and_canceled_commands_are_eventually_reported() {
     let mut site = Site::new(|_| {});
     site.sink.refuse.store(true, Ordering::SeqCst);
     let short = Request { expires_in: Some(Duration::from_millis(80)), ..request("d", "short") };
@@ -214,7 +214,7 @@ async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
 }
 
 #[tokio::test]
-async fn ends_do_not_wait_for_each_other_on_their_way_upstream() {
+async fn command_results_are_stored_upstream_concurrently() {
     let site = Site::new(|_| {});
     site.sink.hang.store(true, Ordering::SeqCst);
     for id in ["a", "b", "c"] {
@@ -234,7 +234,7 @@ async fn ends_do_not_wait_for_each_other_on_their_way_upstream() {
 }
 
 #[tokio::test]
-async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
+async fn command_journal_stays_bounded_under_sustained_load() {
     let mut site = Site::new(|c| c.commands.max_bytes = 64 << 10);
     let tasks = Tasks::new();
     site.now().start(&tasks);
@@ -317,7 +317,7 @@ impl FakePublisher {
 }
 
 #[tokio::test]
-async fn what_waits_is_retained_and_cleared_when_it_is_over() {
+async fn pending_command_is_retained_on_mqtt_and_cleared_when_closed() {
     let site = Site::new(|_| {});
     site.now().add(request("d", "early")).await.unwrap();
     let (shelf, tasks) = (Arc::new(FakePublisher::default()), Tasks::new());
@@ -366,7 +366,7 @@ impl Publisher for Together {
 }
 
 #[tokio::test]
-async fn commands_for_many_devices_do_not_wait_for_each_other() {
+async fn commands_for_many_devices_are_published_concurrently() {
     let site = Site::new(|_| {});
     for device in ["a", "b", "c"] {
         site.now().add(request(device, "1")).await.unwrap();
@@ -385,7 +385,7 @@ async fn commands_for_many_devices_do_not_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn a_command_that_expired_during_the_downtime_ends_once_the_clock_is_set() {
+async fn command_expired_during_downtime_closes_once_clock_is_set() {
     const STOPPED_MS: i64 = 1_800_000_000_000;
     let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
     config.node.data_dir = dir.path().into();

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_finds_its_command() {
+    fn result_topic_identifies_its_device_and_command() {
         let topics = topics("devices/{device}/commands");
         assert_eq!(topics.command("press 7", "a-1"), "devices/press 7/commands/a-1");
         assert_eq!(topics.config("d"), "c/d");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_the_gateways_word_and_answers_the_devices() {
+    fn gateway_owns_command_topics_and_devices_own_result_topics() {
         let topics = topics("devices/{device}/commands");
         for (topic, speaker) in [
             ("devices/d/commands/1/result", TopicOwner::Device("d")),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_named_twice_is_the_same() {
+    fn repeated_device_placeholder_in_topic_must_match_same_name() {
         let topics = topics("{device}/x/{device}");
         assert_eq!(topics.result("d/x/d/1/result"), Some(("d".into(), "1".into())));
         assert_eq!(topics.result("d/x/e/1/result"), None);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cloudevent_cannot_set_an_attribute_of_the_gateway() {
+    fn cloudevent_cannot_set_reserved_gateway_attributes() {
         let pairs = |first: &str| [(first, "1"), ("usertgscore", "2")].map(|(a, b)| (a.to_owned(), b.to_owned()));
         let mut extensions = pairs("tgscore");
         rename_gateway_attributes(&mut extensions);

@@ -74,7 +74,7 @@ mod tests {
     const COSTLY: usize = INLINE_COST_MAX + 1;
 
     #[tokio::test]
-    async fn flooding_sender_takes_turns_with_other_senders() {
+    async fn flooding_sender_shares_decode_permits_with_other_senders() {
         let permits = DecodePermits::default();
         let busy = permits.global.acquire_many(2).await.unwrap();
         let order = Mutex::new(Vec::new());

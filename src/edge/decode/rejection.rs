@@ -320,14 +320,14 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn slugs_are_unique_and_only_errors() {
+    fn rejection_kinds_have_unique_slugs_and_error_statuses() {
         let slugs: HashSet<_> = RejectionKind::ALL.iter().map(|k| k.info().slug).collect();
         assert_eq!(slugs.len(), RejectionKind::ALL.len());
         assert!(RejectionKind::ALL.iter().all(|k| (400..600).contains(&k.info().status)));
     }
 
     #[test]
-    fn what_may_be_tried_again_says_when() {
+    fn retryable_rejections_have_retry_after() {
         for kind in RejectionKind::ALL {
             let facts = kind.info();
             assert_eq!(matches!(facts.status, 429 | 503), facts.retry_after_s.is_some(), "{}", facts.slug);
@@ -335,14 +335,14 @@ mod tests {
     }
 
     #[test]
-    fn the_place_is_in_the_sentence() {
+    fn rejection_message_includes_the_event_position() {
         let refusal = Rejection::new(RejectionKind::InvalidEvent, "no id").at(Some(ItemPosition::Line(3)));
         assert_eq!(refusal.to_string(), "line 3: no id");
         assert_eq!(refusal.clone().at(None), refusal);
     }
 
     #[test]
-    fn every_append_error_has_its_answer() {
+    fn every_append_error_maps_to_an_http_status() {
         let lane = || "telemetry".to_owned();
         let status = |e: AppendError| Rejection::from(e).kind.info().status;
         assert_eq!(status(AppendError::Full { lane: lane(), reason: "disk".into() }), 503);

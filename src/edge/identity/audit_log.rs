@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_a_line_and_a_flood_is_a_count() {
+    async fn audit_log_writes_rejections_and_summarizes_floods() {
         let dir = tempfile::tempdir().unwrap();
         let (tasks, (clock, _)) = (Tasks::new(), Clock::set_to(1_700_000_000_000));
         let audit = AuditLog::start(&tasks, dir.path().join("audit"), 1 << 20, clock, Counter::default());
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_stay_within_their_bound_and_go_on_after_a_restart() {
+    fn audit_log_files_stay_bounded_and_continue_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let open = || LogFile { dir: dir.path().into(), bytes_max: 1000, file: None, failure_logged: false };
         let line = |n: u32| format!("{{\"n\":{n},\"x\":\"{}\"}}\n", "x".repeat(40)).into_bytes();
@@ -300,14 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut_between_characters() {
+    fn audit_log_truncates_text_at_character_boundary() {
         assert_eq!(truncate(&"ä".repeat(200)).len(), TEXT_BYTES_MAX);
         assert_eq!(truncate(&format!("x{}", "ä".repeat(200))).len(), TEXT_BYTES_MAX - 1);
         assert_eq!(abbreviate("short"), "short");
     }
 
     #[test]
-    fn memory_and_lines_stay_bounded_while_nothing_flushes() {
+    fn audit_log_stays_bounded_without_flushes() {
         let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
         let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
         for n in 0..3 * KEYS_MAX {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_periodic_flush_writes_no_more_summaries_than_the_limit() {
+    fn audit_log_flush_limits_the_number_of_summaries() {
         let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
         let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
         for n in 0..KEYS_MAX {

@@ -105,7 +105,7 @@ mod tests {
     const KEY: Key = Key { reason: "bad-credential", source: None, device: None };
 
     #[test]
-    fn one_line_is_written_and_the_others_are_counted() {
+    fn audit_sampler_logs_first_rejection_and_counts_repeats() {
         let mut l = AuditSampler::default();
         assert!(l.record(KEY, Duration::ZERO));
         assert!((0..5).all(|_| !l.record(KEY, Duration::from_secs(9))));
@@ -121,7 +121,7 @@ mod tests {
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]
-        fn every_refusal_is_written_or_counted(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
+        fn audit_sampler_logs_or_counts_every_rejection(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
             let mut l = AuditSampler::default();
             let (mut now, mut written, mut left_out) = (Duration::ZERO, 0, 0);
             for (who, pause) in &steps {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_key_gets_its_summary_in_the_window_after_a_flood() {
+    fn audit_sampler_grants_summary_in_window_after_flood() {
         let mut sampler = AuditSampler::default();
         let key = || Key { reason: "publish", source: None, device: None };
         sampler.record(key(), Duration::ZERO);

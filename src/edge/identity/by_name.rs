@@ -149,7 +149,7 @@ mod tests {
     const COMMAND: &str = "devices/valve/commands/open";
 
     #[test]
-    fn who_is_not_there_may_do_what_the_files_say_of_the_name() {
+    fn offline_client_permissions_are_looked_up_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let (devices, key) = (dir.path().join("devices.toml"), dir.path().join("jwt.pem"));
         let wide = "publish = [\"devices/#\"]\nrole = \"operator\"";

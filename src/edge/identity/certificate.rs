@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_certificate_can_name_the_device() {
+    fn each_certificate_field_can_name_the_device() {
         let der = certificate(|_| {});
         for (which, expected) in [
             (CertificateName::CommonName, "press-7"),
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_behind_knows_devices_and_lets_no_old_certificate_in() {
+    fn slow_clock_accepts_current_device_certificate_and_rejects_expired_one() {
         let der = certificate(|p| p.not_before = date_time_ymd(2026, 6, 1));
         assert_eq!(name(&der, CertificateName::CommonName, 0).unwrap(), "press-7");
         let der = certificate(|p| p.not_after = date_time_ymd(2025, 6, 1));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nobody_or_is_over_is_refused() {
+    fn nameless_or_expired_device_certificate_is_rejected() {
         let der = certificate(|p| p.distinguished_name.push(DnType::CommonName, "#"));
         assert_eq!(
             name(&der, CertificateName::CommonName, NOW_MS),

@@ -351,7 +351,7 @@ mod tests {
 
     /// Uncomments the settings in the example file and loads it.
     #[test]
-    fn the_example_file_loads_with_every_key() {
+    fn example_devices_file_loads_with_every_key() {
         let file = include_str!("../../../config/devices.toml");
         assert_eq!(parse("devices.toml", file).unwrap(), []);
         let is_setting = |l: &str| l.starts_with(|c: char| c == '[' || c.is_ascii_lowercase());
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line_and_the_way_out() {
+    fn devices_file_errors_include_line_and_remedy() {
         let with = |line: &str| wrong(&format!("# first\n[[device]]\nname = \"a\"\n{line}\n"));
         let cases = [
             ("nam = 1", "devices.toml:4: unknown key `nam`, expected one of `name`"),
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_be_unique_is_named_with_both_places() {
+    fn devices_file_duplicate_error_names_both_locations() {
         let two = |a: &str, b: &str| wrong(&format!("[[device]]\n{a}\n[[device]]\n{b}\n"));
         let got = two("name = \"a\"", "name = \"a\"");
         assert!(
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_is_told_apart() {
+    fn missing_devices_file_error_suggests_the_add_command() {
         let e = load(Path::new("/nowhere/devices.toml")).unwrap_err();
         assert!(e.to_string().contains("tidegate devices add NAME --file /nowhere/devices.toml"), "{e}");
     }
@@ -428,7 +428,7 @@ mod tests {
     proptest! {
         /// Any text yields devices or an error, never a panic, and accepted devices are valid.
         #[test]
-        fn any_text_is_read_or_refused(
+        fn devices_file_parser_never_panics_or_accepts_invalid_devices(
             lines in proptest::collection::vec(
                 prop_oneof![
                     Just("[[device]]".to_owned()), "name = \"[a-c+#$]{0,2}\"", "publish = \\[\"[a+#/]{0,4}\"\\]",

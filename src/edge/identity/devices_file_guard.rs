@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_were_taken_out_are_known_after_a_restart_and_a_note_of_an_earlier_version_is_read() {
+    fn removed_device_names_are_remembered_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("devices.toml");
         let load = |text: &str| {

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_change_stays_and_the_rest_is_over() {
+    fn devices_reload_revokes_only_changed_and_removed_devices() {
         let (first, over) = Directory::default().next(file(vec![device("a", "1"), device("b", "2"), device("c", "3")]));
         assert!(over.is_empty());
         let disabled = Device { disabled: true, ..device("b", "2") };
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_belongs_to_one_device() {
+    fn certificate_name_maps_to_exactly_one_device() {
         let named = Device { certificate: Some("a.example".into()), ..device("a", "1") };
         let (directory, _) = Directory::default().next(file(vec![named, device("b", "2")]));
         assert_eq!(directory.with_certificate("a.example").unwrap().device.name, "a");

@@ -273,7 +273,7 @@ mod tests {
     const NOW_S: i64 = 1_700_000_000;
 
     #[test]
-    fn a_token_is_taken_from_its_issuer_for_us_and_in_its_time() {
+    fn jwt_requires_valid_signature_issuer_audience_and_time() {
         let (dir, pair) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
         let (file, public) = (dir.path().join("jwt.pem"), pair.public_key_pem());
         std::fs::write(&file, &public).unwrap();

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_takes_the_time_of_a_hash_without_its_work() {
+    fn login_with_unknown_name_is_delayed_without_hashing() {
         let (guard, duration) = (guard(), Duration::from_millis(50));
         // A time in the future keeps the samples fresh on a slow machine.
         let ended = Instant::now() + Duration::from_secs(3600);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flood_from_one_address_leaves_other_addresses_a_place_near_the_front() {
+    async fn login_flood_from_one_address_does_not_starve_others() {
         let (guard, stored) = (guard(), secrets::password_hash(b"right").unwrap());
         let queue_of = |peer: [u8; 4]| guard.hasher.hash_one(IpAddr::from(peer)) as usize % ADDRESS_QUEUES;
         let other = (2..=255).map(|n| [10, 0, 0, n]).find(|peer| queue_of(*peer) != queue_of(GUESSER)).unwrap();

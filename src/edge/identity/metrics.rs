@@ -75,7 +75,7 @@ mod tests {
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]
-    fn the_first_who_guess_are_an_increase() {
+    fn login_failure_counters_are_exported_from_zero() {
         let metrics = Metrics::default();
         let _counters = IdentityMetrics::new(&metrics);
         let text = metrics.text().unwrap();

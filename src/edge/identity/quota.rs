@@ -156,7 +156,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_second_is_worth_its_rate() {
+    fn device_quota_admits_its_rate_per_second() {
         let mut meter = DeviceQuota::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
         for _ in 0..10 {
             admit(&mut meter, None, Duration::ZERO, 1, 1 << 40).unwrap();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_larger_than_the_bucket_leaves_a_debt() {
+    fn batch_larger_than_quota_bucket_leaves_a_debt() {
         let mut meter = DeviceQuota::new(Rates { events: 100, bytes: 0 }, Duration::ZERO);
         admit(&mut meter, None, Duration::ZERO, 1000, 0).unwrap();
         let wait = admit(&mut meter, None, Duration::ZERO, 1, 0).unwrap_err();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_may_not_the_one_keeps() {
+    fn total_quota_rejection_does_not_consume_device_quota() {
         let mut device = DeviceQuota::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
         let mut total = DeviceQuota::new(Rates { events: 1, bytes: 0 }, Duration::ZERO);
         admit(&mut device, Some(&mut total), Duration::ZERO, 1, 0).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_counted() {
+    fn device_quota_counts_open_connections() {
         let mut meter = DeviceQuota::new(Rates::default(), Duration::ZERO);
         assert!(
             meter.open_connection(2) && meter.open_connection(2) && !meter.open_connection(2) && !meter.is_idle(SECOND)
@@ -203,7 +203,7 @@ mod tests {
         /// Any interval admits at most the rate plus one bucket and one batch of debt. A client that waits the
         /// indicated time is admitted.
         #[test]
-        fn the_rate_holds_over_any_time(
+        fn device_quota_holds_its_rate_over_any_interval(
             rate in 1_u64..1000,
             steps in proptest::collection::vec((0_u64..3_000_000_000, 1_u64..2000), 1..60),
         ) {
@@ -225,7 +225,7 @@ mod tests {
 
         /// A clock that goes backward adds no tokens.
         #[test]
-        fn time_that_stands_gives_nothing(times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)) {
+        fn device_quota_gains_no_tokens_from_backward_clock(times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)) {
             let mut meter = DeviceQuota::new(Rates { events: 5, bytes: 0 }, SECOND);
             let taken = times.iter().filter(|t| admit(&mut meter, None, Duration::from_nanos(**t), 1, 0).is_ok()).count();
             prop_assert!(taken <= 5);

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_comes_back_finds_its_quota_as_it_left_it() {
+    fn device_quota_persists_across_reconnects() {
         let meters = QuotaTable::new(Rates::default());
         let (name, rates) = (Arc::from("a"), Rates { events: 1, bytes: 0 });
         // Use an hour's worth of quota, so the bucket cannot refill even on a slow machine.
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn names_seen_once_are_not_kept_for_ever() {
+    fn quota_table_evicts_unused_device_names() {
         let meters = QuotaTable::new(Rates::default());
         let held: Vec<SharedQuota> =
             (0..100).map(|n| meters.get_or_insert(&format!("held-{n}").into(), Rates::default())).collect();

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_devices_file_that_could_not_be_read_once_is_in_force_later_without_a_change() {
+    async fn temporarily_unreadable_devices_file_is_reloaded_without_a_change() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("devices.toml");
         std::fs::write(&file, "").unwrap();

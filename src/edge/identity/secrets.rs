@@ -183,7 +183,7 @@ mod tests {
     use tidegate_common::sys::hex::to_hex;
 
     #[test]
-    fn tokens_are_long_differ_and_hash_to_what_is_kept() {
+    fn device_tokens_are_long_unique_and_hashed_with_sha256() {
         let (a, b) = (new_token().unwrap(), new_token().unwrap());
         assert_ne!(a, b);
         assert!(a.starts_with(TOKEN_PREFIX) && a.len() == 4 + 43 && !a.contains('.'));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_told_from_another_and_nobody_has_one() {
+    fn password_hash_verifies_only_the_right_password() {
         let stored = password_hash(b"right").unwrap();
         assert!(stored.starts_with("$argon2id$v=19$m=7168,t=5,p=1$"), "{stored}");
         check_password_hash(&stored).unwrap();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_that_would_take_the_gateway_are_refused() {
+    fn excessively_costly_password_hashes_are_rejected() {
         let with = |params: &str| format!("$argon2id$v=19${params}$c29tZXNhbHRzYWx0${}", "A".repeat(43));
         check_password_hash(&with("m=65536,t=2,p=1")).unwrap();
         for wrong in [
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_right_is_known_and_the_oldest_is_forgotten() {
+    fn password_cache_remembers_verified_passwords_and_evicts_oldest() {
         let known = PasswordCache::new().unwrap();
         known.add("$a", b"x");
         assert!(known.has("$a", b"x") && !known.has("$a", b"y") && !known.has("$b", b"x"));

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_belongs_to_the_trace_of_its_event() {
+    fn inference_alarm_inherits_the_trace_of_its_event() {
         let mut event = sample("1");
         event.extensions.push((trace::TRACEPARENT.to_owned(), "00-1".to_owned()));
         let alarm = alarm("n", "t", &event, score("a", 1, 2.0), 1.0);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn scores_become_attributes_that_no_sender_can_forge() {
+    fn scores_are_written_as_attributes_senders_cannot_forge() {
         let mut event = sample("1");
         event.extensions.push((SCORE.to_owned(), "0.0".to_owned()));
         strip(&mut event);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_without_room_stays_as_it_was() {
+    fn event_is_unchanged_when_score_attributes_do_not_fit() {
         let small = sample("1");
         let bytes = record::encoded_len(&small) as u64;
         let mut event = small.clone();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_has_one_id_per_event_whatever_the_version() {
+    fn alarm_id_depends_on_event_but_not_model_version() {
         let of = |event: &Event, version| alarm("press-7", "x.alarm", event, score("a", version, 0.9), 0.8);
         let first = of(&sample("1"), 3);
         assert_eq!(first.check(), Ok(()));

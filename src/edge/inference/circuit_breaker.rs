@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_late_answers_begin_a_rest_and_one_in_time_ends_it() {
+    fn circuit_breaker_opens_after_three_timeouts_and_closes_on_success() {
         let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
         let many: Vec<BreakerTicket> = (0..9).map(|_| breaker.try_acquire(now).unwrap()).collect();
         assert_eq!(
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn accidents_are_forgiven() {
+    fn circuit_breaker_tolerates_isolated_timeouts() {
         let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
         for _ in 0..100 {
             for in_time in [false, false, true] {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_does_not_make_the_rest_longer_than_the_longest() {
+    fn late_result_does_not_extend_circuit_breaker_beyond_maximum_cooldown() {
         let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
         let first: Vec<BreakerTicket> = (0..LATE_MAX).map(|_| breaker.try_acquire(now).unwrap()).collect();
         assert!(first.into_iter().any(|asked| breaker.record(asked, false, now)));
@@ -121,7 +121,7 @@ mod tests {
 
         /// A model is always retried within the maximum backoff, and at most once per second while it stays too slow.
         #[test]
-        fn a_rest_ends(steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60)) {
+        fn circuit_breaker_always_retries_within_maximum_cooldown(steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60)) {
             let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
             let mut waiting = Vec::new();
             let mut refused_since: Option<Instant> = None;

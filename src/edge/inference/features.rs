@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_become_columns_in_their_order() {
+    fn event_fields_become_feature_columns_in_configured_order() {
         let data = r#"{"t":20.5,"motor":{"rpm":[1000,-2]},"on":true,"a/b":3,"":4}"#;
         let pointers = ["/motor/rpm/1", "/t", "/on", "/a~1b", "/"];
         assert_eq!(row(&pointers, None, data), Ok(vec![-2.0, 20.5, 1.0, 3.0, 4.0]));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_column_has_its_reason() {
+    fn feature_extraction_errors_name_their_cause() {
         for (data, why) in [
             ("", FeatureError::NotJson),
             ("{\"x\":1", FeatureError::NotJson),
@@ -138,7 +138,7 @@ mod tests {
 
         /// Any payload yields either a row of finite numbers with the right width or an error.
         #[test]
-        fn rows_are_whole_and_finite(data in prop_oneof![
+        fn feature_rows_are_complete_and_finite(data in prop_oneof![
             prop::collection::vec(any::<u8>(), 0..64),
             "[{}\\[\\]\",:a-c0-9eE.+-]{0,64}".prop_map(String::into_bytes),
             (any::<f64>(), any::<i64>()).prop_map(|(a, b)| format!("{{\"a\":{a},\"b\":[{b}]}}").into_bytes()),

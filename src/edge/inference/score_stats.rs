@@ -106,7 +106,7 @@ mod tests {
 
         /// The running counts match a recount of all events since each version became active.
         #[test]
-        fn each_version_is_counted_from_when_it_began(events in prop::collection::vec((ran(), ran()), 0..60)) {
+        fn score_statistics_count_from_activation_of_each_version(events in prop::collection::vec((ran(), ran()), 0..60)) {
             let mut runs = ScoreStats::default();
             events.iter().for_each(|(active, shadow)| runs.count(*active, *shadow, Some(1.0)));
             let since = |ran: fn(&Both) -> Option<ScoreRecord>| {

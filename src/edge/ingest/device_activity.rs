@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_counted_under_its_name() {
+    fn device_activity_is_counted_per_device_name() {
         let heard = DeviceActivity::default();
         for name in ["press-2", "press-1", "press-2"] {
             heard.clone().record(name);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_names_leaves_the_newest_and_says_so() {
+    fn device_activity_keeps_newest_names_and_flags_truncation() {
         let heard = DeviceActivity::default();
         (0..3 * DEVICES_MAX).for_each(|n| heard.record(&format!("device-{n}")));
         heard.record(&"x".repeat(NAME_BYTES_MAX + 1));

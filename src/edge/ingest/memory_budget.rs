@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_comes_back_and_the_limit_holds() {
+    fn memory_budget_enforces_limit_and_reclaims_released_bytes() {
         let shown = Gauge::default();
         let budget = MemoryBudget::new(10, shown.clone());
         let (mut a, mut b) = (budget.reserve(), budget.reserve());
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_leases_a_sender_has_there_is_something_left_for_others() {
+    fn memory_budget_caps_one_sender_across_all_its_reservations() {
         let budget = MemoryBudget::new(800, Gauge::default());
         let mut hog: Vec<_> = (0..100).map(|_| budget.reserve_for("hog")).collect();
         assert_eq!(hog.iter_mut().filter_map(|lease| lease.grow(10).ok()).count(), 70);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn one_body_may_take_all_that_there_is() {
+    fn single_request_body_may_use_the_whole_memory_budget() {
         let budget = MemoryBudget::new(800, Gauge::default());
         let mut body = budget.reserve_for("a");
         assert_eq!((body.grow(500), body.grow(300)), (Ok(()), Ok(())));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_match_wins_and_the_last_lane_takes_the_rest() {
+    fn router_picks_first_matching_lane_or_the_last_lane() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig {
             lanes: vec![lane("alarms", &["*.alarm", "fire"]), lane("rest", &[])],

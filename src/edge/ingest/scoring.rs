@@ -129,7 +129,7 @@ mod tests {
     use tidegate_storage::outbox::testing;
 
     #[tokio::test]
-    async fn an_alarm_waits_for_no_others_to_share_its_commit() {
+    async fn inference_alarm_is_committed_without_waiting_for_other_events() {
         let site = Site::new(vec![Config { alarm_above: Some(0.8), ..anomaly() }]);
         site.switch("current", 1, b"times 1");
         site.set().await;

@@ -399,7 +399,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: crate::tests::cases(1_000), ..ProptestConfig::default() })]
 
         #[test]
-        fn every_assigned_version_is_decided_once_and_a_trial_is_never_left_half_done(ops in ops()) {
+        fn every_assigned_model_version_is_decided_exactly_once(ops in ops()) {
             let (mut desired, mut newest, mut told) = (DesiredModels::default(), 0, 0);
             // Activated versions whose health is not known yet.
             let mut on_trial: BTreeSet<ModelName> = BTreeSet::new();
@@ -464,7 +464,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_record_is_none(at in any::<prop::sample::Index>(), flip in 1_u8..) {
+        fn damaged_desired_models_record_is_rejected(at in any::<prop::sample::Index>(), flip in 1_u8..) {
             let mut desired = DesiredModels::default();
             desired.assign(3.into(), &[model(1, 2, 0)], |_| true);
             let mut bytes = desired.encode();
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_ends_the_process_each_time_is_taken_back_and_lets_a_newer_assignment_in() {
+    fn crashing_model_version_is_reverted_and_newer_assignment_proceeds() {
         for mode in [0, 1] {
             let mut desired = DesiredModels::default();
             desired.assign(1.into(), &[model(1, 1, mode)], |_| false);
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_without_starts_is_read() {
+    fn desired_models_record_without_start_count_is_readable() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
         let text = String::from_utf8(desired.encode()).unwrap();
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_stays_and_what_is_in_use_already_is_told_again() {
+    fn assignment_keeps_unlisted_models_and_reports_active_ones_again() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0), model(2, 5, 0)], |_| false);
         for _ in 0..4 {

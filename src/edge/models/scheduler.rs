@@ -168,7 +168,7 @@ mod tests {
         /// Unavailable models are retried repeatedly. Every other model is delayed only by those attempts, and finishes
         /// within two slices of each model before it.
         #[test]
-        fn what_cannot_be_had_or_takes_long_holds_up_no_other(
+        fn unavailable_or_slow_model_does_not_block_other_downloads(
             modes in prop::collection::vec(0_u8..3, 1..6),
             takes_ms in prop::collection::vec(1_u64..200_000, 6),
             never in prop::collection::btree_set(0_usize..6, 0..3),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_half_decided_comes_first_and_alone_and_what_was_assigned_anew_need_not_wait() {
+    fn model_scheduler_prioritizes_unfinished_trials_and_new_assignments() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &models(2, &[0, 2]), |_| false);
         let mut turns = ModelScheduler::default();

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_the_same_however_it_is_written() {
+    fn address_allowlist_compares_normalized_addresses() {
         let only =
             |urls: &[&str]| AddressAllowlist::Only(urls.iter().map(|url| Address::parse(url).unwrap()).collect());
         let ours = only(&["pulsar://a", "pulsar+ssl://b:7000"]);

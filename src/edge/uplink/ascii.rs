@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_and_the_round_ones() {
+    fn ascii_formatting_handles_extreme_and_round_values() {
         for ns in [i64::MIN, i64::MAX, 0, -1, 1, 1_000, 1_000_000, 1_000_000_000, 951_782_400_000_000_000] {
             same(Timestamp::from_unix_ns(ns));
         }
@@ -104,13 +104,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn times_are_written_as_display_writes_them(ns in any::<i64>(), unit in 0u32..4) {
+        fn ascii_timestamp_formatting_matches_display(ns in any::<i64>(), unit in 0u32..4) {
             let step = 1000i64.pow(unit);
             same(Timestamp::from_unix_ns(ns / step * step));
         }
 
         #[test]
-        fn numbers_are_written_as_display_writes_them(n in any::<u64>(), shift in 0u32..64) {
+        fn ascii_number_formatting_matches_display(n in any::<u64>(), shift in 0u32..64) {
             let n = n >> shift;
             let text = n.to_string();
             prop_assert!(decimal(n).as_bytes() == text.as_bytes());

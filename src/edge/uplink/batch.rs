@@ -56,7 +56,7 @@ mod tests {
     const LIMITS: Limits = Limits { batch_events: 3, batch_bytes: 100, window: 1000 };
 
     #[test]
-    fn a_batch_ends_at_either_limit_and_always_takes_one() {
+    fn uplink_batch_closes_at_either_limit_but_accepts_one_event() {
         let mut open = OpenBatch::default();
         assert!(!open.is_full_for(5000, &LIMITS), "an empty batch takes an event of any size");
         open.add(7, 60);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_event_leaves_at_once_and_waits_under_load() {
+    fn partial_batch_is_sent_immediately_unless_under_load() {
         let mut open = OpenBatch::default();
         assert!(!open.should_send(0, &LIMITS));
         open.add(1, 1);

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_that_no_cluster_takes_drives_the_others_away_once_at_most() {
+    fn lane_rejected_by_every_cluster_triggers_at_most_one_failover() {
         assert_eq!(has_relevant_backlog(true, 0, None), Some(true));
         assert_eq!(has_relevant_backlog(true, 7, Some(7)), None);
         assert_eq!(
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_without_events_does_not_hide_that_others_wait() {
+    fn idle_lane_does_not_mask_backlog_of_other_lanes() {
         use LinkState::{Down, Paused, Up};
         for (lanes, idle) in [
             ([(Up, false), (Up, false)], true),

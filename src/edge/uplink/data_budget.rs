@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_and_a_month_have_their_bytes_and_a_clock_that_is_wrong_gives_none_back() {
+    fn daily_and_monthly_data_limits_hold_despite_wrong_clock() {
         let limits = DataLimits { per_day: Some(100), per_month: Some(250), quiet: Vec::new() };
         let mut budget = DataBudget { limits, used: DataUsage::default() };
         budget.count(60, at(10, 1, 0));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_and_a_month_end_also_while_the_date_is_unknown() {
+    fn data_limits_reset_while_the_date_is_unknown() {
         let limits = DataLimits { per_day: Some(100), per_month: Some(150), quiet: Vec::new() };
         let mut budget = DataBudget { limits, used: DataUsage::default() };
         let (start, hour) = (Instant::now(), Duration::from_secs(3600));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_without_a_date_ends_also_if_the_gateway_is_restarted_every_night() {
+    fn daily_data_limit_resets_without_date_despite_nightly_restarts() {
         let (start, mut used) = (Instant::now(), DataUsage { day_bytes: 100, ..DataUsage::default() });
         for _ in 0..2 {
             let mut budget = DataBudget { limits: DataLimits::default(), used };
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_hours_hold_by_the_clock_and_not_while_it_is_unknown() {
+    fn quiet_hours_apply_only_when_the_time_is_known() {
         let quiet = vec![Hours::parse("22:00-06:00").unwrap()];
         let budget = DataBudget { limits: DataLimits { quiet, ..DataLimits::default() }, used: DataUsage::default() };
         let held = budget.remaining(at(1, 1, 23 * 60)).unwrap_err().to_string();

@@ -72,7 +72,7 @@ mod tests {
     proptest! {
         /// Clusters fail and recover, and their availability is checked every second.
         #[test]
-        fn the_first_that_stays_is_used_and_none_is_left_that_works(
+        fn failover_leaves_working_cluster_only_for_stable_preferred_one(
             spans in prop::collection::vec((prop::collection::vec(any::<bool>(), 3), 1u64..60), 1..20)
         ) {
             let (start, mut second) = (Instant::now(), 0);

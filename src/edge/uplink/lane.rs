@@ -455,7 +455,7 @@ mod tests {
 
     /// The only blocking thread is kept busy after the first read, so a second read would never finish.
     #[test]
-    fn a_receipt_does_not_break_off_what_is_being_read_from_the_disk() {
+    fn receipt_does_not_cancel_a_pending_outbox_read() {
         let (_dir, config) = testing::config(&["a"]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
@@ -495,7 +495,7 @@ mod tests {
 
     /// The clock is paused, so it advances only by the pauses of `feed`.
     #[tokio::test(start_paused = true)]
-    async fn reading_pauses_only_after_catching_up_with_many_events() {
+    async fn uplink_reading_pauses_only_after_catching_up_with_many_events() {
         for (events, pause) in [(LINGER_EVENTS - 1, Duration::ZERO), (LINGER_EVENTS, LINGER), (10_000, LINGER)] {
             let (_dir, config) = testing::config(&["a"]);
             let outbox = testing::open(&config);
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_minute_is_repeated_also_when_the_lost_cluster_was_taken_out_and_one_is_left() {
+    async fn recent_events_are_resent_after_failed_cluster_is_removed_from_config() {
         let (_dir, config) = testing::config(&["a"]);
         let outbox = testing::open(&config);
         outbox.writer("a").unwrap().append(vec![sample("x")]).await.unwrap();

@@ -276,7 +276,7 @@ mod tests {
 
     /// A backlog caused by quiet hours must not trigger an alert.
     #[tokio::test]
-    async fn a_lane_shows_while_quiet_hours_hold_it_back() {
+    async fn paused_metric_shows_lane_held_by_quiet_hours() {
         let (_dir, mut config) = testing::config(&["a"]);
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];
         let (metrics, tasks, outbox) = (Metrics::default(), Tasks::new(), testing::open(&config));

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_stays_at_the_successor_and_asks_the_old_cluster_only_after_a_failure() {
+    fn migrated_lane_returns_to_old_cluster_only_after_failure() {
         let green = Address::parse("pulsar://green").unwrap();
         let mut migration = Migration::default();
         migration.failed();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_that_is_a_standby_cluster_keeps_its_own_name() {
+    fn migration_target_that_is_a_standby_cluster_keeps_its_name() {
         let cluster = |name: &str| Cluster { name: name.to_owned(), urls: vec![format!("pulsar://{name}")] };
         let clusters = [cluster("east"), cluster("west")];
         let name = |url| cluster_name(&clusters, &clusters[0], Address::parse(url).ok().as_ref());

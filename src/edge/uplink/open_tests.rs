@@ -142,7 +142,7 @@ fn sorted(log: &Log) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn only_the_streams_partition_is_opened_at_its_owner() {
+async fn uplink_opens_only_its_partition_at_the_owning_broker() {
     for (partition, owner, last_id) in [(0, "a", None), (1, "b", Some(9))] {
         let log = Log::default();
         let ((a, a_url), (b, b_url)) = (Fake::bind("a").await, Fake::bind("b").await);
@@ -163,7 +163,7 @@ async fn only_the_streams_partition_is_opened_at_its_owner() {
 }
 
 #[tokio::test]
-async fn a_proxy_is_told_which_broker_is_meant() {
+async fn uplink_names_the_target_broker_to_a_proxy() {
     let log = Log::default();
     let (proxy, url) = Fake::bind("proxy").await;
     let behind: Lookup = Arc::new(|_, _| CommandLookupTopicResponse {
@@ -175,7 +175,7 @@ async fn a_proxy_is_told_which_broker_is_meant() {
 }
 
 #[tokio::test]
-async fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
+async fn uplink_reports_unreachable_advertised_address_with_remedy() {
     let ((a, url), (gone, internal)) = (Fake::bind("a").await, Fake::bind("gone").await);
     drop(gone);
     let there = internal.clone();
@@ -187,7 +187,7 @@ async fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
 }
 
 #[tokio::test]
-async fn brokers_that_send_in_circles_are_given_up() {
+async fn uplink_abandons_circular_lookup_redirects() {
     let (a, url) = Fake::bind("a").await;
     let here = url.clone();
     let around: Lookup = Arc::new(move |_, _| found(LookupType::Redirect, &here));
@@ -226,7 +226,7 @@ async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration
 
 /// During a broker restart, thousands of gateways send lookups to the remaining brokers.
 #[tokio::test]
-async fn a_cluster_that_is_not_ready_is_asked_less_and_less_often() {
+async fn uplink_backs_off_from_cluster_that_is_not_ready() {
     let attempts = attempts(|_| ServerError::ServiceNotReady, usize::MAX, Duration::from_secs(1)).await;
     // Even with the shortest possible backoff, the 13th attempt falls outside the second.
     assert!((1..13).contains(&attempts), "{attempts} attempts in a second");
@@ -234,7 +234,7 @@ async fn a_cluster_that_is_not_ready_is_asked_less_and_less_often() {
 
 /// One of two addresses may reject forever while the broker at the other is intermittently available.
 #[tokio::test]
-async fn only_refusals_in_a_row_make_a_lane_wait_longer() {
+async fn only_consecutive_rejections_lengthen_lane_backoff() {
     let error = |attempt: usize| match attempt % 3 {
         2 => ServerError::ProducerBusy,
         _ => ServerError::ServiceNotReady,
@@ -243,7 +243,7 @@ async fn only_refusals_in_a_row_make_a_lane_wait_longer() {
 }
 
 #[test]
-fn a_refused_producer_is_said_in_words() {
+fn rejected_producer_error_is_human_readable() {
     let error =
         CommandError { request_id: 1, error: ServerError::ProducerBusy as i32, message: "taken\nat a.b.C".into() };
     let error =

@@ -477,13 +477,13 @@ proptest! {
     #![proptest_config(Config { cases: Config::default().cases.max(3000), ..Config::default() })] // PROPTEST_CASES
 
     #[test]
-    fn every_event_arrives_once_and_in_order_whatever_happens(steps in steps()) {
+    fn uplink_delivers_exactly_once_in_order_under_random_faults(steps in steps()) {
         run(steps, None)?;
     }
 
     /// Holds for any connection, broker or gateway failure, as long as the size limit is constant.
     #[test]
-    fn what_is_too_large_is_set_aside_and_the_rest_arrives_once_and_in_order(steps in steps(), limit in limit()) {
+    fn oversized_events_are_dead_lettered_and_others_arrive_in_order(steps in steps(), limit in limit()) {
         run_limited(steps, limit, None)?;
     }
 
@@ -494,12 +494,12 @@ proptest! {
     /// This holds only if the rejection reaches the gateway. One that is lost with the connection or the gateway's
     /// memory looks like a duplicate if the limit is raised before the event is resent.
     #[test]
-    fn what_was_refused_is_never_confirmed_as_a_duplicate(steps in steps(), refusals in refusals()) {
+    fn rejected_event_is_never_confirmed_as_a_duplicate(steps in steps(), refusals in refusals()) {
         run_with_refusals(steps, refusals, None)?;
     }
 
     #[test]
-    fn a_forgetful_broker_costs_duplicates_and_no_event(mut steps in steps(), at in any::<prop::sample::Index>()) {
+    fn lost_broker_deduplication_state_causes_duplicates_but_no_loss(mut steps in steps(), at in any::<prop::sample::Index>()) {
         let at = at.index(steps.len() + 1);
         steps.insert(at, Step::Forget);
         run(steps, None)?;
@@ -507,7 +507,7 @@ proptest! {
 }
 
 #[test]
-fn each_planted_bug_is_found() {
+fn uplink_simulation_detects_each_injected_bug() {
     for bug in [Bug::Straddle, Bug::TrustLast, Bug::ConfirmBeforeReceipt, Bug::NoResend] {
         let config = Config { cases: 3000, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
         let outcome = TestRunner::new(config).run(&steps(), |steps| run(steps, Some(bug)));
@@ -531,7 +531,7 @@ fn after(core: &mut Resume, input: Input) -> Vec<Effect> {
 }
 
 #[test]
-fn up_to_l_alone_and_beyond_it_in_batches() {
+fn resume_sends_possible_duplicates_singly_and_new_events_batched() {
     let mut core = Resume::new(4, LIMITS);
     core.opened(Some(6));
     assert_eq!(core.next(), 5);
@@ -563,7 +563,7 @@ fn new_events_dropped_as_duplicates_are_not_confirmed() {
 }
 
 #[test]
-fn a_broker_that_remembers_nothing_is_noticed_by_one_probe() {
+fn one_probe_detects_broker_without_deduplication_state() {
     let mut core = Resume::new(0, LIMITS);
     core.opened(None);
     after(&mut core, Input::Event { seq: 1, bytes: 10 });
@@ -579,7 +579,7 @@ fn a_broker_that_remembers_nothing_is_noticed_by_one_probe() {
 }
 
 #[test]
-fn an_answer_that_fits_nothing_is_a_doubt() {
+fn unexpected_send_receipt_restarts_the_uplink_session() {
     let mut core = Resume::new(0, LIMITS);
     core.opened(None);
     let doubt = StateMismatch::UnexpectedReceipt { got: 3, expected: 0 };

@@ -20,7 +20,7 @@ fn sequence_id_from_a_copied_outbox_is_detected() {
 }
 
 #[test]
-fn sequence_ids_rise_and_fit_pulsars_signed_numbers() {
+fn sequence_ids_increase_and_fit_signed_64_bits() {
     for last in [9, (1 << 42) - 1, 1 << 42, (1 << 43) + 5, 1 << 62] {
         let ids = ids(last, u64::MAX);
         let seqs = [last - 8, last, last + 1, last + (1 << 40)];
@@ -44,7 +44,7 @@ fn stream_keeps_its_partition_when_partitions_are_added() {
 }
 
 #[test]
-fn only_events_confirmed_on_this_route_are_sent_again() {
+fn route_tracks_first_event_missing_on_each_cluster() {
     let mut routes = Routes::default();
     assert_eq!(routes.select("east", 1).first_absent(Some(50)), Some(51));
     assert_eq!(routes.select("east", 251).first_absent(None), Some(1));

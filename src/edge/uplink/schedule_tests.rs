@@ -221,7 +221,7 @@ fn live_events_pass(link: u64, way_ms: u64) -> Result<(), TestCaseError> {
 
 /// Regression found by random testing: an oversized window builds a queue as long as the path delay.
 #[test]
-fn live_events_pass_on_a_long_way() {
+fn live_events_overtake_backlog_on_high_latency_link() {
     for (link, way_ms) in [(311_683, 688), (311_683, 699), (600_000, 699), (4_900_000, 699), (100_000, 690)] {
         live_events_pass(link, way_ms).unwrap();
     }
@@ -231,12 +231,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn live_events_pass_a_backlog_which_uses_the_rest_of_the_link(link in 16_000u64..5_000_000, way_ms in 1u64..700) {
+    fn live_events_overtake_backlog_while_link_stays_fully_used(link in 16_000u64..5_000_000, way_ms in 1u64..700) {
         live_events_pass(link, way_ms)?;
     }
 
     #[test]
-    fn a_backlog_keeps_its_share_however_much_new_events_need(
+    fn backlog_keeps_its_bandwidth_share_under_live_event_flood(
         link in 30_000u64..1_000_000, way_ms in 1u64..300, part in 1.0f64..3.0
     ) {
         let mut world = World::new(link, way_ms, &[(1, flood(link, part)), BACKLOG]);
@@ -248,7 +248,7 @@ proptest! {
     }
 
     #[test]
-    fn a_limit_is_kept_and_used_and_divided_alike(rate in 2_000u64..1_000_000, part in 1.0f64..3.0) {
+    fn uplink_rate_limit_is_respected_fully_used_and_shared(rate in 2_000u64..1_000_000, part in 1.0f64..3.0) {
         let mut world = World::new(20_000_000, 5, &[(1, flood(rate, part)), BACKLOG]);
         world.schedule.configure(30, Some(rate));
         world.run(9);
@@ -262,7 +262,7 @@ proptest! {
 }
 
 #[test]
-fn a_fast_link_is_not_held_back() {
+fn uplink_scheduler_saturates_a_fast_link() {
     let mut world = World::new(500_000_000, 1, &[ALARMS, BACKLOG]);
     world.run(1);
     let used = world.rate(1, 0) / 500e6;
@@ -270,7 +270,7 @@ fn a_fast_link_is_not_held_back() {
 }
 
 #[test]
-fn a_broker_that_is_slow_to_store_is_not_taken_for_a_slow_link() {
+fn slow_broker_storage_is_not_mistaken_for_slow_link() {
     let mut world = World::new(50_000_000, 2, &[BACKLOG]);
     world.run(2);
     world.store_us = 800_000;
@@ -281,7 +281,7 @@ fn a_broker_that_is_slow_to_store_is_not_taken_for_a_slow_link() {
 }
 
 #[test]
-fn a_way_that_became_longer_is_learned() {
+fn uplink_scheduler_adapts_to_increased_latency() {
     let mut world = World::new(1_000_000, 5, &[BACKLOG]);
     world.run(5);
     world.way_us = 900_000;
@@ -291,7 +291,7 @@ fn a_way_that_became_longer_is_learned() {
 }
 
 #[test]
-fn equals_share_by_weight_and_a_lane_has_a_limit_of_its_own() {
+fn lanes_share_bandwidth_by_weight_within_their_own_limits() {
     let mut world = World::new(1_000_000, 5, &[BACKLOG, BACKLOG, BACKLOG]);
     world.schedule.set_share(1, LaneShare { priority: 9, weight: 3, rate: None });
     world.schedule.set_share(2, LaneShare { priority: 1, weight: 3, rate: Some(20_000) });
@@ -312,7 +312,7 @@ enum ScheduleInput {
 proptest! {
     /// No combination of lane changes and varying response times may cause a panic.
     #[test]
-    fn whatever_is_said_in_whatever_order_there_is_a_turn(
+    fn uplink_scheduler_always_grants_a_turn_for_any_input_order(
         said in prop::collection::vec((0..3usize, 0..2_000u64, prop_oneof![
             Just(ScheduleInput::Lost), (0..3_000u64).prop_map(ScheduleInput::Pong), (0..3_000u64).prop_map(ScheduleInput::Receipt),
             (0..100_000usize).prop_map(ScheduleInput::Sent),
@@ -347,7 +347,7 @@ proptest! {
 
 /// Covers a response that is still valid but faster than every sample in the current link estimate.
 #[test]
-fn a_fast_answer_from_before_does_no_harm() {
+fn uplink_scheduler_tolerates_receipt_faster_than_its_estimate() {
     let (ms, start) = (Duration::from_millis, Instant::now());
     let two = || {
         let mut schedule = Schedule::default();

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_outlives_the_process_and_holds_back_all_but_the_first() {
+    fn data_usage_survives_restart_and_limit_spares_top_priority_lane() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
         config.node.data_dir = dir.path().to_owned();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_is_configured_no_more_is_held_by_no_limit_of_its_own() {
+    fn removed_lane_drains_without_its_former_data_limit() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
         config.node.data_dir = dir.path().to_owned();

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_end_of_the_token_is_told_and_then_that_of_the_one_in_its_place() {
+    async fn token_expiry_metric_follows_token_replacement() {
         let dir = tempfile::tempdir().unwrap();
         let (file, end, stop) = (dir.path().join("token"), Gauge::<i64>::default(), CancellationToken::new());
         let renewed = async {

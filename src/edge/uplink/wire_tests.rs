@@ -107,7 +107,7 @@ fn check_entries(mut payload: &[u8], events: &[(Event, bool)]) -> Result<(), Tes
 
 proptest! {
     #[test]
-    fn a_batch_is_read_back_by_the_crate(events in prop::collection::vec((event(), any::<bool>()), 1..6)) {
+    fn uplink_batch_is_decodable_by_the_pulsar_crate(events in prop::collection::vec((event(), any::<bool>()), 1..6)) {
         let message = write_batch(&events, Compression::None);
         let send = message.command.send.unwrap();
         let highest = 5 + 2 * events.len() as u64;
@@ -124,7 +124,7 @@ proptest! {
 }
 
 #[test]
-fn a_trace_is_told_where_it_began_and_where_it_stands() {
+fn uplink_message_carries_original_and_current_trace_context() {
     let mut event = tidegate_common::event::testing::sample("1");
     event.extensions = [("traceparent", "began"), ("tracestate", "a=1")].map(|(n, v)| (n.into(), v.into())).to_vec();
     let mut stored = Vec::new();
@@ -146,7 +146,7 @@ fn a_trace_is_told_where_it_began_and_where_it_stands() {
 }
 
 #[test]
-fn compressed_batches_say_how_and_shrink() {
+fn compressed_batches_declare_their_codec_and_shrink() {
     let event = Event { data: vec![b'x'; 4000].into(), ..tidegate_common::event::testing::sample("1") };
     let events = [(event.clone(), false), (event, true)];
     for (how, kind) in [(Compression::Lz4, CompressionType::Lz4), (Compression::Zstd, CompressionType::Zstd)] {

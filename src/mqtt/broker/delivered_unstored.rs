@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_known_once_and_the_oldest_are_forgotten() {
+    fn delivered_but_unstored_messages_are_remembered_once_and_bounded() {
         let mut handed = DeliveredUnstored::default();
         let (a, b): (ClientName, ClientName) = (("a".into(), "c".into()), ("b".into(), "c".into()));
         let id = |n| PacketId::new(n).unwrap();

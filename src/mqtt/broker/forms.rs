@@ -147,7 +147,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn no_topic_matches_more_filters_than_there_are_forms(
+        fn filter_shape_count_bounds_matches_for_any_topic(
             filters in prop::collection::btree_set(filter(), 1..40),
             topic in prop::collection::vec(select(&["a", "b", ""][..]), 2..6),
         ) {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn many_filters_of_one_form_count_once_and_deep_ones_more() {
+    fn filters_of_same_shape_count_once_and_deep_filters_more() {
         let mut forms = Forms::default();
         for device in 0..20_000 {
             forms.add(parse(&format!("tele/{device}/+")));

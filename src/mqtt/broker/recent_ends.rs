@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_ten_thousand_of_ten_minutes_are_known() {
+    fn recently_ended_sessions_are_bounded_by_count_and_age() {
         let mut ended = RecentlyEndedSessions::default();
         let name = |n: usize| Arc::from(n.to_string());
         for n in 0..=ENDED_MAX {

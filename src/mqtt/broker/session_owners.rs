@@ -209,7 +209,7 @@ mod tests {
     proptest! {
         /// Compares with a plain list. Each step is an owner, the time it went offline, and an operation.
         #[test]
-        fn the_longest_absent_of_who_has_most_goes_first(
+        fn session_eviction_picks_longest_offline_session_of_largest_owner(
             steps in prop::collection::vec((0..4_usize, prop::option::of(0..50_u64), 0..5_u8), 1..80)
         ) {
             let names: [Arc<str>; 4] = ["", "a", "b", "c"].map(Into::into);

@@ -135,12 +135,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn every_record_reads_back(record in record()) {
+    fn session_records_round_trip(record in record()) {
         prop_assert_eq!(decode(&encode(&record)), Ok(record));
     }
 
     #[test]
-    fn no_other_length_of_a_record_is_one(record in record(), cut in any::<prop::sample::Index>(), more in any::<u8>()) {
+    fn truncated_or_padded_session_record_is_rejected(record in record(), cut in any::<prop::sample::Index>(), more in any::<u8>()) {
         let mut bytes = encode(&record);
         prop_assert!(decode(&bytes[..cut.index(bytes.len())]).is_err());
         bytes.push(more);
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_records_never_panic(record in record(), place in any::<prop::sample::Index>(), flip in 1..=255u8) {
+    fn session_record_decoder_never_panics_on_damaged_records(record in record(), place in any::<prop::sample::Index>(), flip in 1..=255u8) {
         let mut bytes = encode(&record);
         let at = place.index(bytes.len());
         bytes[at] ^= flip;
@@ -158,14 +158,14 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(kind in 0..20u8, bytes in vec(any::<u8>(), 0..300)) {
+    fn session_record_decoder_never_panics_on_random_bytes(kind in 0..20u8, bytes in vec(any::<u8>(), 0..300)) {
         let _ = decode(&bytes);
         let _ = decode(&[&[VERSION, kind], &bytes[..]].concat());
     }
 }
 
 #[test]
-fn unknown_versions_and_kinds_are_said() {
+fn unknown_session_record_version_or_kind_is_named_in_error() {
     for version in (0..VERSION).chain([VERSION + 1]) {
         assert_eq!(decode(&[version, kind::TIME, 0]), Err(DecodeError::Version(version)));
     }

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_a_name_and_a_filter() {
+    fn shared_group_is_identified_by_name_and_filter() {
         let mut tree = Subscriptions::new();
         for (key, text) in
             [(2, "$share/g/a/+"), (1, "$share/g/a/+"), (1, "$share/g/a/b"), (1, "$share/h/a/b"), (3, "a/b")]
@@ -459,7 +459,7 @@ mod tests {
 
     /// Threads have 2 MiB of stack. In a test build, where frames are largest, this runs in 64 KiB but not in 48 KiB.
     #[test]
-    fn the_deepest_filter_needs_little_stack() {
+    fn deepest_topic_filter_needs_little_stack() {
         let work = || {
             let text = vec!["+"; TOPIC_LEVELS_MAX].join("/");
             let mut tree = Subscriptions::new();
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_clients_with_two_filters_each_take_five_megabytes() {
+    fn subscription_tree_holds_twenty_thousand_filters_in_five_megabytes() {
         let mut tree: Subscriptions<u64, Options> = Subscriptions::new();
         let filters = |i: u64| [format!("devices/dev-{i:05}/commands"), format!("devices/dev-{i:05}/config/#")];
         for client in 0..10_000 {

@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn subscriptions_are_found_like_in_a_list(steps in steps()) {
+    fn subscription_tree_matches_reference_list(steps in steps()) {
         let mut tree = Subscriptions::new();
         let mut list: BTreeMap<(String, Key), u32> = BTreeMap::new();
         for step in steps {
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn retained_messages_are_found_like_in_a_list(
+    fn retained_message_tree_matches_reference_list(
         changes in prop::collection::vec((topic(), prop::option::weighted(0.8, 0_usize..1000)), 0..80),
         patterns in prop::collection::vec(pattern(), 1..10),
         steps_max in 1_usize..20,

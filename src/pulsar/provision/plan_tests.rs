@@ -193,7 +193,7 @@ fn one_observed(me: String, names: Vec<String>) -> impl Strategy<Value = Observe
 
 proptest! {
     #[test]
-    fn whatever_was_there_two_rounds_lead_to_nothing_to_do(
+    fn provisioning_converges_within_two_rounds_from_any_state(
         (clusters, mut seen) in (1..4usize).prop_flat_map(|n| (Just(n), observed((0..n).map(|i| format!("c{i}")).collect()))),
         partitions in 1..8u32,
     ) {
@@ -239,7 +239,7 @@ fn nothing_lost(before: &Observed, after: &Observed) -> bool {
 }
 
 #[test]
-fn a_fresh_cluster_gets_its_safety_before_its_topics() {
+fn provisioning_configures_fresh_cluster_before_creating_topics() {
     let desired = DesiredSetup::from_config(&config(2, 4)).unwrap();
     let mut seen = fresh(&desired);
     let plan = plan(&desired, &seen).unwrap();
@@ -257,7 +257,7 @@ fn a_fresh_cluster_gets_its_safety_before_its_topics() {
 }
 
 #[test]
-fn all_conflicts_are_told_at_once() {
+fn provisioning_reports_all_conflicts_together() {
     let desired = DesiredSetup::from_config(&config(2, 2)).unwrap();
     let mut seen = fresh(&desired);
     seen[0].broker = Some(BrokerSettings { cluster: Some("standalone".into()), ..BrokerSettings::default() });
@@ -295,7 +295,7 @@ fn provisioning_waits_for_every_replicator() {
 }
 
 #[test]
-fn low_broker_defaults_are_warned_of() {
+fn provisioning_warns_about_low_broker_defaults() {
     let read = |text: &str| BrokerSettings::read(serde_json::from_str::<Value>(text).unwrap().as_object().unwrap());
     let low = read(
         r#"{"clusterName":"a","brokerDeduplicationProducerInactivityTimeoutMinutes":"360",
@@ -313,7 +313,7 @@ fn low_broker_defaults_are_warned_of() {
 }
 
 #[test]
-fn a_configuration_that_cannot_be_meant_is_refused() {
+fn provisioning_rejects_inconsistent_configuration() {
     let of = |change: fn(&mut CloudConfig)| {
         let mut config = config(2, 1);
         change(&mut config);
@@ -330,7 +330,7 @@ fn a_configuration_that_cannot_be_meant_is_refused() {
 }
 
 #[test]
-fn retention_is_rounded_up_and_written_for_people() {
+fn retention_is_rounded_up_and_shown_human_readable() {
     use std::time::Duration;
     let of = |seconds, bytes| Retention::new(Duration::from_secs(seconds), bytes);
     assert_eq!(of(61, (1 << 20) + 1), Retention { minutes: 2, megabytes: 2 });
@@ -352,7 +352,7 @@ fn provisioned(clusters: usize) -> Vec<Observed> {
 }
 
 #[test]
-fn a_replicated_topic_does_not_grow_before_pulsar_3() {
+fn replicated_topic_cannot_gain_partitions_before_pulsar_3() {
     for (clusters, version, is_refused) in [(2, "2.10.5", true), (1, "2.10.5", false), (2, "3.0.7", false)] {
         let mut seen = provisioned(clusters);
         seen[0].version = Some(version.to_owned());
@@ -363,7 +363,7 @@ fn a_replicated_topic_does_not_grow_before_pulsar_3() {
 }
 
 #[test]
-fn a_scalable_topic_is_a_conflict_unless_it_belongs_to_another_program() {
+fn scalable_topic_conflicts_unless_it_belongs_to_another_program() {
     let desired = DesiredSetup::from_config(&config(1, 2)).unwrap();
     let mut seen = provisioned(1);
     let [lane, reports, other] =

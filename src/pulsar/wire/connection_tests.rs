@@ -39,7 +39,7 @@ async fn asked(request: BaseCommand, answers: Vec<BaseCommand>) -> Result<BaseCo
 
 /// A topic can move to another broker while it is still loading.
 #[tokio::test]
-async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
+async fn producer_or_consumer_closed_while_opening_is_an_error() {
     let producer = || requests::producer("topic-1", 1, 1, "me", ProducerAccessMode::Shared);
     let opened = |request_id| BaseCommand {
         r#type: base_command::Type::ProducerSuccess as i32,
@@ -78,7 +78,7 @@ async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
 }
 
 #[test]
-fn service_urls_are_read_or_refused_in_words() {
+fn pulsar_service_urls_are_parsed_or_rejected() {
     let address = |host: &str, port, tls| Address { host: host.into(), port, tls };
     assert_eq!(Address::parse("pulsar://a.example").unwrap(), address("a.example", 6650, false));
     assert_eq!(Address::parse("pulsar+ssl://a.example/").unwrap(), address("a.example", 6651, true));
@@ -90,7 +90,7 @@ fn service_urls_are_read_or_refused_in_words() {
 }
 
 #[tokio::test]
-async fn an_address_that_fails_at_once_does_not_end_the_attempt_at_a_slow_one() {
+async fn failing_address_does_not_abort_connect_to_slow_address() {
     let [refusing, listening] = [(); 2].map(|()| {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -117,7 +117,7 @@ async fn an_address_that_fails_at_once_does_not_end_the_attempt_at_a_slow_one() 
 }
 
 #[tokio::test]
-async fn what_does_not_answer_or_is_no_pulsar_is_named() {
+async fn connect_errors_explain_timeout_and_non_pulsar_server() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let connector = connector();
@@ -144,7 +144,7 @@ async fn what_does_not_answer_or_is_no_pulsar_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_slowly_is_waited_for_and_silence_ends_a_connection() {
+async fn pulsar_connection_tolerates_slow_frames_but_not_silence() {
     let (ours, mut theirs) = duplex(64);
     let mut connection = Connection::from_io(ours);
     let mut frame = BytesMut::new();
@@ -164,7 +164,7 @@ async fn what_comes_slowly_is_waited_for_and_silence_ends_a_connection() {
 
 /// A slow store keeps sending acknowledgements while the broker has nothing to send.
 #[tokio::test(start_paused = true)]
-async fn who_was_not_asked_is_not_taken_for_dead() {
+async fn silent_broker_is_not_declared_dead_without_a_ping() {
     let (ours, theirs) = duplex(1 << 10);
     let [mut connection, mut other] = [ours, theirs].map(Connection::from_io);
     let answers = async { while other.next().await.is_ok() {} };

@@ -34,7 +34,7 @@ fn compressed(payload: &Payload, kind: CompressionType, data: Vec<u8>, claimed: 
 }
 
 #[test]
-fn a_batch_comes_apart_however_it_was_packed() {
+fn pulsar_batch_is_unpacked_with_every_compression() {
     let plain = batch(&["one", "", "three"]);
     let size = plain.data.len();
     let mut zlib = flate2::read::ZlibEncoder::new(&plain.data[..], flate2::Compression::fast());
@@ -64,7 +64,7 @@ fn a_batch_comes_apart_however_it_was_packed() {
 }
 
 #[test]
-fn what_is_cut_off_or_counts_wrongly_is_no_message() {
+fn truncated_or_miscounted_pulsar_batch_is_rejected() {
     let Payload { metadata, data } = batch(&["one", "two"]);
     for len in 0..data.len() {
         let cut = Payload { metadata: metadata.clone(), data: data.slice(..len) };
@@ -78,7 +78,7 @@ fn what_is_cut_off_or_counts_wrongly_is_no_message() {
 }
 
 #[test]
-fn what_is_not_sent_by_tidegate_is_named() {
+fn chunked_and_encrypted_pulsar_entries_are_named_as_unsupported() {
     let read = |metadata| Payload { metadata, data: Bytes::from_static(b"x") }.messages(&LIMITS);
     let chunk = |size| MessageMetadata {
         num_chunks_from_msg: Some(2),

@@ -212,7 +212,7 @@ mod tests {
 
     /// The error texts come from a Pulsar 4.0.7 broker.
     #[test]
-    fn who_is_refused_for_a_limit_or_a_policy_is_not_sent_to_change_something_else() {
+    fn broker_limit_and_policy_errors_get_the_matching_remedy() {
         use ServerError as E;
         let twin = "another process uses this gateway's identity";
         for (code, message, way_out) in [

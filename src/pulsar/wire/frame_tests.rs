@@ -76,7 +76,7 @@ fn seen(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, usize) {
 
 proptest! {
     #[test]
-    fn frames_come_whole_however_they_are_cut(
+    fn pulsar_frames_are_reassembled_at_any_read_boundary(
         sizes in prop::collection::vec(prop_oneof![0usize..3000, Just(ENTRY_BYTES_MAX), Just(3 << 20)], 1..6),
         pieces in prop::collection::vec(prop_oneof![1usize..40, 1000usize..100_000], 1..20),
     ) {
@@ -105,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_a_broker_sends_breaks_the_reader(bytes in prop::collection::vec(any::<u8>(), 0..300), whole in any::<bool>()) {
+    fn pulsar_frame_reader_never_panics_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300), whole in any::<bool>()) {
         for mut frames in [frames(), Frames::default()] {
             let mut input = BytesMut::new();
             // Half of the inputs get a valid size prefix, so that the rest is parsed.
@@ -118,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_message_is_found_out(at in 0usize..2000, bit in 0u8..8) {
+    fn damaged_pulsar_message_is_detected(at in 0usize..2000, bit in 0u8..8) {
         let mut bytes = delivered(1, &metadata().encode_to_vec(), &[7; 2000]);
         let behind_checksum = bytes.len() - 2000 - metadata().encoded_len() - 4;
         let index = behind_checksum + at;
@@ -129,7 +129,7 @@ proptest! {
 }
 
 #[test]
-fn only_a_whole_message_with_unreadable_metadata_is_taken_for_unreadable() {
+fn unreadable_metadata_is_distinguished_from_checksum_failure() {
     let mut good = with_key(b"caf");
     assert!(next_entry(&mut good).unwrap().payload.is_ok());
     assert!(next_entry(&mut with_key(b"caf\xe9")).unwrap().payload.unwrap().metadata.partition_key_b64_encoded());
@@ -151,7 +151,7 @@ fn only_a_whole_message_with_unreadable_metadata_is_taken_for_unreadable() {
 }
 
 #[test]
-fn a_message_without_a_checksum_is_read() {
+fn pulsar_message_without_checksum_is_accepted() {
     let mut bare = without_checksum(&with_key(b"caf"));
     let read = next_entry(&mut bare).unwrap().payload.unwrap();
     assert_eq!((read.metadata.partition_key.as_deref(), &read.data[..]), (Some("caf"), &b"data"[..]));
@@ -159,7 +159,7 @@ fn a_message_without_a_checksum_is_read() {
 }
 
 #[test]
-fn what_a_batch_is_counted_for_is_found_whatever_else_is_there() {
+fn batch_count_is_extracted_from_otherwise_invalid_metadata() {
     for count in [None, Some(0), Some(1000), Some(i32::MAX), Some(-1), Some(i32::MIN)] {
         let says = MessageMetadata { num_messages_in_batch: count, ..metadata() }.encode_to_vec();
         let odd = [&b"\x72\x01\xe9"[..], &says, b"\x72\x01\xe9"].concat();
@@ -177,14 +177,14 @@ fn what_a_batch_is_counted_for_is_found_whatever_else_is_there() {
 }
 
 #[test]
-fn a_lying_length_is_refused_at_once() {
+fn invalid_pulsar_frame_length_is_rejected_immediately() {
     assert!(next_command(&mut BytesMut::from(&[0xff, 0xff, 0xff, 0xff][..])).is_err());
     assert!(next_command(&mut BytesMut::from(&[0, 0, 0, 2, 0, 0][..])).is_err());
     assert!(next_command(&mut BytesMut::from(&[0, 0][..])).unwrap().is_none());
 }
 
 #[test]
-fn a_large_frame_that_is_no_message_is_another_protocol() {
+fn large_non_message_frame_is_rejected_as_foreign_protocol() {
     let mut bytes = BytesMut::from(&[0x03, 0, 0, 0, 0, 0, 0, 0][..]);
     assert!(frames().next(&mut bytes).is_err());
     assert!(frames().next(&mut BytesMut::from(&b"HTTP/1.1 400 Bad Request"[..])).is_err());

@@ -83,7 +83,7 @@ mod tests {
     const SILENCE_MAX: Duration = Duration::from_secs(20);
 
     #[test]
-    fn only_silence_after_a_ping_ends_a_connection() {
+    fn keep_alive_fails_only_on_silence_after_a_ping() {
         let start = Instant::now();
         let mut state = KeepAlive::new(start);
         let mut check = |seconds: u64, received: bool| {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_takes_our_bytes_is_alive() {
+    fn write_progress_counts_as_keep_alive() {
         let start = Instant::now();
         let mut state = KeepAlive::new(start);
         for second in 1..100 {

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_came_by_tls_goes_on_by_tls_or_not_at_all() {
+    fn lookup_never_downgrades_from_tls() {
         let url = |url: &str| Some(url.to_owned());
         assert_eq!(found("pulsar://a", "pulsar://b", "pulsar+ssl://b"), url("pulsar://b:6650"));
         assert_eq!(found("pulsar+ssl://a", "pulsar://b", "pulsar+ssl://b"), url("pulsar+ssl://b:6651"));

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_never_takes_tls_away() {
+    fn cluster_migration_never_downgrades_from_tls() {
         for (url, url_tls, is_tls, expected) in [
             ("pulsar://green", "pulsar+ssl://green", false, Some("pulsar://green:6650")),
             ("pulsar://green", "pulsar+ssl://green", true, Some("pulsar+ssl://green:6651")),

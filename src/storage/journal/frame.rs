@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_reads_back_and_any_flipped_bit_is_seen() {
+    fn journal_header_round_trips_and_detects_bit_flips() {
         let bytes = HEADER.encode();
         assert_eq!(Header::decode(&bytes), Ok(HEADER));
         for bit in 0..HEADER_LEN * 8 {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_written_by_version_1_stays_readable() {
+    fn version_1_journal_segment_stays_readable() {
         let mut golden = b"TGJOURNL\x01\0\0\0\x63\0\0\0\x03\0\0\0\0\0\0\0\xf0\xde\xbc\x9a\x78\x56\x34\x12".to_vec();
         golden.extend(b"\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
         golden.extend(GOLDEN_TAIL);
@@ -339,7 +339,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(3000))]
 
         #[test]
-        fn damage_costs_the_records_that_it_hits_and_invents_nothing(
+        fn journal_damage_loses_only_the_affected_records(
             records in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 1..20),
             place in any::<prop::sample::Index>(), flip in 1..=255u8,
         ) {
@@ -355,7 +355,7 @@ mod tests {
         }
 
         #[test]
-        fn a_torn_end_is_cut_where_nobody_vouches_for_it_any_more(
+        fn torn_journal_tail_is_cut_at_last_durable_position(
             records in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 1..20),
             lag in 0..4usize, place in any::<prop::sample::Index>(), flip in 1..=255u8, cut in any::<bool>(),
         ) {
@@ -376,7 +376,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_records(noise in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn random_bytes_yield_no_journal_records(noise in prop::collection::vec(any::<u8>(), 0..300)) {
             let mut bytes = HEADER.encode().to_vec();
             bytes.extend(noise);
             for end in [SegmentEnd::File, SegmentEnd::Torn, SegmentEnd::At(200)] {

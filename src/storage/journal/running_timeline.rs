@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_shown_by_the_clock_of_today_and_waited_for_by_the_line() {
+    fn timeline_converts_to_current_clock_without_jumping() {
         let (clock, hand) = Clock::set_to(1000);
         let line = RunningTimeline::resume(&TimelineState::default(), &clock);
         let at = line.now() + 5000;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clocks_are_written_now_and_then() {
+    fn timeline_samples_the_clocks_periodically() {
         let (clock, _) = Clock::set_to(1_800_000_000_000);
         let line = RunningTimeline::resume(&TimelineState::default(), &clock);
         assert!(line.sample_if_due().is_some_and(|r| r.wall_ms == 1_800_000_000_000));

@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_a_mebibyte_is_cut_and_put_together() {
+    fn large_event_is_split_across_blocks_and_reassembled() {
         let big = record(1 << 20, 7);
         let small = record(10, 1);
         let blocks = plain(&group(9, 3), [&small[..], &big, &small].into_iter());
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn outbox_block_detects_every_bit_flip_and_truncation() {
         for codec in codecs() {
             let blocks = pack(&group(1, 2), codec.sealer(), [&record(20, 1)[..], &record(30, 2)].into_iter());
             let good = &blocks[0].bytes;
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn block_without_a_run_is_still_read() {
+    fn outbox_block_without_run_id_is_readable() {
         let record = record(20, 1);
         let mut old = plain(&group(7, 1), std::iter::once(&record[..])).remove(0).bytes.to_vec();
         old.drain(OLD_HEADER_LEN..HEADER_LEN);
@@ -541,7 +541,7 @@ mod tests {
 
     /// An encrypted block moved to another position is rejected even with a valid checksum.
     #[test]
-    fn an_encrypted_block_opens_in_its_place_alone() {
+    fn encrypted_block_decrypts_only_at_its_own_position() {
         let codec = &codecs()[2];
         let block = pack(&group(7, 1), codec.sealer(), std::iter::once(&record(20, 1)[..])).remove(0).bytes;
         for at in IDENTITY_OFFSET + 2..HEADER_LEN {
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_that_resemble_each_other_share_a_block() {
+    fn similar_readings_are_compressed_into_one_block() {
         let codec = &codecs()[1];
         let records: Vec<_> = (0..100_u8).map(|i| record(500, i)).collect();
         let blocks = pack(&group(1, 100), codec.sealer(), records.iter().map(Vec::as_slice));
@@ -565,7 +565,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scattered_events_are_read_back_with_their_gaps(
+        fn outbox_block_preserves_sequence_number_gaps(
             steps in proptest::collection::vec((1..1000_u64, any::<i64>(), prop_oneof![9 => 0..600usize, 1 => 13_000..30_000usize]), 1..60),
             way in 0..4_usize,
         ) {
@@ -583,7 +583,7 @@ mod tests {
         }
 
         #[test]
-        fn any_commit_is_packed_within_the_limits_and_read_back(
+        fn any_commit_packs_into_bounded_blocks_and_round_trips(
             first in 1..u64::MAX / 2,
             lens in proptest::collection::vec(prop_oneof![0..600usize, 13_000..16_000usize, 28_000..60_000usize], 1..60),
             way in 0..4_usize,
@@ -607,7 +607,7 @@ mod tests {
         }
 
         #[test]
-        fn blocks_are_found_in_any_surroundings(
+        fn outbox_blocks_are_found_among_arbitrary_bytes(
             noise in proptest::collection::vec(proptest::collection::vec(prop_oneof![Just(b'T'), Just(b'G'), Just(b'B'), Just(1), any::<u8>()], 0..200), 1..20),
         ) {
             let mut bytes = Vec::new();
@@ -633,7 +633,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_never_a_block(noise in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn random_bytes_never_parse_as_an_outbox_block(noise in proptest::collection::vec(any::<u8>(), 0..400)) {
             prop_assert!(parse(&noise, TAG).is_err());
             for magic in MAGIC {
                 prop_assert!(parse(&[&magic[..], &noise].concat(), TAG).is_err());

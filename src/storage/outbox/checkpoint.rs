@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_mark_is_read_and_a_torn_one_leaves_the_one_before() {
+    fn torn_checkpoint_falls_back_to_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, read) = CheckpointFile::open(dir.path()).unwrap();
         assert_eq!(read, None);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_on_a_bad_block_keeps_no_lane_from_opening() {
+    fn unreadable_checkpoint_does_not_prevent_opening_a_lane() {
         let dir = tempfile::tempdir().unwrap();
         // Address 0 is unmapped, so reading the start of `/proc/self/mem` fails with EIO.
         std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(FILE)).unwrap();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_written_as_a_whole_block_so_that_a_bad_one_can_be_replaced() {
+    fn checkpoint_is_written_as_a_whole_disk_block() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), [0xff; 2 * SLOT_BYTES]).unwrap();
         let (mut file, _) = CheckpointFile::open(dir.path()).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn after_another_boot_a_mark_is_only_a_lower_bound_unless_the_close_was_clean() {
+    fn checkpoint_is_exact_after_reboot_only_if_closed_cleanly() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, _) = CheckpointFile::open(dir.path()).unwrap();
         file.boot = [b'x'; 36];

@@ -240,7 +240,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_was_encrypted_opens_in_its_place_with_its_key_alone() {
+    fn decryption_requires_the_same_key_and_position() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         add_key(&old).unwrap();
@@ -279,7 +279,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn no_commit_has_the_key_of_another_one() {
+    fn each_commit_is_encrypted_with_a_distinct_key() {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         add_key(&key).unwrap();

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_bounded_by_number_and_bytes_and_ends_when_closed() {
+    fn commit_queue_is_bounded_and_ends_when_closed() {
         let queue = Queue::default();
         assert_eq!(push(&queue, QUEUE_BYTES_MAX + 1), Ok(()), "one alone may be larger");
         assert_eq!(push(&queue, 1), Err(QueueError::Busy));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_waits_for_others_until_the_time_or_the_group_is_over() {
+    fn commit_queue_waits_until_timeout_or_full_group() {
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, GROUP_BYTES_MAX / 2).unwrap());
         assert_eq!(queue.take(None).map(|group| group.len()), Some(2), "a whole group does not wait");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hurries_does_so_for_what_waits_and_not_for_what_comes_later() {
+    fn commit_queue_flush_affects_only_appends_already_waiting() {
         let begun = Instant::now();
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, 1).unwrap());
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_waits_for_the_expected_senders_unless_it_is_large() {
+    fn commit_waits_for_expected_senders_unless_it_is_large() {
         let (queue, begun) = (Queue::default(), Instant::now());
         let gather = Some(Gather { appends: 3, timeout: Duration::from_secs(20) });
         for (sizes, expected) in [(&[1, 1, 1][..], 3), (&[1, GATHER_BYTES_MAX], 2)] {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_bounded_by_bytes() {
+    fn commit_group_is_bounded_by_bytes() {
         let queue = Queue::default();
         for _ in 0..5 {
             assert_eq!(push(&queue, GROUP_BYTES_MAX / 2), Ok(()));

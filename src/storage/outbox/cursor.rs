@@ -116,7 +116,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn what_is_lost_is_passed_over() {
+    fn lane_cursor_skips_lost_events() {
         let mut c = Cursor::at(3);
         c.lose((6, 9));
         assert_eq!((c.confirmed(), c.waiting(10)), (3, 3));
@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_cursor_never_goes_back_nor_ahead_and_counts_what_waits(
+        fn lane_cursor_is_monotonic_and_counts_the_backlog(
             last in 1..60u64,
             steps in proptest::collection::vec((any::<bool>(), 0..70u64, 0..8u64), 0..40),
         ) {

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_is_read_back_and_written_once() {
+    fn dead_letter_is_written_once_and_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let dead = dead_in(dir.path(), 1 << 20, Counter::default());
         assert_eq!(ids(&dead), [""; 0]);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_do_with_the_files_is_found() {
+    fn dead_letter_scan_detects_external_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let dead = dead_in(dir.path(), 1 << 20, Counter::default());
         (1..=3).for_each(|seq| dead.put("a", &stored(seq, 10), "r", 0).unwrap());
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_when_there_is_no_room_and_one_always_stays() {
+    fn dead_letter_limit_evicts_oldest_but_keeps_at_least_one() {
         let dir = tempfile::tempdir().unwrap();
         let dropped = Counter::default();
         let dead = dead_in(dir.path(), 4 * PAGE_BYTES, dropped.clone());
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_letter_is_read_with_its_key_alone() {
+    fn encrypted_dead_letter_requires_its_key() {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         add_key(&key).unwrap();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_letter_says_so() {
+    fn damaged_dead_letter_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let dead = dead_in(dir.path(), 1 << 20, Counter::default());
         dead.put("a", &stored(1, 10), "r", 0).unwrap();

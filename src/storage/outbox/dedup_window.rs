@@ -212,7 +212,7 @@ mod tests {
     const SPAN: Duration = Duration::from_millis(100);
 
     #[test]
-    fn source_and_id_are_not_mixed_up() {
+    fn fingerprint_does_not_confuse_source_and_id() {
         let f = Fingerprints::default();
         assert_eq!(f.of("a", "bc"), f.of("a", "bc"));
         assert_ne!(f.of("a", "bc"), f.of("ab", "c"));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unset_clock_makes_nothing_old() {
+    fn unset_clock_does_not_age_deduplication_entries() {
         let now = MIN_PLAUSIBLE_MS + 1_000_000;
         assert_eq!(age_ms(5_000, now), 0);
         assert_eq!(age_ms(now, 5_000), 0);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_of_zero_remembers_nothing() {
+    fn zero_length_deduplication_window_remembers_nothing() {
         let f = Fingerprints::default();
         let mut w = DedupWindow::new(Duration::ZERO, 10);
         w.insert(f.of("s", "1"), 1, 0);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_without_end_makes_nobody_elses_events_forgotten() {
+    fn flooding_sender_does_not_evict_others_from_deduplication_window() {
         let f = Fingerprints::default();
         let mut window = DedupWindow::new(SPAN, 1000);
         let event = |sender: &str, n: u64| f.of(sender, &n.to_string()).by(f.sender(sender));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_events_are_recognised_where_several_send_as_much_as_each_other() {
+    fn deduplication_window_keeps_newest_events_of_equally_busy_senders() {
         let f = Fingerprints::default();
         let mut window = DedupWindow::new(SPAN, 1000);
         // Picks senders from a fixed pseudorandom sequence (Knuth's MMIX generator).
@@ -280,7 +280,7 @@ mod tests {
     proptest! {
         /// Compares the window with a plain list of all past events.
         #[test]
-        fn the_window_is_what_it_says(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
+        fn deduplication_window_matches_reference_model(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
             let f = Fingerprints::default();
             let mut window = DedupWindow::new(SPAN, max);
             let mut model: Vec<(i64, u8, Seq)> = Vec::new();

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_is_never_exceeded() {
+    fn disk_budget_is_never_exceeded() {
         let budget = DiskBudget::new(std::env::temp_dir(), 100);
         assert!(budget.reserve(60).is_ok());
         assert!(budget.is_under_pressure());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_is_what_both_the_budget_and_the_file_system_have() {
+    fn free_ratio_is_limited_by_budget_and_file_system() {
         let budget = DiskBudget::new(std::env::temp_dir(), 100);
         budget.add(25);
         assert_eq!(budget.free_ratio(), 0.75);

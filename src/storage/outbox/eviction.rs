@@ -495,7 +495,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_it_never_makes_room_a_store_an_hour_is_given_up() {
+    fn futile_evictions_back_off_to_one_per_hour() {
         let mut in_vain = FutileEvictions::default();
         let pauses = [(); 10].map(|()| {
             in_vain.record("a");

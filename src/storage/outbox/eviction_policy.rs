@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gives_up_anything_against_its_policy_or_for_less() {
+    fn lane_yields_space_only_as_policy_and_priority_allow() {
         let [refuse, drop, thin] = [OnFull::Refuse, OnFull::DropOldest, OnFull::Thin];
         for (of, by, yields) in [
             (policy(refuse, 9), policy(refuse, 1), false),
@@ -185,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_class_goes_first_and_in_it_the_largest_lane() {
+    fn eviction_picks_largest_lane_of_lowest_priority() {
         let lane_of = |priority, stores| (policy(OnFull::DropOldest, priority), vec![offer(1, 0); stores]);
         assert_eq!(choose_lane(&[lane_of(1, 9), lane_of(5, 1), lane_of(5, 2), lane_of(9, 0)]), Some(2));
         assert_eq!(choose_lane(&[lane_of(9, 0)]), None);
     }
 
     #[test]
-    fn thinning_goes_through_the_older_half_and_ends_with_the_oldest() {
+    fn thinning_covers_older_half_before_dropping_oldest_segment() {
         let thin = |halvings: &[u8]| {
             let offers: Vec<EvictionCandidate> =
                 halvings.iter().zip(1..).map(|(halvings, first)| offer(first, *halvings)).collect();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_hold_most_give_up_events_first() {
+    fn eviction_prefers_segments_of_the_largest_devices() {
         let of = |largest: &[u64]| -> Vec<EvictionCandidate> {
             largest
                 .iter()
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_costs_detail_first_and_of_its_beginning_most() {
+    fn long_outage_thins_oldest_events_most_before_dropping_any() {
         for (room, times) in [(7, 2), (7, 4), (50, 2), (50, 7)] {
             let left = outlast(room, room * times);
             assert_eq!(left.len() as u64, room * times, "nothing has gone whole");
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_second_event_of_each_device_stays_and_of_each_at_least_one() {
+    fn thinning_keeps_every_second_event_of_each_device() {
         let mut halver = Thinner::default();
         let kept: Vec<bool> = ["a", "a", "b", "a", "b", "c", "a"].into_iter().map(|key| halver.keeps(key)).collect();
         assert_eq!(kept, [true, false, true, true, false, true, false]);

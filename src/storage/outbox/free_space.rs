@@ -75,7 +75,7 @@ mod tests {
     const KEEP: u64 = 16 << 20;
 
     #[test]
-    fn far_from_full_it_asks_now_and_then_and_near_it_every_time() {
+    fn free_space_is_cached_only_while_far_from_full() {
         let start = Instant::now();
         let mut room = FreeSpaceCache::default();
         let mut asked = 0;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_answer_the_disk_decides_and_the_next_one_asks_again() {
+    fn failed_free_space_query_allows_write_and_is_retried() {
         let now = Instant::now();
         let mut room = FreeSpaceCache::default();
         assert_eq!(room.reserve(1, KEEP, now, || None), Ok(()));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_untaken_counts_too() {
+    fn free_space_estimate_includes_unreserved_writes() {
         let now = Instant::now();
         let mut room = FreeSpaceCache::default();
         assert_eq!(room.reserve(10, KEEP, now, || Some(KEEP + MARGIN_BYTES + 100)), Ok(()));
@@ -142,7 +142,7 @@ mod tests {
     proptest! {
         /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
         #[test]
-        fn what_was_granted_leaves_the_watermark(
+        fn space_reservations_never_cross_the_free_space_watermark(
             free in (0..(1_u64 << 30)),
             steps in prop::collection::vec(step(), 1..300),
         ) {

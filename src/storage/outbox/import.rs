@@ -137,7 +137,7 @@ mod tests {
 
     /// After a power failure, the next run knows every imported event except those of the last group.
     #[tokio::test]
-    async fn the_names_of_each_group_are_on_the_disk_before_the_next() {
+    async fn import_syncs_fingerprints_of_each_group_before_the_next() {
         let (_dir, config) = config(&["a"]);
         let mut import = Import::start(&config).unwrap();
         faults::watch(import.hash_file.metadata().unwrap().ino());
@@ -151,7 +151,7 @@ mod tests {
     /// The outbox acknowledged both events in each case: from two devices, and from one device that restarts its IDs at
     /// 1.
     #[tokio::test]
-    async fn different_events_with_one_source_and_id_are_all_taken() {
+    async fn import_keeps_different_events_with_same_source_and_id() {
         different_events(|device| Event { subject: Some(device.to_owned()), ..sample("1") }).await;
         different_events(|reading| Event { data: reading.as_bytes().to_vec().into(), ..sample("1") }).await;
     }

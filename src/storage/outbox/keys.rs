@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_key_goes_on_top_and_the_old_ones_stay() {
+    fn outbox_key_rotation_prepends_new_key_and_keeps_old_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox.key");
         assert!(Keys::read(&path).unwrap_err().0.contains("tidegate keys outbox"));

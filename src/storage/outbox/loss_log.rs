@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_of_an_earlier_version_are_damage_and_mean_the_whole_range() {
+    fn legacy_loss_log_reason_is_read_as_damaged_range() {
         let line = r#"{"first":3,"last":7,"reason":"the store that held them is missing","at_ms":5}"#;
         let mut ledger = LossLog::default();
         ledger.add(serde_json::from_str(line).unwrap());
@@ -192,7 +192,7 @@ mod tests {
         /// For disjoint ranges in any order, totals stay exact, entries stay few, and ranges ahead of the cursor keep
         /// their exact bounds.
         #[test]
-        fn sums_are_exact_and_entries_few(
+        fn loss_log_keeps_exact_totals_in_few_entries(
             cuts in prop::collection::btree_set(1..100_000_u64, 2..200),
             reasons in prop::collection::vec(0..4_usize, 200),
             order in any::<prop::sample::Index>(),

@@ -258,7 +258,7 @@ mod tests {
 
     /// After a power failure only the cursor on disk counts, and missing events after it would be reported as lost.
     #[test]
-    fn a_store_goes_only_when_its_confirmation_is_on_disk() {
+    fn drained_segment_is_deleted_only_after_cursor_is_synced() {
         let lane = HungLane::new("a").writer().lane;
         let summary = SegmentSummary { last: 9, ..SegmentSummary::default() };
         let store =

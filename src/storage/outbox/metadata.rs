@@ -379,7 +379,7 @@ mod tests {
     use crate::outbox::loss_log::LossReason;
 
     #[test]
-    fn one_damaged_copy_of_the_identity_is_mended_and_two_are_refused() {
+    fn outbox_identity_survives_one_damaged_copy_but_not_two() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Identity::read(dir.path()).unwrap(), None);
         let made = Identity::open(dir.path()).unwrap();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_identity_on_a_bad_block_is_mended_from_the_other() {
+    fn unreadable_outbox_identity_copy_is_repaired_from_the_other() {
         let dir = tempfile::tempdir().unwrap();
         let made = Identity::open(dir.path()).unwrap();
         for name in IDENTITY {
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outbox_of_a_later_format_is_refused_and_an_earlier_program_refuses_this_one() {
+    fn outbox_format_version_blocks_older_programs() {
         let dir = tempfile::tempdir().unwrap();
         let made = Identity::open(dir.path()).unwrap();
         IDENTITY.iter().for_each(|name| fs::write(dir.path().join(name), frame(&made)).unwrap());
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn small_files_are_read_back_or_refused() {
+    fn outbox_metadata_files_round_trip_or_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_reserve(dir.path()), None);
         write_reserve(dir.path(), 7).unwrap();

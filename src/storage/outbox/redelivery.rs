@@ -97,7 +97,7 @@ mod tests {
     proptest! {
         /// Everything confirmed within the redelivery window is kept and read again, and little else.
         #[test]
-        fn what_counts_is_kept_and_read_again(steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)) {
+        fn redelivery_window_keeps_and_rereads_recently_confirmed_events(steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)) {
             let (start, mut ms, mut through) = (Instant::now(), 0, 0);
             let mut again = RedeliveryWindow::default();
             again.set_retention(KEEP);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn by_default_nothing_is_kept() {
+    fn redelivery_window_is_empty_by_default() {
         let mut again = RedeliveryWindow::default();
         again.confirmed(10, Instant::now());
         assert!(!again.needs(10));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_read_again_stays_when_nothing_is_kept_any_more() {
+    fn events_being_redelivered_survive_disabling_the_window() {
         let mut again = RedeliveryWindow::default();
         again.set_retention(KEEP);
         again.confirmed(10, Instant::now());
@@ -144,7 +144,7 @@ mod tests {
 
     /// Confirmation times from before the restart are unknown, so everything on disk is within the window.
     #[test]
-    fn after_a_start_everything_counts() {
+    fn redelivery_window_covers_all_stored_events_after_restart() {
         let mut again = RedeliveryWindow::default();
         again.set_retention(KEEP);
         assert!(again.needs(1));

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn run_names_its_predecessor() {
+    fn outbox_run_records_its_predecessor() {
         let runs = two_runs();
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1))]);
         assert_eq!([0, 50, 51].map(|seq| runs.at(seq).map(|run| run.id.0)), [None, Some(1), Some(2)]);
@@ -120,27 +120,27 @@ mod tests {
     }
 
     #[test]
-    fn run_without_events_is_dropped() {
+    fn outbox_run_without_events_is_dropped() {
         let runs = Runs::start(two_runs().to_save(true), &[], 50, RunId(3), "a");
         assert_eq!(outline(&runs), [(1, 1, None), (3, 51, Some(1))]);
     }
 
     #[test]
-    fn segments_overrule_a_stale_list() {
+    fn segments_override_a_stale_run_list() {
         let segments = [(1, RunId(1)), (51, RunId(7)), (90, RunId(7)), (120, RunId(8))];
         let runs = Runs::start(two_runs().to_save(false), &segments, 130, RunId(9), "a");
         assert_eq!(outline(&runs), [(1, 1, None), (7, 51, Some(1)), (8, 120, Some(7)), (9, 131, Some(8))]);
     }
 
     #[test]
-    fn renamed_gateway_leaves_waiting_events_their_name() {
+    fn waiting_events_keep_old_node_name_after_gateway_rename() {
         let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
         assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().node), ["a", "b"]);
         assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
     }
 
     #[test]
-    fn runs_beyond_the_saved_ones_are_found_in_their_segments() {
+    fn runs_missing_from_saved_list_are_recovered_from_segments() {
         let (mut saved, mut segments) = (Vec::new(), Vec::new());
         for n in 1..=100 {
             saved = Runs::start(saved, &segments, n - 1, RunId(n), "a").to_save(false);

@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     #[ignore = "runs in its own process, because the outboxes of other tests release the threads"]
-    fn child() {
+    fn child_process_counts_woken_sled_threads() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
         park_surplus(&db);
@@ -82,8 +82,9 @@ mod tests {
     }
 
     #[test]
-    fn writes_wake_one_thread_until_an_outbox_has_a_second_lane() {
-        let arguments = ["--exact", "outbox::sled_threads::tests::child", "--ignored"];
+    fn writes_wake_one_sled_thread_until_second_lane_exists() {
+        let arguments =
+            ["--exact", "outbox::sled_threads::tests::child_process_counts_woken_sled_threads", "--ignored"];
         let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");
     }

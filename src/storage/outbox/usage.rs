@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_worth_what_was_passed() {
+    fn usage_sampling_approximates_the_actual_bytes() {
         for bytes in [1, 7, 100, 4_000, 1_000_000] {
             let mut sampler = Sampler::new(1 << 20);
             let events = 50_000_000 / bytes;
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_segment_holds_is_free_when_it_goes() {
+    fn sender_usage_is_released_when_its_segment_is_deleted() {
         let holders = LaneUsage::default();
         let [first, second] = [SegmentUsage::default(), SegmentUsage::default()];
         first.charge(&holders, Some("collector"), "a", 100);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_remembers_few_names() {
+    fn segment_usage_tracks_a_bounded_number_of_names() {
         let (holders, held) = (LaneUsage::default(), SegmentUsage::default());
         (0..1000).for_each(|n| held.charge(&holders, Some("collector"), &n.to_string(), 1));
         held.charge(&holders, Some("collector"), "0", 1000);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_name_the_beginning_counts() {
+    fn usage_tracking_truncates_long_names() {
         let (holders, held, long) = (LaneUsage::default(), SegmentUsage::default(), "ä".repeat(100));
         held.charge(&holders, Some(&long), &long, 7);
         assert_eq!((holders.used_by(&long), truncate_name(&long).len(), truncate_name("press-7")), (7, 64, "press-7"));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_alone_may_hold_seven_eighths() {
+    fn single_sender_may_use_seven_eighths_of_the_outbox() {
         assert_eq!((missing(700, 100), missing(701, 100), missing(0, 0)), (0, 1, 0));
     }
 }

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_day_is_told_once_there_was_a_minute() {
+    fn daily_disk_wear_is_estimated_after_one_minute() {
         let wear = Wear::new(3600, 1_000, 4_096, Some(10_000));
         assert_eq!((wear.amplification, wear.written_bytes_per_day), (Some(4.1), Some(98_304)));
         assert_eq!(wear.disk_written_bytes_per_day, Some(240_000));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_wrote_is_counted_on_when_a_32_bit_kernel_begins_again() {
+    fn disk_write_counter_handles_32_bit_wraparound() {
         let mut disk = DiskWriteCounter { last_value: COUNTED_BYTES_MAX - 4096, written: 0 };
         assert_eq!([disk.count(COUNTED_BYTES_MAX - 512), disk.count(512), disk.count(1024)], [3584, 4608, 5120]);
         let mut disk = DiskWriteCounter { last_value: 1 << 30, written: 7 };

@@ -144,7 +144,7 @@ mod tests {
 
     /// These records were written by version 1, and every later version must read them.
     #[test]
-    fn the_golden_records_are_read() {
+    fn golden_state_records_round_trip() {
         let names = "070070726573732d37 010073";
         let golden = [
             format!(
@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..5_u8) {
+        fn state_record_decoder_never_panics_on_random_bytes(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..5_u8) {
             let _ = StateRecord::decode(&noise);
             let _ = StateRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }

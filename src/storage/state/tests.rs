@@ -192,14 +192,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_is_what_was_written_whatever_comes_between(steps in steps()) {
+    fn state_table_matches_reference_model_under_random_operations(steps in steps()) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
     }
 }
 
 #[test]
-fn whoever_makes_it_less_may_although_it_is_too_much() {
+fn overfull_state_table_still_allows_shrinking_writes() {
     let mut core = StateTable::new(Limits { keys_max: 9, bytes_max: 1 << 20, ..LIMITS });
     let set = |name, len: usize| Write {
         key: key(name),
@@ -216,7 +216,7 @@ fn whoever_makes_it_less_may_although_it_is_too_much() {
 }
 
 #[test]
-fn one_credential_leaves_room_for_what_others_keep() {
+fn one_credential_leaves_state_capacity_for_others() {
     let write = |app: &str, name: usize| Write {
         key: Key { app: app.into(), store: "s".into(), name: name.to_string().into() },
         condition: Condition::Always,
@@ -246,7 +246,7 @@ fn one_credential_leaves_room_for_what_others_keep() {
 
 /// The journal limits the record size, and keys deleted only in memory would return after a restart.
 #[test]
-fn deletions_that_do_not_fit_into_one_record_are_refused_and_delete_nothing() {
+fn state_deletion_too_large_for_one_record_is_rejected_atomically() {
     let (keys, long) = (11_000, Arc::<str>::from("n".repeat(NAME_BYTES_MAX)));
     let write = |n: usize, action| Write {
         key: Key { app: long.clone(), store: long.clone(), name: format!("{n:0>NAME_BYTES_MAX$}").into() },
@@ -281,7 +281,7 @@ fn set(name: u8, value: Vec<u8>, ttl: Option<Millis>) -> Write {
 }
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_a_start() {
+async fn acknowledged_state_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(dir.path(), 1 << 20);
     state.write(vec![set(1, b"1".to_vec(), None), set(2, b"2".to_vec(), Some(1))]).await.unwrap();
@@ -299,7 +299,7 @@ async fn what_was_answered_is_there_after_a_start() {
 
 /// A completed write is not enough, because the power may fail before the sync.
 #[tokio::test]
-async fn nobody_is_told_of_a_write_that_is_not_on_disk() {
+async fn unsynced_state_write_is_neither_acknowledged_nor_readable() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(dir.path(), 1 << 20);
     state.write(vec![set(1, b"1".to_vec(), None)]).await.unwrap();
@@ -311,7 +311,7 @@ async fn nobody_is_told_of_a_write_that_is_not_on_disk() {
 }
 
 #[tokio::test]
-async fn a_key_that_always_changes_takes_no_more_disk_than_it_may() {
+async fn frequently_updated_state_key_uses_bounded_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let max_bytes = 256 << 10;
     let state = open(dir.path(), max_bytes);
@@ -331,7 +331,7 @@ async fn a_key_that_always_changes_takes_no_more_disk_than_it_may() {
 }
 
 #[tokio::test]
-async fn an_expired_key_does_not_return_after_a_start_in_1970() {
+async fn expired_state_key_stays_expired_after_start_with_unset_clock() {
     const WRITTEN_MS: i64 = 1_800_000_000_000;
     let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
     config.node.data_dir = dir.path().into();

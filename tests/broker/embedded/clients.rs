@@ -42,27 +42,27 @@ fn run(broker: &Broker, deduplication: bool, cases: &[&str]) -> String {
 }
 
 #[test]
-fn python_receives_every_kind_of_message_as_it_was_sent() {
+fn python_client_receives_every_message_kind_unchanged_from_broker() {
     run(&Broker::shared(), false, &["metadata", "batches", "compression", "chunking", "schemas", "partitioned"]);
 }
 
 #[test]
-fn python_consumers_share_a_topic_as_their_subscription_type_says() {
+fn python_consumers_share_topic_according_to_subscription_type() {
     run(&Broker::shared(), false, &["exclusive", "shared", "failover", "key_shared"]);
 }
 
 #[test]
-fn python_reads_seeks_and_acknowledges() {
+fn python_client_reads_seeks_and_acknowledges() {
     run(&Broker::shared(), false, &["readers", "seek", "cumulative", "negative"]);
 }
 
 #[test]
-fn python_stores_each_message_once_through_repeats_and_a_kill_of_the_broker() {
+fn python_producer_is_deduplicated_across_repeats_and_broker_kill() {
     run(&Broker::start(), true, &["deduplication", "reconnect"]);
 }
 
 #[test]
-fn python_gets_the_reason_for_a_non_persistent_topic_instead_of_a_timeout() {
+fn python_client_gets_error_not_timeout_for_non_persistent_topic() {
     let log = run(&Broker::embedded(), false, &["unsupported"]);
     assert!(log.contains("does not support non-persistent topics"), "{log}");
 }

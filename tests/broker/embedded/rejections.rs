@@ -104,7 +104,7 @@ fn admin(broker: &Broker, method: &str, path: &str, body: &str) -> (u16, String)
 }
 
 #[test]
-fn unsupported_features_are_refused_by_name() {
+fn embedded_broker_rejects_unsupported_features_by_name() {
     let broker = start();
     let mut socket = Socket::producer(&broker, "press");
     let new_txn = Some(CommandNewTxn { request_id: 2, ..Default::default() });
@@ -131,7 +131,7 @@ fn unsupported_features_are_refused_by_name() {
 }
 
 #[test]
-fn a_missing_topic_is_reported_to_a_client_that_forbids_its_creation() {
+fn embedded_broker_reports_missing_topic_when_auto_creation_is_off() {
     let broker = start();
     let mut socket = Socket::connected(&broker);
     let request = requests::partitions(TOPIC, 1);
@@ -144,7 +144,7 @@ fn a_missing_topic_is_reported_to_a_client_that_forbids_its_creation() {
 }
 
 #[test]
-fn a_malformed_frame_costs_only_its_sender() {
+fn malformed_broker_frame_affects_only_its_sender() {
     let broker = start();
     let mut bystander = Socket::producer(&broker, "bystander");
     let first = bystander.publish();
@@ -181,7 +181,7 @@ fn a_malformed_frame_costs_only_its_sender() {
 }
 
 #[test]
-fn a_malformed_admin_request_gets_a_reason() {
+fn malformed_admin_request_is_rejected_with_reason() {
     let broker = start();
     let mut bystander = Socket::producer(&broker, "bystander");
     let first = bystander.publish();

@@ -51,7 +51,7 @@ fn assert_shows(output: &str, samples: &[String]) {
 }
 
 #[test]
-fn the_first_event_of_the_readme_arrives() {
+fn readme_quick_start_delivers_its_first_event() {
     let readme = fs::read_to_string("README.md").unwrap();
     let section = readme.split("\n## ").find(|section| section.starts_with("See your first event")).unwrap();
     let mut workspace = Workspace::new();
@@ -63,7 +63,7 @@ fn the_first_event_of_the_readme_arrives() {
 }
 
 #[test]
-fn get_started_works_as_written() {
+fn get_started_guide_works_as_written() {
     let (page, workspace) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Workspace::new());
     let [http, mqtt, broker, console] = workspace.ports;
     let ports = format!(

@@ -120,7 +120,7 @@ impl Drop for Workspace {
 }
 
 #[test]
-fn the_first_start_prints_five_lines_and_the_other_commands_need_no_options() {
+fn standalone_prints_five_lines_and_other_commands_need_no_options() {
     let mut workspace = Workspace::new();
     workspace.start("standalone");
     let [http, _, broker, console] = workspace.ports;
@@ -155,7 +155,7 @@ fn the_first_start_prints_five_lines_and_the_other_commands_need_no_options() {
 }
 
 #[test]
-fn the_default_broker_serves_only_clients_with_the_printed_token() {
+fn standalone_broker_requires_the_printed_token() {
     let mut workspace = Workspace::new();
     workspace.start("standalone");
     let url = format!("http://127.0.0.1:{}/admin/v2/persistent/tidegate/telemetry/telemetry-dead", workspace.ports[2]);
@@ -177,7 +177,7 @@ fn the_default_broker_serves_only_clients_with_the_printed_token() {
 
 #[test]
 #[ignore = "needs root"]
-fn another_users_configuration_is_never_read() {
+fn standalone_never_reads_configuration_of_another_user() {
     let workspace = Workspace::new();
     fs::create_dir(workspace.path("tidegate-data")).unwrap();
     fs::write(workspace.path("tidegate-data/edge.toml"), "not TOML").unwrap();
@@ -188,7 +188,7 @@ fn another_users_configuration_is_never_read() {
 }
 
 #[test]
-fn every_acknowledged_event_is_stored_once_after_kill_nine() {
+fn standalone_stores_every_acknowledged_event_once_after_kill() {
     let mut workspace = Workspace::new();
     for round in 0..3 {
         workspace.start("standalone");
@@ -207,7 +207,7 @@ fn every_acknowledged_event_is_stored_once_after_kill_nine() {
 }
 
 #[test]
-fn keys_of_both_files_apply_and_a_variable_overrides_them() {
+fn standalone_applies_both_config_files_and_environment_overrides() {
     let mut workspace = Workspace::new();
     let [http, _, broker, console] = workspace.ports;
     workspace.env = vec![("TIDEGATE_NODE_ID", "press-7".into()), ("TIDEGATE_PULSAR_TENANT", "plant".into())];
@@ -236,7 +236,7 @@ fn keys_of_both_files_apply_and_a_variable_overrides_them() {
 }
 
 #[test]
-fn a_busy_port_and_a_second_instance_are_explained() {
+fn standalone_explains_busy_port_and_second_instance() {
     let mut workspace = Workspace::new();
     let keys = [("edge", "http"), ("edge", "mqtt"), ("cloud", "broker"), ("cloud", "http")];
     for (port, (file, section)) in workspace.ports.into_iter().zip(keys) {
@@ -253,7 +253,7 @@ fn a_busy_port_and_a_second_instance_are_explained() {
 }
 
 #[test]
-fn a_moved_data_directory_keeps_everything_and_either_file_serves_every_command() {
+fn standalone_data_directory_is_movable_and_either_config_file_works() {
     let mut workspace = Workspace::new();
     workspace.start("standalone");
     workspace.post(1);
@@ -289,7 +289,7 @@ fn a_moved_data_directory_keeps_everything_and_either_file_serves_every_command(
 }
 
 #[test]
-fn the_doctor_does_not_blame_the_disk_or_its_own_token_and_names_the_command_to_start() {
+fn standalone_doctor_avoids_false_findings_and_names_start_command() {
     let mut workspace = Workspace::new();
     fs::write(workspace.path("secret"), [7; 32]).unwrap();
     workspace.env.push(("TIDEGATE_BROKER_SECRET_FILE", "secret".into()));

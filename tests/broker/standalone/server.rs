@@ -18,7 +18,7 @@ fn tidegate(line: &str) -> String {
 }
 
 #[test]
-fn a_gateway_with_tls_and_a_token_delivers_and_is_managed_and_other_tokens_are_refused() {
+fn server_manages_gateway_over_tls_and_denies_other_tokens() {
     let temporary = temporary_dir();
     let (dir, [plain, tls]) = (temporary.path().display(), free_ports());
     tidegate(&format!("keys server --name localhost --dir {dir}/tls"));

@@ -21,7 +21,7 @@ fn wait_audit(site: &AuditedSite, code: i32, text: &str) {
 }
 
 #[test]
-fn operator_accepts_a_forged_gap_and_closes_an_invented_stream() {
+fn operator_accepts_forged_audit_gap_and_closes_invented_stream() {
     let mut site = AuditedSite::start();
     site.add_machine("press", None);
     site.post(0, 5);

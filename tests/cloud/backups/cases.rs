@@ -82,7 +82,7 @@ fn gateway_loses_no_event_when_restored_over_newer_files() {
 }
 
 #[test]
-fn clones_deliver_everything_also_after_restarts() {
+fn cloned_gateways_deliver_every_event_across_restarts() {
     let mut site = site_with_50_events();
     let image = copy_stopped_gateway(&mut site);
     site.post(0, 100);
@@ -131,7 +131,7 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
 }
 
 #[test]
-fn clone_delivers_while_the_original_keeps_its_connection() {
+fn cloned_gateway_delivers_while_original_stays_connected() {
     let mut site = site_with_50_events();
     let image = site.copy_gateway(0);
     site.add_machine("press", Some(&image));
@@ -142,7 +142,7 @@ fn clone_delivers_while_the_original_keeps_its_connection() {
 }
 
 #[test]
-fn renamed_clone_delivers_waiting_events_under_their_first_name() {
+fn renamed_clone_delivers_waiting_events_under_original_name() {
     let mut site = site_with_50_events();
     site.cut_link(0);
     site.post(0, 20);
@@ -168,7 +168,7 @@ fn server_backup_before_200_events() -> (AuditedSite, PathBuf, PathBuf) {
 }
 
 #[test]
-fn restored_server_gets_the_gateways_events_again() {
+fn gateway_resends_events_to_restored_server() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.restore_server(Some(&broker), Some(&sink));
     site.wait_complete();
@@ -184,7 +184,7 @@ fn restarted_gateway_still_has_events_for_a_restored_server() {
 }
 
 #[test]
-fn restored_sink_gets_the_brokers_events_again() {
+fn broker_redelivers_events_to_restored_sink() {
     let (mut site, _, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
     site.restore_server(None, Some(&sink));
@@ -192,7 +192,7 @@ fn restored_sink_gets_the_brokers_events_again() {
 }
 
 #[test]
-fn restored_server_shows_the_gap_with_the_next_report() {
+fn restored_server_shows_audit_gap_after_next_gateway_report() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
     remove_segments(&site.gateways[0].data_dir());

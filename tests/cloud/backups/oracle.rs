@@ -107,7 +107,7 @@ fn is_named_missing(run: &Value, seq: u64) -> bool {
 }
 
 #[test]
-fn oracle_accepts_an_absent_event_only_with_a_reason() {
+fn copy_oracle_accepts_absent_event_only_with_a_reason() {
     use serde_json::json;
 
     let acknowledged = [1, 2].map(|seq| Identity { node: "a".into(), run: "r".into(), seq });

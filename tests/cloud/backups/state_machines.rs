@@ -384,7 +384,7 @@ fn no_copy_or_restore_drops_an_event_silently() {
 }
 
 #[test]
-fn model_finds_each_fault_of_the_design_without_runs() {
+fn copy_simulation_detects_each_injected_bug() {
     for bug in [Bug::OneRun, Bug::NoTrace, Bug::NoProgressReports, Bug::NoResend] {
         let found = (0..10_000).find_map(|seed| run(seed, Some(bug)).err());
         println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} was not found")));

@@ -20,7 +20,7 @@ const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
 const REBOUND: &str = "evil.example";
 
 #[test]
-fn the_pages_show_what_is_so_and_obey_nobody_elses() {
+fn console_shows_live_state_and_ignores_cross_site_requests() {
     let site = site::start_site();
     let browser = Browser::start(REBOUND);
     browser.open(&format!("{}/#/devices", site.clouds[0].url()));

@@ -23,7 +23,7 @@ const EACH_BYTES_MAX: u64 = 12 << 10;
 const EVENTS: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_listen_to_one_process() {
+async fn one_cloud_process_serves_thousands_of_live_subscribers() {
     let count = usize::try_from(setting("TIDEGATE_TEST_LISTENERS", 10_000)).unwrap();
     tidegate_common::sys::limits::raise_open_files(count as u64 + 500).unwrap();
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());

@@ -49,7 +49,7 @@ async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_has_exactly_what_was_stored_in_its_time() {
+async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "again", dir.path(), "").await;
     let from = send(&mut gateway, 1..200).await;
@@ -95,7 +95,7 @@ fn nothing_is_left(broker: &Broker) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_waits_goes_on_and_ends_when_it_is_told() {
+async fn replay_can_be_paused_resumed_and_stopped() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "told", dir.path(), "").await;
     send(&mut gateway, 1..400).await;
@@ -141,7 +141,7 @@ async fn a_replay_waits_goes_on_and_ends_when_it_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_goes_on_when_its_target_moves() {
+async fn replay_copy_continues_when_target_topic_moves() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "moves", dir.path(), "").await;
     send(&mut gateway, 1..500).await;
@@ -166,7 +166,7 @@ async fn a_copy_goes_on_when_its_target_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_clock_hides_no_event_of_another_gateway() {
+async fn wrong_gateway_clock_hides_no_other_events_from_replay() {
     const HOUR_MS: u64 = 3_600_000;
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, _gateway) = site(&broker, "clocks", dir.path(), "").await;

@@ -36,7 +36,7 @@ pub async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_hears_what_it_asked_for_and_goes_on_where_it_was() {
+async fn live_subscriber_gets_filtered_events_and_resumes_at_its_position() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, mut gateway) = site(&broker, "live", dir.path(), "").await;
     let address = cloud.address();
@@ -78,7 +78,7 @@ async fn a_listener_hears_what_it_asked_for_and_goes_on_where_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_read_holds_up_nobody_and_is_told_what_it_missed() {
+async fn stalled_live_subscriber_blocks_no_others_and_gets_lag_notice() {
     const EVENTS: usize = 800;
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "slow", dir.path(), "").await;

@@ -10,7 +10,7 @@ use crate::support::cloud::{Cloud, files_in};
 use crate::support::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_the_directory_shows_live_events_and_goes_on_where_the_other_one_ended() {
+async fn standby_cloud_streams_live_events_and_takes_over_storing() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let (mut cloud, mut gateway) = site(&broker, "pair", &first, "").await;
@@ -49,7 +49,7 @@ async fn who_waits_for_the_directory_shows_live_events_and_goes_on_where_the_oth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_directories_of_their_own_one_process_has_the_whole_lane() {
+async fn only_one_cloud_process_stores_a_lane_with_separate_directories() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, mut gateway) = site(&broker, "apart", &dir.path().join("first"), "").await;
     let mut other = Cloud::start(&broker, "apart", &["telemetry"], &dir.path().join("second"));
@@ -64,7 +64,7 @@ async fn with_directories_of_their_own_one_process_has_the_whole_lane() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_on_standby_shows_the_values_of_devices_once_it_is_asked() {
+async fn standby_cloud_serves_device_readings_on_demand() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, mut gateway) = site(&broker, "standby-values", &dir.path().join("first"), "").await;
     let (service, second) = (format!("service = \"{}\"", broker.service_url()), dir.path().join("second"));

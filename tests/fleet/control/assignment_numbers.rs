@@ -44,7 +44,7 @@ fn runs(site: &Site, version: u64) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arrives() {
+async fn push_succeeds_after_raising_numbers_following_control_log_loss() {
     let mut site = start_site("numbers-log", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
@@ -86,7 +86,7 @@ async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arriv
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_without_a_visit() {
+async fn higher_epoch_keyring_recovers_from_stolen_controller_key() {
     let mut site = start_site("numbers-stolen", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");

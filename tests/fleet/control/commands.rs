@@ -20,7 +20,7 @@ fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
+async fn config_push_completes_appears_in_history_and_rolls_back() {
     let site = start_site("commands", 1, "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
@@ -93,7 +93,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_for_a_device_lies_signed_in_its_gateways_topic() {
+async fn device_command_is_signed_and_written_to_gateway_topic() {
     let site = start_site("devices", 1, "");
     site.wait_ready(0);
     let send =
@@ -129,7 +129,7 @@ async fn a_command_for_a_device_lies_signed_in_its_gateways_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_an_operators_file_the_token_says_who_it_was() {
+async fn operator_log_names_operator_identified_by_token() {
     let dir = tempfile::tempdir().unwrap();
     let (operators, token) = (dir.path().join("operators.toml"), dir.path().join("token"));
     std::fs::write(&token, "anna-s3cret\n").unwrap();

@@ -32,7 +32,7 @@ pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an_operator_says_so() {
+async fn forged_report_is_ignored_and_new_key_needs_operator_reset() {
     let mut site = start_site(TENANT, 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -112,7 +112,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
 const TALKERS: usize = 400;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gateways_that_say_much_come_in_more_pages() {
+async fn node_list_paginates_large_gateway_reports() {
     let tenant = "talkers";
     let site = start_site(tenant, 1, "");
     site.wait_ready(0);

@@ -37,7 +37,7 @@ async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_inboxes_get_their_messages_and_one_that_is_terminated_holds_nobody_up() {
+async fn terminated_inbox_does_not_block_sending_to_other_inboxes() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "many");
     let nodes = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
@@ -71,7 +71,7 @@ async fn many_inboxes_get_their_messages_and_one_that_is_terminated_holds_nobody
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_quiet_time_the_next_message_goes_out_at_once() {
+async fn inbox_message_is_sent_promptly_after_idle_period() {
     let conf = vec!["keepAliveIntervalSeconds=1".to_owned()];
     let broker = Broker::start_with(Options { conf, proxied: true, ..Options::default() });
     let (_, cluster) = ready(&broker, "quiet");
@@ -90,7 +90,7 @@ async fn after_a_quiet_time_the_next_message_goes_out_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one() {
+async fn abandoned_inbox_message_does_not_block_the_next_one() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "left");
     let (tasks, written) = (Tasks::new(), Notify::new());
@@ -120,7 +120,7 @@ async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one(
 const MUTE: &str = "persistent://false/control/inbox-mute";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_inbox_that_never_answers_holds_nobody_up() {
+async fn unresponsive_inbox_does_not_block_other_inboxes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("pulsar://{}", listener.local_addr().unwrap());
     let (tasks, stored) = (Tasks::new(), Arc::new(AtomicUsize::new(0)));

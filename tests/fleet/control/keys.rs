@@ -32,7 +32,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_document_whose_key_was_revoked_is_signed_anew_and_gateways_go_back_to_it() {
+async fn document_with_revoked_key_can_be_signed_again_and_restored() {
     let site = start_site("keys-artefact", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -64,7 +64,7 @@ async fn a_document_whose_key_was_revoked_is_signed_anew_and_gateways_go_back_to
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cloud_s_own_key_goes_when_another_one_has_signed_what_lies_in_the_inboxes() {
+async fn controller_key_can_be_revoked_after_inboxes_are_signed_again() {
     let mut site = start_site("keys-controller", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);

@@ -7,7 +7,7 @@ use super::site::{document, plan, start_site};
 use crate::support::openapi;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_answer_is_one_that_the_description_names() {
+async fn cloud_responses_conform_to_openapi_description() {
     let site = start_site("openapi", 1, "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-7".to_owned()], "plant-7");

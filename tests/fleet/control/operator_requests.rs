@@ -12,7 +12,7 @@ use crate::support::keys::signed_document;
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
+async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     let dir = tempfile::tempdir().unwrap();
     let policy = dir.path().join("policy.rego");
     std::fs::write(&policy, include_str!("../../../config/policy.rego")).unwrap();
@@ -68,7 +68,7 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_is_taken_once_and_refused_in_words() {
+async fn rollout_requests_are_idempotent_logged_and_rejected_with_reasons() {
     let mut site = start_site("orders-rollouts", 1, "");
     site.wait_ready(0);
     let text = document(1, "max_batch = 5");
@@ -137,7 +137,7 @@ async fn an_order_is_taken_once_and_refused_in_words() {
 const GIVEN_UP: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_whose_client_has_gone_is_carried_out_and_on_record() {
+async fn operator_request_completes_and_is_logged_after_client_disconnects() {
     let site = start_site("orders-gone", 1, "");
     site.wait_ready(0);
     let (path, body) = ("/v1/nodes/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);

@@ -3,7 +3,7 @@
 use super::site::start_site;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_real_gateway_keeps_a_good_document_and_takes_a_bad_one_back() {
+async fn real_gateway_commits_good_document_and_reverts_bad_one() {
     let mut site = start_site("real", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "20s", "");

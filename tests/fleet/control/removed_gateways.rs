@@ -45,7 +45,7 @@ fn restart(site: &mut Site) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_reset_outlasts_a_cloud_restart() {
+async fn gateway_key_reset_survives_cloud_restart() {
     let mut site = start_site("key-reset", 1, "");
     site.wait_ready(0);
     report(&site, "press-7", OLD).await;
@@ -65,7 +65,7 @@ async fn a_key_reset_outlasts_a_cloud_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_gateway_stays_removed_until_it_reports_again() {
+async fn removed_gateway_stays_removed_until_it_reports_again() {
     let mut site = start_site("removal", 1, "");
     site.wait_ready(0);
     for node in ["press-7", "press-8"] {

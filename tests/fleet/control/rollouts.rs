@@ -16,7 +16,7 @@ fn is(stage: &'static str) -> impl Fn(&serde_json::Value) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come_along() {
+async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
     let site = start_site("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
@@ -61,7 +61,7 @@ async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
+async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     let mut site = start_site("failover", 2, "");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");

@@ -16,7 +16,7 @@ const WRITERS: usize = 64;
 
 /// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end fleet::control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_starts_has_read_all_of_the_log_before_it_says_so() {
+async fn cloud_reads_whole_control_log_before_reporting_caught_up() {
     let entries = usize::try_from(setting("TIDEGATE_TEST_LOG", 2_000)).unwrap();
     let mut site = start_site("startup", 1, "");
     site.wait_ready(0);

@@ -60,7 +60,7 @@ pub fn texts(entries: &[Entry]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_reader_sees_the_same_messages_in_the_same_order_also_when_the_broker_is_killed() {
+async fn topic_readers_see_same_order_across_broker_kill() {
     let broker = Broker::start();
     let (_, cluster) = ready(&broker, "order");
     let topic = names::rollouts_topic("order");
@@ -96,7 +96,7 @@ async fn every_reader_sees_the_same_messages_in_the_same_order_also_when_the_bro
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_whose_messages_were_trimmed_is_read_to_its_end_at_once() {
+async fn reader_of_trimmed_topic_catches_up_immediately() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "trimmed");
     let topic = names::rollouts_topic("trimmed");
@@ -120,7 +120,7 @@ async fn a_topic_whose_messages_were_trimmed_is_read_to_its_end_at_once() {
 
 /// Every gateway may write to the topic of reports.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_message_that_a_broker_takes_keeps_later_ones_from_being_read() {
+async fn malformed_message_does_not_block_topic_reader() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "odd");
     let topic = names::reports_topic("odd");
@@ -150,7 +150,7 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_from_being_read() {
 /// The broker reports no last message ID if it cannot parse that message, and an ID that it never delivers if the
 /// message looks like one of its markers.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_is_read_to_its_end_whatever_lies_there() {
+async fn topic_reader_reaches_end_despite_unparsable_last_message() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "ends");
     let topic = names::reports_topic("ends");
@@ -178,7 +178,7 @@ async fn a_topic_is_read_to_its_end_whatever_lies_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_has_the_lead_and_the_next_one_gets_it_when_it_is_gone() {
+async fn leadership_is_exclusive_and_passes_on_when_leader_leaves() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "lead");
     let compete = || {

@@ -32,7 +32,7 @@ fn created(site: &Site) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_pushes_leave_nothing_and_a_rollback_has_a_place_whatever_runs() {
+async fn rejected_pushes_leave_no_rollouts_and_rollback_is_always_admitted() {
     let site = start_site("no-room", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -65,7 +65,7 @@ async fn refused_pushes_leave_nothing_and_a_rollback_has_a_place_whatever_runs()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_ends_and_tells_what_is_not_done() {
+async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
     let site = start_site("waits", 1, "present_for = \"6s\"\nabsent_after = \"6s\"");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -101,7 +101,7 @@ async fn waiting_ends_and_tells_what_is_not_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
+async fn rollback_ignores_offline_gateways_and_late_ones_get_previous_document() {
     let site = start_site("rollbacks", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -146,7 +146,7 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_joiners_do_not_get_what_was_rolled_back_after_an_abort() {
+async fn late_gateways_do_not_get_document_of_aborted_rollout() {
     let site = start_site("aborted-before", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -166,7 +166,7 @@ async fn late_joiners_do_not_get_what_was_rolled_back_after_an_abort() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_abort_puts_back_what_the_gateway_ran_and_not_what_failed_there() {
+async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
     let site = start_site("put-back", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);

@@ -20,7 +20,7 @@ fn share(percent: usize, of: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() {
+async fn good_push_reaches_whole_fleet_and_bad_push_stops_early() {
     let size = usize::try_from(setting("TIDEGATE_FLEET", 50)).unwrap();
     let confirm = setting("TIDEGATE_FLEET_CONFIRM", 10);
     let mut fleet = SimulatedFleet::start(size, confirm);

@@ -62,7 +62,7 @@ fn number(edge: &Tidegate, key: &str) -> u64 {
 }
 
 #[test]
-fn state_that_was_answered_survives_kill_nine() {
+fn acknowledged_dapr_state_survives_kill() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();

@@ -17,7 +17,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 #[test]
-fn dapr_s_own_sdk_publishes_to_pulsar_and_keeps_its_state() {
+fn dapr_sdk_publishes_to_pulsar_and_stores_state() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::shared();
     let mut cloud = config_for(&broker, "dapr-sdk");
@@ -56,7 +56,7 @@ fn dapr_s_own_sdk_publishes_to_pulsar_and_keeps_its_state() {
 }
 
 #[test]
-fn programs_do_not_see_each_other_s_keys_and_speak_for_themselves() {
+fn dapr_apps_have_isolated_keys_and_identities() {
     let dir = tempfile::tempdir().unwrap();
     let devices = dir.path().join("devices.toml");
     let add = |name: &str| {

@@ -9,7 +9,7 @@ use super::harness::{HttpServer, PATIENCE, request};
 const JSON: &str = "content-type: application/json\r\n";
 
 #[tokio::test]
-async fn a_slow_head_and_an_idle_connection_are_closed() {
+async fn slow_request_header_and_idle_connection_are_closed() {
     let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_millis(300));
     let mut silent = server.connect().await;
     let mut slow = server.connect().await;
@@ -24,7 +24,7 @@ async fn a_slow_head_and_an_idle_connection_are_closed() {
 }
 
 #[tokio::test]
-async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
+async fn client_sending_at_timeout_interval_keeps_its_connection() {
     let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(4));
     let mut device = server.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;
@@ -36,7 +36,7 @@ async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
 }
 
 #[tokio::test]
-async fn one_byte_at_a_time_does_not_stretch_the_time_for_a_head() {
+async fn trickled_bytes_do_not_extend_the_header_timeout() {
     let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_millis(300));
     let mut slow = server.connect().await;
     slow.write("GET / HTTP/1.1\r\n").await;
@@ -49,7 +49,7 @@ async fn one_byte_at_a_time_does_not_stretch_the_time_for_a_head() {
 }
 
 #[tokio::test]
-async fn a_head_without_end_is_431() {
+async fn oversized_request_header_returns_431() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     // Slightly more than the header buffer. hyper itself responds, without a problem document.
@@ -60,7 +60,7 @@ async fn a_head_without_end_is_431() {
 }
 
 #[tokio::test]
-async fn a_half_closed_connection_still_gets_its_answer() {
+async fn half_closed_connection_still_gets_its_response() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     client.write(request("/v1/events", JSON, "1")).await;
@@ -79,7 +79,7 @@ async fn pipelined_requests_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn beyond_the_cap_connections_wait_and_are_served_later() {
+async fn http_connections_beyond_the_limit_wait_and_are_served_later() {
     let server = HttpServer::start(|c| c.http.max_connections = 2);
     let (first, mut second) = (server.connect().await, server.connect().await);
     second.write(request("/v1/events", JSON, "1")).await;
@@ -94,7 +94,7 @@ async fn beyond_the_cap_connections_wait_and_are_served_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_idle_connections_are_fine() {
+async fn http_serves_requests_with_thousands_of_idle_connections() {
     // Both ends are in this process, two descriptors a connection: 10,000 of them need a limit of 22,000 open files.
     let files = tidegate_common::sys::limits::raise_open_files(22_000).unwrap();
     let count = usize::try_from(files).unwrap().saturating_sub(2000).min(20_000) / 2;
@@ -122,7 +122,7 @@ async fn thousands_of_idle_connections_are_fine() {
 }
 
 #[tokio::test]
-async fn what_is_in_flight_at_shutdown_is_stored_and_answered() {
+async fn in_flight_http_request_is_stored_and_answered_at_shutdown() {
     let server = HttpServer::start(|_| {});
     let mut idle = server.connect().await;
     idle.write(request("/v1/events", JSON, "1")).await;
@@ -150,7 +150,7 @@ async fn what_is_in_flight_at_shutdown_is_stored_and_answered() {
 }
 
 #[tokio::test]
-async fn a_request_that_does_not_end_cannot_hold_up_the_shutdown() {
+async fn unfinished_request_cannot_block_shutdown() {
     let server = HttpServer::start(|_| {});
     let mut stuck = server.connect().await;
     stuck
@@ -167,7 +167,7 @@ async fn a_request_that_does_not_end_cannot_hold_up_the_shutdown() {
 
 /// nginx buffers a response unless a response header disables that.
 #[tokio::test]
-async fn a_proxy_is_told_to_pass_on_each_command_at_once() {
+async fn command_stream_disables_proxy_buffering() {
     let server = HttpServer::start(|_| {});
     let commands = server.get("/v1/devices/press-7/commands").await;
     assert_eq!((commands.status, commands.headers["x-accel-buffering"].as_str()), (200, "no"));

@@ -16,7 +16,7 @@ fn fault(reply: &Reply, status: u16, code: &str) -> String {
 }
 
 #[tokio::test]
-async fn what_is_published_is_on_disk_with_dapr_s_attributes() {
+async fn dapr_publish_stores_event_with_dapr_attributes() {
     let server = HttpServer::start(|config| {
         let orders = Lane { name: "orders".into(), types: vec!["shop.*".into()], ..Lane::default() };
         config.lanes.insert(0, orders);
@@ -55,7 +55,7 @@ async fn what_is_published_is_on_disk_with_dapr_s_attributes() {
 }
 
 #[tokio::test]
-async fn a_publish_that_is_refused_says_so_as_dapr_does() {
+async fn rejected_dapr_publish_uses_dapr_error_format() {
     let server = HttpServer::start(|config| {
         config.http.dapr_pubsubs = vec!["pubsub".into()];
         config.http.max_body = 10_000;
@@ -81,7 +81,7 @@ async fn a_publish_that_is_refused_says_so_as_dapr_does() {
 }
 
 #[tokio::test]
-async fn of_many_published_at_once_those_that_fail_are_named() {
+async fn dapr_bulk_publish_lists_failed_entries() {
     let server = HttpServer::start(|config| config.outbox.max_event = 2_000);
     let entries = json!([
         {"entryId": "1", "event": "text", "contentType": "text/plain"},
@@ -122,7 +122,7 @@ impl Store {
 }
 
 #[tokio::test]
-async fn state_is_kept_and_guarded_by_its_etag() {
+async fn dapr_state_is_stored_and_guarded_by_etag() {
     let store = Store(HttpServer::start(|_| {}));
     assert_eq!(store.get("a").await.status, 204);
     assert_eq!(store.save(json!([{"key": "a", "value": {"n": 1.50}}, {"key": "b/c", "value": "x"}])).await.status, 204);
@@ -147,7 +147,7 @@ async fn state_is_kept_and_guarded_by_its_etag() {
 }
 
 #[tokio::test]
-async fn a_transaction_is_done_whole_and_many_keys_are_read_at_once() {
+async fn dapr_transaction_is_atomic_and_bulk_get_returns_keys() {
     let store = Store(HttpServer::start(|_| {}));
     store.save(json!([{"key": "old", "value": 1}])).await;
     let etag = store.get("old").await.headers["etag"].clone();
@@ -173,7 +173,7 @@ async fn a_transaction_is_done_whole_and_many_keys_are_read_at_once() {
 }
 
 #[tokio::test]
-async fn state_that_cannot_be_kept_is_refused_with_the_way_out() {
+async fn dapr_state_over_limits_is_rejected_with_remedy() {
     let store = Store(HttpServer::start(|config| {
         config.state.stores = vec!["statestore".into()];
         config.state.max_value = 1024;
@@ -195,7 +195,7 @@ async fn state_that_cannot_be_kept_is_refused_with_the_way_out() {
 }
 
 #[tokio::test]
-async fn a_program_that_starts_is_told_the_truth() {
+async fn dapr_health_and_metadata_endpoints_respond() {
     let server = HttpServer::start(|_| {});
     assert_eq!(server.get("/v1.0/healthz").await.status, 204);
     assert_eq!(server.get("/v1.0/healthz/outbound").await.status, 204);
@@ -207,7 +207,7 @@ async fn a_program_that_starts_is_told_the_truth() {
 }
 
 #[tokio::test]
-async fn a_page_of_another_site_neither_publishes_nor_deletes() {
+async fn cross_site_page_cannot_publish_or_delete_through_dapr() {
     let server = HttpServer::start(|_| {});
     let browser = "origin: http://evil.example\r\nsec-fetch-site: cross-site\r\n";
     for path in ["/v1.0/publish/pubsub/t", "/v1.0/state/s"] {
@@ -217,7 +217,7 @@ async fn a_page_of_another_site_neither_publishes_nor_deletes() {
 }
 
 #[tokio::test]
-async fn a_connection_goes_on_after_a_call() {
+async fn connection_stays_open_after_dapr_call() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     let head = "POST /v1.0/publish/pubsub/t HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\ntracestate: odd\r\n";

@@ -14,7 +14,7 @@ const STRUCTURED: &str = "content-type: application/cloudevents+json\r\n";
 const BATCH: &str = "content-type: application/cloudevents-batch+json; charset=UTF-8\r\n";
 
 #[tokio::test]
-async fn plain_json_is_the_data_of_one_event() {
+async fn plain_json_body_becomes_data_of_one_event() {
     let server = HttpServer::start(|_| {});
     let body = "{ \"value\" : 1.50 }\n";
     let reply = server.post("/v1/devices/pump%2F3/events?type=pressure", JSON, body).await;
@@ -30,7 +30,7 @@ async fn plain_json_is_the_data_of_one_event() {
 }
 
 #[tokio::test]
-async fn plain_json_without_a_device_is_the_nodes_reading() {
+async fn plain_json_without_device_is_attributed_to_the_node() {
     let server = HttpServer::start(|_| {});
     assert_eq!(server.post("/v1/events", JSON, "17.5").await.status, 202);
     assert_eq!(server.post("/v1/events?subject=a+b%2Bc&source=urn:s", JSON, "[]").await.status, 202);
@@ -41,7 +41,7 @@ async fn plain_json_without_a_device_is_the_nodes_reading() {
 }
 
 #[tokio::test]
-async fn a_structured_event_keeps_its_attributes_and_its_data_byte_by_byte() {
+async fn structured_event_keeps_attributes_and_exact_data_bytes() {
     let server = HttpServer::start(|_| {});
     let body = r#"{"specversion":"1.0","id":"7","source":"urn:s","type":"t","subject":"d","time":"2026-01-31T12:00:00+01:00",
         "dataschema":"urn:schema","site":"a\u00e9","count":-3,"big":true,"none":null,"data":{"b":1.10, "a":"\u00e9"}}"#;
@@ -59,7 +59,7 @@ async fn a_structured_event_keeps_its_attributes_and_its_data_byte_by_byte() {
 }
 
 #[tokio::test]
-async fn data_that_is_not_json_is_decoded() {
+async fn non_json_data_of_structured_event_is_decoded() {
     let server = HttpServer::start(|_| {});
     let event =
         |id: usize, rest: &str| format!(r#"{{"specversion":"1.0","id":"{id}","source":"s","type":"t",{rest}}}"#);
@@ -81,7 +81,7 @@ async fn data_that_is_not_json_is_decoded() {
 }
 
 #[tokio::test]
-async fn a_batch_is_stored_in_its_order() {
+async fn http_batch_is_stored_in_order() {
     let server = HttpServer::start(|_| {});
     let body: Vec<_> =
         (0..3).map(|i| json!({"specversion":"1.0","type":"t","source":"s","id":i.to_string()})).collect();
@@ -92,7 +92,7 @@ async fn a_batch_is_stored_in_its_order() {
 }
 
 #[tokio::test]
-async fn a_repeated_event_gets_the_first_answer_and_is_stored_once() {
+async fn repeated_http_event_gets_original_response_and_is_stored_once() {
     let server = HttpServer::start(|_| {});
     let event = |id: u32| json!({"specversion": "1.0", "id": id.to_string(), "source": "s", "type": "t"});
     let first = server.post("/v1/events", BATCH, json!([event(1), event(2)]).to_string()).await.json();
@@ -107,7 +107,7 @@ async fn a_repeated_event_gets_the_first_answer_and_is_stored_once() {
 
 /// Some senders have a fixed `ce-id` header. The trace context that the gateway adds differs for each attempt.
 #[tokio::test]
-async fn readings_with_one_fixed_id_are_all_stored_and_each_repetition_is_recognized() {
+async fn readings_with_fixed_id_are_deduplicated_by_content() {
     let server = HttpServer::start(|_| {});
     let post = async |value: &str, attempt: u8| {
         let headers = format!(
@@ -127,7 +127,7 @@ async fn readings_with_one_fixed_id_are_all_stored_and_each_repetition_is_recogn
 }
 
 #[tokio::test]
-async fn lines_may_be_events_or_plain_data() {
+async fn ndjson_lines_may_be_cloudevents_or_plain_data() {
     let server = HttpServer::start(|_| {});
     let body =
         "{\"value\":1}\r\n\n  {\"specversion\":\"1.0\",\"id\":\"x\",\"source\":\"s\",\"type\":\"t\",\"data\":[2]}\n3";
@@ -140,7 +140,7 @@ async fn lines_may_be_events_or_plain_data() {
 }
 
 #[tokio::test]
-async fn binary_mode_takes_any_bytes_and_decodes_its_headers() {
+async fn http_binary_mode_accepts_any_bytes_and_decodes_headers() {
     let server = HttpServer::start(|_| {});
     let headers = "content-type: image/png\r\nce-specversion: 1.0\r\nce-id: Euro%20%E2%82%AC\r\nCE-Source: urn:s\r\n\
                    ce-type: photo\r\nce-time: 2026-01-31T12:00:00Z\r\nce-subject: cam\r\nce-site: \"p 7\"\r\n";
@@ -155,7 +155,7 @@ async fn binary_mode_takes_any_bytes_and_decodes_its_headers() {
 }
 
 #[tokio::test]
-async fn json_with_ce_headers_is_binary_mode_too() {
+async fn json_with_ce_headers_uses_binary_mode() {
     let server = HttpServer::start(|_| {});
     let headers = format!("{JSON}ce-type: x.alarm\r\n");
     assert_eq!(server.post("/v1/devices/d/events", &headers, "{\"specversion\":1}").await.status, 202);
@@ -163,7 +163,7 @@ async fn json_with_ce_headers_is_binary_mode_too() {
 }
 
 #[tokio::test]
-async fn events_go_to_the_lane_of_their_type() {
+async fn events_are_routed_to_lanes_by_type() {
     let server = HttpServer::start(|c| {
         c.lanes.insert(0, Lane { name: "alarms".into(), types: vec!["*.alarm".into()], ..Lane::default() });
     });
@@ -174,7 +174,7 @@ async fn events_go_to_the_lane_of_their_type() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_bodies_are_taken_small_and_large() {
+async fn small_and_large_compressed_bodies_are_accepted() {
     let server = HttpServer::start(|_| {});
     let mut expected = 0;
     for lines in [2, 5000] {
@@ -195,7 +195,7 @@ async fn compressed_bodies_are_taken_small_and_large() {
 }
 
 #[tokio::test]
-async fn chunked_bodies_and_expect_continue_work() {
+async fn chunked_bodies_and_expect_continue_are_supported() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     let head = format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}transfer-encoding: chunked\r\n\r\n");

@@ -9,7 +9,7 @@ use crate::support::process::Tidegate;
 use crate::support::python::python;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_answer_is_one_that_the_description_names() {
+async fn gateway_responses_conform_to_openapi_description() {
     let server = HttpServer::start(|_| {});
     let command = r#"{"name":"reboot","id":"1"}"#;
     let sent = server.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
@@ -21,7 +21,7 @@ async fn every_answer_is_one_that_the_description_names() {
 }
 
 #[test]
-fn the_description_has_the_command_stream_and_the_formats_of_durations_and_names() {
+fn openapi_describes_command_stream_and_duration_and_name_formats() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[node]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");

@@ -18,7 +18,7 @@ fn event(id: &str, ty: &str) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn malformed_json_is_400_with_the_position() {
+async fn malformed_json_returns_400_with_position() {
     let server = HttpServer::start(|_| {});
     let detail = server.post("/v1/events", JSON, "{\"a\":\n tru}").await.problem(400, "malformed-body");
     assert!(detail.contains("line 2, column"), "{detail}");
@@ -31,7 +31,7 @@ async fn malformed_json_is_400_with_the_position() {
 }
 
 #[tokio::test]
-async fn one_bad_event_refuses_the_batch_and_is_named() {
+async fn one_invalid_event_rejects_the_batch_and_is_named() {
     let server = HttpServer::start(|_| {});
     let reply = server.post("/v1/events", BATCH, json!([event("1", "t"), event("2", "")]).to_string()).await;
     let detail = reply.problem(400, "invalid-event");
@@ -44,7 +44,7 @@ async fn one_bad_event_refuses_the_batch_and_is_named() {
 }
 
 #[tokio::test]
-async fn a_subject_that_is_not_the_paths_device_is_400() {
+async fn subject_differing_from_path_device_returns_400() {
     let server = HttpServer::start(|_| {});
     let mut other = event("1", "t");
     other["subject"] = "b".into();
@@ -54,7 +54,7 @@ async fn a_subject_that_is_not_the_paths_device_is_400() {
 }
 
 #[tokio::test]
-async fn events_of_two_lanes_in_one_request_are_400() {
+async fn request_with_events_for_two_lanes_returns_400() {
     let server = HttpServer::start(|c| {
         c.lanes.insert(0, Lane { name: "alarms".into(), types: vec!["*.alarm".into()], ..Lane::default() })
     });
@@ -67,7 +67,7 @@ async fn events_of_two_lanes_in_one_request_are_400() {
 }
 
 #[tokio::test]
-async fn queries_are_read_strictly() {
+async fn invalid_ingest_query_parameters_are_rejected() {
     let server = HttpServer::start(|_| {});
     for (query, word) in
         [("tpye=x", "\"tpye\""), ("type=", "\"type\""), ("type=a&type=b", "twice"), ("type=%FF", "UTF-8")]
@@ -79,7 +79,7 @@ async fn queries_are_read_strictly() {
 }
 
 #[tokio::test]
-async fn unknown_types_and_encodings_are_415_with_the_way_out() {
+async fn unknown_content_type_or_encoding_returns_415_with_remedy() {
     let server = HttpServer::start(|_| {});
     let form = server.post("/v1/events", "content-type: application/x-www-form-urlencoded\r\n", "{}").await;
     assert!(form.problem(415, "unsupported-media-type").contains("-H 'Content-Type: application/json'"));
@@ -92,7 +92,7 @@ async fn unknown_types_and_encodings_are_415_with_the_way_out() {
 }
 
 #[tokio::test]
-async fn other_paths_and_methods_are_404_and_405() {
+async fn unknown_path_returns_404_and_wrong_method_405() {
     let server = HttpServer::start(|_| {});
     for path in ["/console", "/v1/events//", "/v1/devices/a/b/events", "/v2/events", "/v1/devices//events"] {
         assert!(server.post(path, JSON, "1").await.problem(404, "not-found").contains("POST /v1/events"), "{path}");
@@ -110,7 +110,7 @@ async fn other_paths_and_methods_are_404_and_405() {
 }
 
 #[tokio::test]
-async fn too_large_is_413_announced_chunked_or_inflated() {
+async fn oversized_announced_chunked_or_inflated_body_returns_413() {
     let server = HttpServer::start(|c| {
         c.http.max_body = 1000;
         c.http.max_inflated = 2000;
@@ -147,7 +147,7 @@ async fn too_large_is_413_announced_chunked_or_inflated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bomb_is_413_and_leaves_the_gateway_well() {
+async fn decompression_bomb_returns_413_and_gateway_stays_healthy() {
     let server = HttpServer::start(|_| {});
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     let zeros = vec![b' '; 1 << 20];
@@ -164,7 +164,7 @@ async fn a_bomb_is_413_and_leaves_the_gateway_well() {
 }
 
 #[tokio::test]
-async fn a_sender_of_100_mb_reads_its_413_although_it_only_looks_at_the_end() {
+async fn client_reading_only_after_huge_upload_still_gets_413() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}content-length: 100000000\r\n\r\n")).await;
@@ -177,7 +177,7 @@ async fn a_sender_of_100_mb_reads_its_413_although_it_only_looks_at_the_end() {
 }
 
 #[tokio::test]
-async fn bodies_over_the_memory_limit_are_503_and_others_go_on() {
+async fn body_over_memory_limit_returns_503_while_small_ones_pass() {
     let server = HttpServer::start(|c| c.http.max_memory = 100_000);
     let mut hog = server.connect().await;
     hog.write(&request("/v1/events", JSON, vec![b'1'; 60_000])[..50_000]).await;
@@ -191,7 +191,7 @@ async fn bodies_over_the_memory_limit_are_503_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn bodies_of_one_address_that_do_not_end_leave_memory_for_those_of_another() {
+async fn unfinished_bodies_from_one_address_leave_memory_for_others() {
     let server = HttpServer::start(|c| c.http.max_memory = 100_000);
     let whole = request("/v1/events", JSON, vec![b'1'; 3_000]);
     let (part, held_each) = (&whole[..2_000], 2_000 - (whole.len() - 3_000));
@@ -214,7 +214,7 @@ async fn bodies_of_one_address_that_do_not_end_leave_memory_for_those_of_another
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come_is_408_and_one_cut_short_400() {
+async fn stalled_body_returns_408_and_truncated_body_400() {
     let server = HttpServer::start(|c| c.http.body_timeout = Duration::from_millis(300));
     let mut client = server.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}content-length: 10\r\n\r\n[1,")).await;

@@ -9,7 +9,7 @@ use super::harness::HttpServer;
 const JSON: &str = "content-type: application/json\r\n";
 
 #[tokio::test]
-async fn the_status_says_who_how_much_and_in_what_state() {
+async fn gateway_status_reports_node_lanes_and_limits() {
     let server = HttpServer::start(|_| {});
     server.links.update("telemetry", |l| {
         l.state = LinkState::Down;
@@ -44,7 +44,7 @@ async fn liveness_does_not_depend_on_readiness_or_the_cloud() {
 }
 
 #[tokio::test]
-async fn metrics_are_openmetrics_and_count() {
+async fn metrics_endpoint_serves_openmetrics_with_request_counts() {
     let server = HttpServer::start(|_| {});
     server.post("/v1/events", JSON, "{\"a\":1}").await;
     let reply = server.get("/metrics").await;
@@ -61,7 +61,7 @@ async fn metrics_are_openmetrics_and_count() {
 }
 
 #[tokio::test]
-async fn the_status_page_is_there_and_its_data_is_elsewhere() {
+async fn status_page_is_served_without_embedded_gateway_data() {
     let server = HttpServer::start(|_| {});
     let page = server.get("/").await;
     assert_eq!((page.status, page.headers["content-type"].as_str()), (200, "text/html; charset=utf-8"));
@@ -76,7 +76,7 @@ async fn the_status_page_is_there_and_its_data_is_elsewhere() {
 }
 
 #[tokio::test]
-async fn devices_are_known_by_what_they_sent() {
+async fn device_list_shows_devices_that_sent_events() {
     let server = HttpServer::start(|_| {});
     for device in ["press-1", "Press-2", "press-1"] {
         server.post(&format!("/v1/devices/{device}/events"), JSON, "1").await;

@@ -46,7 +46,7 @@ impl Gateway {
 }
 
 #[tokio::test]
-async fn peek_shows_text_as_text_and_export_keeps_every_byte() {
+async fn outbox_peek_shows_text_and_export_keeps_every_byte() {
     let mut gateway = start();
     let mut client = Client::connect(gateway.mqtt, Options::v311("plc")).await;
     for payload in [&b"ON"[..], "21 °C".as_bytes(), b"007", b"12e4", b"21.5", b"{\"t\":\n1}\0", b"\xff"] {
@@ -61,7 +61,7 @@ async fn peek_shows_text_as_text_and_export_keeps_every_byte() {
 }
 
 #[test]
-fn a_text_plain_body_is_json_or_text_by_its_bytes() {
+fn text_plain_body_is_classified_as_json_or_text_by_content() {
     let mut gateway = start();
     for body in ["{\n \"t\": 1\n}\n", "{\"t\":2}\n{\"t\":3}\n", "open", "007", "{broken"] {
         assert_eq!(gateway.post_events("text/plain; charset=utf-8", &[], body).0, 202, "{body}");
@@ -75,7 +75,7 @@ fn a_text_plain_body_is_json_or_text_by_its_bytes() {
 }
 
 #[test]
-fn json_over_http_may_end_in_a_zero_byte_or_start_with_a_byte_order_mark() {
+fn http_json_may_have_trailing_zero_byte_or_byte_order_mark() {
     let mut gateway = start();
     let event = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":{"t":1}}"#;
     for (content_type, headers, body) in [
@@ -91,12 +91,12 @@ fn json_over_http_may_end_in_a_zero_byte_or_start_with_a_byte_order_mark() {
 }
 
 #[test]
-fn an_empty_cloudevents_batch_is_accepted() {
+fn empty_cloudevents_batch_is_accepted() {
     assert_eq!(start().post(BATCH, &[], "[ ]"), (202, json!({"accepted": 0})));
 }
 
 #[test]
-fn a_zero_time_keeps_no_batch_out() {
+fn zero_value_timestamp_does_not_reject_the_batch() {
     let mut gateway = start();
     let times = ["0001-01-01T00:00:00Z", "2026-01-31T12:00:00Z", "0001-01-01T00:00:00", "9999-12-31T23:59:59Z"];
     let batch =
@@ -114,13 +114,13 @@ fn a_zero_time_keeps_no_batch_out() {
 }
 
 #[test]
-fn an_attribute_named_data_is_rejected() {
+fn event_attribute_named_data_is_rejected() {
     let (status, problem) = start().post("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("\"data\""), "{problem}");
 }
 
 #[tokio::test]
-async fn a_stored_attribute_named_data_stops_no_import() {
+async fn import_accepts_stored_attribute_named_data() {
     let mut old = start();
     old.edge.kill9();
     let mut config = EdgeConfig::default();

@@ -33,7 +33,7 @@ fn stored(cloud: &Cloud) -> Vec<Value> {
 }
 
 #[test]
-fn every_kind_of_message_from_pulsars_python_client_becomes_one_event() {
+fn every_python_pulsar_message_kind_becomes_one_event() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "python-kinds", &dir);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ingest/payloads/producer.py");
@@ -70,7 +70,7 @@ fn every_kind_of_message_from_pulsars_python_client_becomes_one_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_given_as_bytes_names_the_device() {
+async fn binary_message_key_names_the_device() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "byte-keys", &dir);
     let mut producer = RawProducer::open(&broker, &topic).await;
@@ -85,7 +85,7 @@ async fn a_key_given_as_bytes_names_the_device() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunked_message_is_stored_whole_although_the_cloud_stops_between_its_chunks() {
+async fn chunked_message_is_stored_whole_across_cloud_restart() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "chunks", &dir);
     for (index, part) in [b"[1,", b"22]"].into_iter().enumerate() {

@@ -37,7 +37,7 @@ fn wait(site: &Site, node: &str, models: &[(&str, u64, &str)]) -> Assignment {
 }
 
 #[test]
-fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
+fn published_model_version_can_be_assigned_with_signature() {
     let site = start_site("models-assigning", "");
     for (name, version) in [("press", 1), ("press", 2), ("saw", 1)] {
         let file = weights(50_000, version);

@@ -12,7 +12,7 @@ use crate::support::site::operator_request;
 const KILLS: &str = "TIDEGATE_TEST_KILLS";
 
 #[test]
-fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
+fn killed_model_publication_stays_invisible_and_resumes() {
     let mut site = start_site("models-killing", "");
     let kills = setting(KILLS, 2);
     let (mut resumed, mut version) = (0, 0);

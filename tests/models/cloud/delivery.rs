@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::site::{signed, start_site, weights};
 
 #[test]
-fn a_gateway_runs_what_it_was_assigned_and_the_cloud_knows() {
+fn gateway_runs_assigned_model_and_reports_it_to_cloud() {
     let mut site = start_site("models-whole", "");
     site.add_gateway("press-7", "20s", "");
     site.wait_node("press-7", "there", |node| node["present"] == true);

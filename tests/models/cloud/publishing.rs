@@ -10,7 +10,7 @@ use crate::support::site::Site;
 const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 
 #[test]
-fn versions_travel_as_what_is_new_and_outlive_the_cloud_that_published_them() {
+fn model_versions_publish_incrementally_and_survive_cloud_replacement() {
     let mut site = start_site("models-publishing", "");
     let bytes = usize::try_from(setting(SIZE, 4)).unwrap() * 1_000_000;
     let first = weights(bytes, 1);

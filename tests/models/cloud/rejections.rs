@@ -16,7 +16,7 @@ fn expect(answer: (u16, Value), status: u16, code: &str) {
 }
 
 #[test]
-fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
+fn unsigned_incomplete_or_outdated_model_upload_is_rejected_with_reason() {
     let site = start_site("models-refusing", "max_bytes = \"1MiB\"\n");
     let file = weights(300_000, 1);
     let good = signed("press", 5, &file);
@@ -73,7 +73,7 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
 }
 
 #[test]
-fn a_version_whose_key_is_revoked_is_published_again_under_a_higher_number_and_not_silently_dropped() {
+fn model_with_revoked_key_can_be_republished_under_higher_version() {
     let mut site = start_site("models-revoked", "");
     let file = weights(300_000, 1);
     assert_eq!(site.upload("press", &signed("press", 5, &file), &file).0, 201);

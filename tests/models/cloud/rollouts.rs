@@ -88,7 +88,7 @@ impl ModelRollouts {
 }
 
 #[test]
-fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_was() {
+fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
     let dir = tempfile::tempdir().unwrap();
     let sick = dir.path().join("sick");
     // The health check fails for versions containing TRIED on gateways named in the file.
@@ -158,7 +158,7 @@ fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_wa
 
 #[cfg(feature = "inference")]
 #[test]
-fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
+fn gate_stops_model_that_disagrees_or_alarms_too_often() {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     let scoring = "[[inference]]\nmodel = \"press\"\ntypes = [\"*.telemetry\"]\nfields = [\"/a\", \"/b\"]\nalarm_above = 10\n\
@@ -228,7 +228,7 @@ fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
 
 #[cfg(feature = "inference")]
 #[test]
-fn a_version_that_fails_its_self_test_is_not_published_and_stops_its_rollout() {
+fn failed_self_test_blocks_model_publication_and_rollout() {
     let scoring = "[[inference]]\nmodel = \"press\"\ntypes = [\"*\"]\nfields = [\"/a\", \"/b\"]\nmissing = \"nan\"\n";
     let rollouts = ModelRollouts::start("models-self-test", 1, scoring);
     let read = |name: &str| std::fs::read(Path::new("tests/data/models").join(name)).unwrap();

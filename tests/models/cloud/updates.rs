@@ -84,7 +84,7 @@ impl Pipeline {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_is_published_or_refused_and_its_sender_is_told() {
+async fn model_update_is_published_or_rejected_and_sender_is_notified() {
     let sources = tempfile::tempdir().unwrap();
     let extra = format!("sources = [\"file://{}/\"]\n", sources.path().display());
     let mut site = tokio::task::block_in_place(|| start_site("models-updates", &extra));
@@ -136,7 +136,7 @@ async fn an_update_is_published_or_refused_and_its_sender_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_message_that_a_broker_takes_holds_up_an_update_or_becomes_large() {
+async fn malformed_message_neither_blocks_model_updates_nor_exhausts_memory() {
     let site = tokio::task::block_in_place(|| start_site("models-odd", ""));
     let mut pipeline = Pipeline::start(&site).await;
     let good = ("published".to_owned(), String::new());

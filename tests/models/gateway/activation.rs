@@ -15,7 +15,7 @@ use crate::support::mqtt;
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone() {
+async fn gateway_fetches_and_activates_model_and_reverts_unhealthy_one() {
     let dir = tempfile::tempdir().unwrap();
     let heard = dir.path().join("heard");
     let hook = format!("echo $TIDEGATE_MODEL_NAME $TIDEGATE_MODEL_VERSION >> {}", heard.display());
@@ -130,7 +130,7 @@ impl Follower {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_know() {
+async fn reverted_model_keeps_rollback_target_and_notifies_mqtt_subscribers() {
     let model = "[[model]]\nname = \"anomaly\"\ntopic = \"plant/models/anomaly\"\n\
                  health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"1s\"\n";
     let mut site = start_site("models-followed", model).await;

@@ -15,7 +15,7 @@ use crate::support::random::Random;
 use crate::support::setting;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
+async fn killed_model_download_resumes_where_it_stopped() {
     let kills = setting("TIDEGATE_TEST_MODEL_KILLS", 6);
     let mut random = Random::from_environment();
     let mut site = start_site("models-killed", "").await;

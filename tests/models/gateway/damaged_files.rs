@@ -11,7 +11,7 @@ use crate::support::models::{messages_out, noise};
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_version_that_was_damaged_is_out_of_use_told_of_and_fetched_again_as_far_as_it_was() {
+async fn damaged_model_is_deactivated_reported_and_partially_refetched() {
     let mut site = start_site("models-damaged", "").await;
     let one = site.version("anomaly", 1, noise(400, MIB), &[]);
     let two = site.version("anomaly", 2, noise(401, 2 * MIB), &[&one]);

@@ -13,7 +13,7 @@ use crate::support::pulsar_client::client;
 const RATE: u64 = 512 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
+async fn model_download_respects_rate_limit_and_spans_two_ledgers() {
     let mut site = start_site("models-rate", "[models]\nrate = \"512KiB\"\n").await;
     let name = site.gateways[0].name.clone();
     // The broker closes a topic's ledger when the topic moves, and begins another.
@@ -75,7 +75,7 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
 
 /// Each model is a single message, which alone would fit in the burst.
 #[tokio::test(flavor = "multi_thread")]
-async fn models_that_follow_one_another_keep_to_the_rate_together() {
+async fn consecutive_model_downloads_share_one_rate_limit() {
     let mut site = start_site("models-together", "[models]\nrate = \"32KiB\"\n").await;
     let bytes = PIECE_BYTES_MAX * 7 / 8;
     let [one, two] =

@@ -10,7 +10,7 @@ use crate::support::keys::key;
 use crate::support::models::{Version, noise};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
+async fn gateway_rejects_model_that_mismatches_signature_or_assignment() {
     let mut site = start_site("models-refused", "[models]\nmax_bytes = \"5MiB\"\n").await;
     let good = site.version("good", 1, noise(10, MIB), &[]);
     assert_eq!(site.publish_and_activate(&good).await, active());

@@ -42,12 +42,12 @@ fn wrong_password(version: &str) {
 }
 
 #[test]
-fn a_wrong_password_is_said_and_mended_in_3_1_1() {
+fn mqtt_3_bridge_reports_wrong_password_and_recovers() {
     wrong_password("3.1.1");
 }
 
 #[test]
-fn a_wrong_password_is_said_and_mended_in_5_0() {
+fn mqtt_5_bridge_reports_wrong_password_and_recovers() {
     wrong_password("5.0");
 }
 
@@ -83,23 +83,23 @@ fn wrong_authority(version: &str) {
 }
 
 #[test]
-fn a_wrong_authority_is_said_and_mended_in_3_1_1() {
+fn mqtt_3_bridge_reports_wrong_ca_and_recovers() {
     wrong_authority("3.1.1");
 }
 
 #[test]
-fn a_wrong_authority_is_said_and_mended_in_5_0() {
+fn mqtt_5_bridge_reports_wrong_ca_and_recovers() {
     wrong_authority("5.0");
 }
 
 #[test]
-fn a_host_without_an_address_is_named() {
+fn bridge_reports_unresolvable_host() {
     let mut gateway = start_bridge("mqtt://no-such-host.invalid:1883", "", "");
     last_error(&mut gateway, &["cannot connect to mqtt://no-such-host.invalid:1883", "lookup", "bridge.url"]);
 }
 
 #[test]
-fn a_broker_that_comes_later_is_found() {
+fn bridge_connects_to_broker_that_starts_later() {
     let mut gateway = start_bridge(&format!("mqtt://127.0.0.1:{}", free_port()), "", "");
     last_error(&mut gateway, &["cannot connect", "refused", "check that the broker is running"]);
     let mut broker = Mosquitto::start();
@@ -112,7 +112,7 @@ fn a_broker_that_comes_later_is_found() {
 }
 
 #[test]
-fn a_subscription_that_is_not_granted_as_asked_is_a_warning() {
+fn bridge_warns_about_downgraded_or_denied_subscription() {
     let broker = Mosquitto::with("allow_anonymous true\nmax_qos 0\n");
     let mut gateway = start_bridge(&broker.url(), "topics = [\"open/#\", \"shut/a\"]", "");
     gateway.wait_bridge("to warn", |bridge| {
@@ -122,7 +122,7 @@ fn a_subscription_that_is_not_granted_as_asked_is_a_warning() {
 }
 
 #[test]
-fn a_broker_that_hangs_is_left_and_found_again() {
+fn bridge_reconnects_after_remote_broker_hangs() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "keep_alive = \"5s\"", "");
     gateway.wait_connected();

@@ -7,7 +7,7 @@ use super::harness::{PATIENCE, extension, start_bridge};
 use crate::support::mosquitto::Mosquitto;
 
 #[tokio::test]
-async fn a_message_becomes_the_event_that_its_topic_says() {
+async fn bridged_message_becomes_event_according_to_its_topic() {
     let broker = Mosquitto::start();
     let mapping = "[[mapping]]\ntopic = \"plants/{plant}/{device}/#\"\ntype = \"{topic}.{client}\"\n\
                    subject = \"{plant}.{device}\"\ncontent_type = \"text/plain\"\n\
@@ -32,7 +32,7 @@ async fn a_message_becomes_the_event_that_its_topic_says() {
 }
 
 #[tokio::test]
-async fn in_5_0_a_message_may_be_a_cloud_event_and_a_bad_one_is_kept_as_data() {
+async fn bridge_reads_mqtt_5_cloudevents_and_keeps_invalid_ones_as_data() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "version = \"5.0\"", "");
     gateway.wait_connected();
@@ -59,12 +59,12 @@ async fn in_5_0_a_message_may_be_a_cloud_event_and_a_bad_one_is_kept_as_data() {
 }
 
 #[tokio::test]
-async fn a_retained_message_is_stored_once_in_3_1_1() {
+async fn mqtt_3_bridge_stores_retained_message_once() {
     retained("3.1.1").await;
 }
 
 #[tokio::test]
-async fn a_retained_message_is_stored_once_in_5_0() {
+async fn mqtt_5_bridge_stores_retained_message_once() {
     retained("5.0").await;
 }
 
@@ -99,7 +99,7 @@ async fn retained(version: &str) {
 }
 
 #[test]
-fn with_local_our_own_subscribers_get_what_comes_from_there() {
+fn bridge_with_local_option_delivers_to_local_subscribers() {
     let broker = Mosquitto::start();
     let port = crate::support::ports::free_port();
     let mut gateway = start_bridge(&broker.url(), "local = true", &format!("[mqtt]\nlisten = \"127.0.0.1:{port}\"\n"));

@@ -22,38 +22,38 @@ const DEVICES: u64 = 4;
 const BURST: u64 = 200;
 
 #[tokio::test]
-async fn nothing_is_missing_in_3_1_1() {
+async fn mqtt_3_bridge_loses_no_qos_1_messages_under_faults() {
     campaign("version = \"3.1.1\"", 1, true).await;
 }
 
 #[tokio::test]
-async fn nothing_is_missing_in_5_0() {
+async fn mqtt_5_bridge_loses_no_qos_1_messages_under_faults() {
     campaign("version = \"5.0\"", 1, true).await;
 }
 
 #[tokio::test]
-async fn nothing_is_missing_with_qos_2_in_3_1_1() {
+async fn mqtt_3_bridge_loses_no_qos_2_messages_under_faults() {
     campaign("qos = 2", 2, true).await;
 }
 
 #[tokio::test]
-async fn nothing_is_missing_with_qos_2_in_5_0() {
+async fn mqtt_5_bridge_loses_no_qos_2_messages_under_faults() {
     campaign("qos = 2\nversion = \"5.0\"", 2, true).await;
 }
 
 #[tokio::test]
-async fn with_qos_2_nothing_comes_twice_while_the_gateway_lives_in_3_1_1() {
+async fn mqtt_3_bridge_duplicates_no_qos_2_messages_without_gateway_crash() {
     campaign("qos = 2", 2, false).await;
 }
 
 #[tokio::test]
-async fn with_qos_2_nothing_comes_twice_while_the_gateway_lives_in_5_0() {
+async fn mqtt_5_bridge_duplicates_no_qos_2_messages_without_gateway_crash() {
     campaign("qos = 2\nversion = \"5.0\"", 2, false).await;
 }
 
 /// On a graceful stop, the gateway's acknowledgments for all stored messages reach mosquitto.
 #[test]
-fn stops_under_load_bring_nothing_twice() {
+fn graceful_stops_under_load_cause_no_bridge_duplicates() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "", "");
     gateway.wait_connected();

@@ -37,7 +37,7 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
 }
 
 #[test]
-fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
+fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
     let pulsar = Broker::start();
     let mosquitto = Mosquitto::start();
     setup::provision(Path::new(BINARY), mosquitto.dir(), &pulsar, 1);
@@ -67,7 +67,7 @@ fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
 /// With its default limit, mosquitto drops outgoing packets beyond 1000 unread ones, even with QoS 1 and 2, and
 /// considers them sent.
 #[test]
-fn what_mosquitto_throws_away_while_the_outbox_is_full_comes_when_there_is_room() {
+fn bridge_recovers_messages_mosquitto_dropped_while_outbox_was_full() {
     let mosquitto = Mosquitto::with("allow_anonymous true\nmax_queued_messages 1000\n");
     let sections = "[outbox]\nmax_bytes = \"16MiB\"\n[[mapping]]\ntopic = \"unstored/#\"\nupstream = false\n";
     let mut gateway = start_bridge(&mosquitto.url(), "in_flight = 1", sections);
@@ -84,7 +84,7 @@ fn what_mosquitto_throws_away_while_the_outbox_is_full_comes_when_there_is_room(
 }
 
 #[test]
-fn short_pauses_cost_no_connection() {
+fn short_backpressure_does_not_make_bridge_reconnect() {
     let mosquitto = Mosquitto::start();
     let mut gateway = start_bridge(&mosquitto.url(), "in_flight = 1", "");
     gateway.wait_connected();

@@ -38,7 +38,7 @@ async fn stored(gateway: &mut Gateway) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_replayed_value_is_marked_and_stored_once_across_restarts_and_lost_sessions() {
+async fn retained_replay_is_marked_and_stored_once_across_restarts() {
     for version in ["3.1.1", "5.0"] {
         let broker = Mosquitto::start();
         retain(&broker, "t/old", "1");
@@ -63,7 +63,7 @@ async fn a_replayed_value_is_marked_and_stored_once_across_restarts_and_lost_ses
 }
 
 #[tokio::test]
-async fn a_replayed_value_is_stored_once_across_kill_nine() {
+async fn retained_replay_is_stored_once_across_kill() {
     let broker = Mosquitto::start();
     retain(&broker, "t/old", "1");
     let mut gateway = start_bridge(&broker.url(), "topics = [\"t/#\"]", "");
@@ -75,7 +75,7 @@ async fn a_replayed_value_is_stored_once_across_kill_nine() {
 }
 
 #[tokio::test]
-async fn a_mapping_skips_replayed_values_and_keeps_live_ones() {
+async fn mapping_can_skip_retained_replays_and_keep_live_messages() {
     let broker = Mosquitto::start();
     retain(&broker, "skip/a", "1");
     retain(&broker, "keep/a", "2");
@@ -96,7 +96,7 @@ async fn retained_locally(address: SocketAddr) -> String {
 }
 
 #[tokio::test]
-async fn with_local_the_newest_retained_value_counts_and_an_empty_one_clears_it() {
+async fn bridge_updates_and_clears_local_retained_value() {
     for version in ["3.1.1", "5.0"] {
         let broker = Mosquitto::start();
         retain(&broker, "t/a", "first");
@@ -119,7 +119,7 @@ async fn with_local_the_newest_retained_value_counts_and_an_empty_one_clears_it(
 }
 
 #[tokio::test]
-async fn no_repeated_value_from_mosquittos_own_bridge_is_dropped() {
+async fn repeated_values_from_mosquitto_bridge_are_not_dropped() {
     let port = free_port();
     let mut broker = Mosquitto::with(&format!(
         "persistence true\nallow_anonymous true\nconnection tidegate\naddress 127.0.0.2:{port}\ntopic t/# out 1\n\

@@ -29,7 +29,7 @@ fn audit_log(gateway: &mut Gateway, words: &str) -> String {
 }
 
 #[test]
-fn dollar_topics_are_stored_and_reach_the_subscribers_that_name_them() {
+fn dollar_topics_are_stored_and_reach_explicit_subscribers() {
     let topics = ["$aws/things/a/shadow/update", "$iothub/twin/PATCH/properties/reported/?$rid=1", "plain"];
     for mappings in ["", "[[mapping]]\ntopic = \"#\""] {
         let mut gateway = open_gateway(mappings);
@@ -47,7 +47,7 @@ fn dollar_topics_are_stored_and_reach_the_subscribers_that_name_them() {
 }
 
 #[test]
-fn a_bridge_stores_dollar_topics_and_reports_the_reserved_ones() {
+fn bridge_stores_dollar_topics_and_reports_reserved_ones() {
     let broker = Mosquitto::start();
     let topics = r#"["$aws/#", "$SYS/broker/version"]"#;
     let mut gateway = open_gateway(&format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = {topics}", broker.url()));
@@ -59,7 +59,7 @@ fn a_bridge_stores_dollar_topics_and_reports_the_reserved_ones() {
 
 /// By default, mosquitto's bridge has a will below `$SYS`.
 #[test]
-fn a_mosquitto_bridge_connects_with_its_default_settings() {
+fn mosquitto_bridge_connects_with_default_settings() {
     for version in ["mqttv31", "mqttv311"] {
         let mut gateway = open_gateway("");
         let broker = Mosquitto::with(&format!(
@@ -77,7 +77,7 @@ fn a_mosquitto_bridge_connects_with_its_default_settings() {
 }
 
 #[test]
-fn a_message_that_is_acknowledged_and_dropped_is_logged_counted_and_audited() {
+fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
     let deep = ["a"; 129].join("/");
     let dropped = [
         ("$SYS/x", "are reserved", "topic"),
@@ -107,7 +107,7 @@ fn a_message_that_is_acknowledged_and_dropped_is_logged_counted_and_audited() {
 }
 
 #[test]
-fn a_token_works_as_the_user_name_and_appears_in_no_log_or_event() {
+fn token_works_as_user_name_without_leaking_to_logs_or_events() {
     let mut gateway = closed_gateway();
     let message = ["-t", "devices/sensor/t", "-m", "1", "-q", "1"];
     let logins: [&[&str]; 4] = [&["-V", "mqttv31"], &["-V", "mqttv5"], &["-P", ""], &["-i", TOKEN]];
@@ -129,7 +129,7 @@ fn a_token_works_as_the_user_name_and_appears_in_no_log_or_event() {
 }
 
 #[test]
-fn queued_messages_have_no_dup_flag_after_a_restart() {
+fn queued_messages_have_no_dup_flag_after_restart() {
     let mut gateway = open_gateway("");
     let session = ["-d", "-i", "reader", "-c", "-q", "1", "-t", "queue"];
     assert_eq!(run(&gateway, "mosquitto_sub", &[&session[..], &["-E"]].concat()).0, 0);
@@ -142,7 +142,7 @@ fn queued_messages_have_no_dup_flag_after_a_restart() {
 }
 
 #[test]
-fn a_session_may_last_90_days_by_default() {
+fn mqtt_session_may_last_90_days_by_default() {
     const PAHO: &str = "
 import sys, queue, paho.mqtt.client as mqtt
 from paho.mqtt.properties import Properties, PacketTypes

@@ -21,7 +21,7 @@ fn start(gateway: &Gateway, suite: &str, checkout: &std::path::Path) -> ClientPr
 
 #[test]
 #[ignore = "takes three minutes and a checkout of eclipse/paho.mqtt.testing in TIDEGATE_TEST_PAHO"]
-fn the_interoperability_suites_of_eclipse_paho() {
+fn eclipse_paho_interoperability_suites_pass() {
     let checkout = std::env::var_os("TIDEGATE_TEST_PAHO").map(PathBuf::from);
     let checkout = checkout.expect("TIDEGATE_TEST_PAHO names a checkout of eclipse/paho.mqtt.testing");
     // One gateway each: they use the same topics and client ids.

@@ -59,7 +59,7 @@ fn got(said: &str) -> Vec<&str> {
 }
 
 #[test]
-fn each_quality_of_service_arrives_and_is_stored() {
+fn mosquitto_clients_deliver_and_store_every_qos_level() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
         let (ca, tls) = (gateway.path("ca.pem").to_str().unwrap().to_owned(), gateway.mqtts.port().to_string());
@@ -85,7 +85,7 @@ fn each_quality_of_service_arrives_and_is_stored() {
 }
 
 #[test]
-fn what_is_retained_or_waits_or_was_left_behind_arrives() {
+fn mosquitto_clients_receive_retained_queued_and_will_messages() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
         let mut tools = MosquittoTools { gateway: &gateway, version, clients: 0 };
@@ -117,7 +117,7 @@ fn what_is_retained_or_waits_or_was_left_behind_arrives() {
 }
 
 #[test]
-fn a_shared_subscription_gets_each_message_once() {
+fn shared_subscription_delivers_each_message_once_to_mosquitto_clients() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {
         let mut tools = MosquittoTools { gateway: &gateway, version, clients: 0 };

@@ -6,7 +6,7 @@ use super::harness::{STORY, open_gateway, succeeds};
 use crate::support::nodejs::modules;
 
 #[test]
-fn mqtt_js_in_both_versions_over_tcp_tls_ws_and_wss() {
+fn mqttjs_works_in_both_versions_over_tcp_tls_and_websocket() {
     let mut gateway = open_gateway("");
     let mut stored = 0;
     for protocol in ["4", "5"] {
@@ -30,7 +30,7 @@ fn mqtt_js_in_both_versions_over_tcp_tls_ws_and_wss() {
 }
 
 #[test]
-fn mqtt_js_in_mqtt_3_1() {
+fn mqttjs_works_with_mqtt_3_1() {
     let mut gateway = open_gateway("");
     let mut command = Command::new("node");
     command.arg("tests/mqtt/clients/mqttjs_story.mjs").arg(modules());

@@ -6,7 +6,7 @@ use super::harness::{STORY, open_gateway, succeeds};
 use crate::support::python::python;
 
 #[test]
-fn paho_in_both_versions_with_both_kinds_of_callbacks_and_over_tls() {
+fn paho_works_in_both_versions_and_over_tls() {
     let mut gateway = open_gateway("");
     let mut stored = 0;
     for protocol in ["4", "5"] {
@@ -25,7 +25,7 @@ fn paho_in_both_versions_with_both_kinds_of_callbacks_and_over_tls() {
 }
 
 #[test]
-fn paho_in_mqtt_3_1() {
+fn paho_works_with_mqtt_3_1() {
     let mut gateway = open_gateway("");
     let mut command = Command::new(python());
     command.arg("tests/mqtt/clients/paho_story.py").args([&*gateway.mqtt.port().to_string(), "old", "3", "2", "-"]);

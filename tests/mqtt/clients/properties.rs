@@ -36,7 +36,7 @@ const SENT: [&[&str]; 5] = [
 const STORED: [&str; 4] = ["mqttresponsetopic=replies/7", "mqttcorrelationdata=req-42", "unit=°C", "batchid=b7"];
 
 #[test]
-fn properties_of_a_message_a_will_and_a_bridged_message_become_attributes() {
+fn properties_of_published_will_and_bridged_messages_become_attributes() {
     let broker = Mosquitto::start();
     let bridge = format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = [\"#\"]\nversion = \"5.0\"", broker.url());
     let mut gateway = open_gateway(&bridge);
@@ -66,7 +66,7 @@ fn properties_of_a_message_a_will_and_a_bridged_message_become_attributes() {
 }
 
 #[test]
-fn properties_from_paho_and_mqtt_js_become_attributes() {
+fn properties_from_paho_and_mqttjs_become_attributes() {
     const PAHO: &str = "
 import sys, paho.mqtt.client as mqtt
 from paho.mqtt.properties import Properties, PacketTypes
@@ -90,7 +90,7 @@ client.publishAsync('t', 'x', { qos: 1, properties }).then(() => client.end())";
 }
 
 #[test]
-fn the_payload_format_indicator_sets_a_missing_content_type() {
+fn payload_format_indicator_sets_missing_content_type() {
     let mut gateway = open_gateway("");
     let (text, bytes) = (&["payload-format-indicator", "1"][..], &["payload-format-indicator", "0"][..]);
     publish_v5(gateway.mqtt.port(), "1", "42", &[text]);
@@ -104,7 +104,7 @@ fn the_payload_format_indicator_sets_a_missing_content_type() {
 }
 
 #[test]
-fn a_property_neither_forges_an_attribute_nor_costs_the_event() {
+fn user_property_cannot_forge_attribute_or_invalidate_event() {
     let mut gateway = open_gateway("[outbox]\nmax_event = \"64KiB\"");
     let user = |name, value| ["user-property", name, value];
     let long = "x".repeat(2000);

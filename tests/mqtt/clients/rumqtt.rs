@@ -207,7 +207,7 @@ mod v5 {
 }
 
 #[tokio::test]
-async fn rumqttc_in_both_versions() {
+async fn rumqttc_works_with_both_mqtt_versions() {
     let mut gateway = open_gateway("");
     v4::story(&gateway, "r4").await;
     gateway.wait_stored_exactly(STORY);

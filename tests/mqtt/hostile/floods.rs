@@ -28,7 +28,7 @@ fn unsubscribe(id: u16, filter: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_qos_0_and_a_subscriber_that_never_reads() {
+async fn gateway_survives_qos_0_flood_to_stalled_subscriber() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let (good, waited) = gateway
@@ -68,7 +68,7 @@ async fn messages_of_qos_0_and_a_subscriber_that_never_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn subscriptions_that_come_and_go() {
+async fn gateway_survives_subscribe_and_unsubscribe_flood() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let (heard, waited) = gateway
@@ -94,7 +94,7 @@ async fn subscriptions_that_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_again_and_again() {
+async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let ((), waited) = gateway
@@ -130,7 +130,7 @@ async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_come_with_ever_new_names_and_sessions_that_stay() {
+async fn gateway_survives_flood_of_new_persistent_sessions() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let ((taken, refused), waited) = gateway
@@ -160,7 +160,7 @@ async fn clients_that_come_with_ever_new_names_and_sessions_that_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_name_for_many_clients() {
+async fn gateway_survives_many_clients_sharing_one_client_id() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let (_, waited) = gateway
@@ -183,7 +183,7 @@ async fn one_name_for_many_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topic_aliases() {
+async fn gateway_survives_topic_alias_abuse() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let with_alias = |topic: &str, alias: u16| {
@@ -216,7 +216,7 @@ async fn topic_aliases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledgements_of_what_was_never_sent_and_exchanges_that_are_never_ended() {
+async fn gateway_survives_bogus_acknowledgments_and_unfinished_qos_2_exchanges() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let ((answered, open), waited) = gateway
@@ -253,7 +253,7 @@ async fn acknowledgements_of_what_was_never_sent_and_exchanges_that_are_never_en
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_asks_and_never_reads_the_answers() {
+async fn gateway_survives_mqtt_client_that_never_reads_responses() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let ((), waited) = gateway
@@ -274,7 +274,7 @@ async fn a_client_that_asks_and_never_reads_the_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_is_absent_is_given_no_more_than_may_wait() {
+async fn offline_session_queue_stays_bounded_under_flood() {
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
     let mut absent = Client::connect(tcp, Options::new("absent").stays()).await;

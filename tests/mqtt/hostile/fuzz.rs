@@ -49,7 +49,7 @@ fn small(config: &mut EdgeConfig) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
+async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let seed = Random::from_environment().seed();
     let (first, cases) = (setting("TIDEGATE_FUZZ_FIRST", 0), setting("TIDEGATE_FUZZ_CASES", CASES_IN_CI));
     let panics = count_panics();

@@ -42,7 +42,7 @@ async fn tcp(address: SocketAddr) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_does_not_connect_in_time_is_ended() {
+async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
     let gateway = start_gateway();
     let (plain, tls, ws) = (gateway.mqtt, gateway.mqtts, gateway.ws);
     let mut roots = RootCertStore::empty();
@@ -108,7 +108,7 @@ async fn whoever_does_not_connect_in_time_is_ended() {
 
 /// Pending output is bounded across all clients, and clients that read still get their messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_that_ask_for_a_large_message_and_never_read_it() {
+async fn stalled_readers_of_large_message_do_not_starve_others() {
     const READERS: usize = 3;
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
@@ -148,7 +148,7 @@ async fn many_that_ask_for_a_large_message_and_never_read_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_message_ends_with_the_keep_alive_and_a_subscribe_that_is_too_large_at_once() {
+async fn partial_publish_times_out_and_oversized_subscribe_closes_immediately() {
     let gateway = start_gateway();
     let plain = gateway.mqtt;
     let ((), _) = gateway
@@ -176,7 +176,7 @@ async fn half_a_message_ends_with_the_keep_alive_and_a_subscribe_that_is_too_lar
 /// 150 partial packets of 900 KB exceed their shared 32 MiB budget. Regression test: they once shared 64 MiB with
 /// well-behaved clients' messages, which were then rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() {
+async fn many_partial_mqtt_packets_stay_within_memory_budget() {
     let gateway = start_gateway();
     let plain = gateway.mqtt;
     let (busy, _) = gateway
@@ -207,7 +207,7 @@ async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() 
 
 /// Sends every prefix of a full session over TCP and WebSocket, ending with a close or a reset.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_goes_at_any_byte_leaves_nothing() {
+async fn mqtt_disconnect_at_any_byte_leaks_no_state() {
     let gateway = start_gateway();
     let (plain, ws) = (gateway.mqtt, gateway.ws);
     let (cuts, _) = gateway

@@ -12,7 +12,7 @@ fn local(topic: &str) -> Mapping {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_puback_comes_in_order_and_after_the_commit() {
+async fn pubacks_are_sent_in_order_after_the_commit() {
     const MESSAGES: u64 = 2000;
     const IN_FLIGHT: u64 = 50;
     let server = MqttServer::start(|_| {});
@@ -36,7 +36,7 @@ async fn each_puback_comes_in_order_and_after_the_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
+async fn pubacks_keep_order_across_lanes_and_local_topics() {
     let server = MqttServer::start(|c| {
         let lane = |name: &str, mqtt: &[&str]| Lane {
             name: name.into(),
@@ -60,7 +60,7 @@ async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
 
 /// Acknowledgments stay in order [MQTT-4.6.0-2] however many messages a client pipelines, in any protocol version.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_for_the_answer_to_an_earlier_message_counts_as_memory() {
+async fn pending_mqtt_acknowledgments_count_toward_memory_budget() {
     const MESSAGES: u16 = 20_000;
     let server = MqttServer::start(|c| {
         c.outbox.commit_wait = Duration::from_secs(3600);
@@ -77,7 +77,7 @@ async fn what_waits_for_the_answer_to_an_earlier_message_counts_as_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn qos_2_sent_again_is_stored_once() {
+async fn resent_qos_2_publish_is_stored_once() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a").stays()).await;
     let id = client.publish("devices/d/reading", "1", 2).await;
@@ -101,7 +101,7 @@ async fn qos_2_sent_again_is_stored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn qos_0_is_stored_and_not_answered() {
+async fn qos_0_publish_is_stored_without_acknowledgment() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a")).await;
     for n in 0..100 {
@@ -112,7 +112,7 @@ async fn qos_0_is_stored_and_not_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_is_too_large_or_no_event_is_refused_and_the_others_are_stored() {
+async fn oversized_or_invalid_publish_is_rejected_and_others_are_stored() {
     let server = MqttServer::start(|c| c.outbox.max_event = 1024);
     let mut client = server.connect(Options::new("a")).await;
     let mut bytes = client.publish_bytes("devices/d/r", b"1", 1, false, false, 1);
@@ -136,7 +136,7 @@ async fn one_that_is_too_large_or_no_event_is_refused_and_the_others_are_stored(
 
 /// If disconnected, an MQTT 3.1.1 client would resend the same message forever, ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
+async fn unstorable_publish_does_not_block_mqtt_3_connection() {
     let server = MqttServer::start(|c| {
         c.outbox.max_event = 1024;
         c.mappings = vec![Mapping {
@@ -174,7 +174,7 @@ async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
 
 /// With many devices, Zigbee2MQTT retains a device list that is larger than any of its other messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
+async fn multi_megabyte_message_is_stored_and_retained_by_default() {
     let server = MqttServer::start(|_| {});
     let catalog = vec![b'x'; 3 << 20];
     let mut client = server.connect(Options::v311("zigbee2mqtt")).await;
@@ -198,7 +198,7 @@ async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
 
 /// If disconnected, the client would resend the message ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_client() {
+async fn publish_over_packet_limit_does_not_block_its_client() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 100_000);
     for (options, reason) in [(Options::v311("old"), 0), (Options::new("new"), 0x97)] {
         let mut client = server.connect(options).await;
@@ -225,7 +225,7 @@ async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_clie
 
 /// The broker keeps the session, but the client loses its state (`mosquitto_pub -c`, paho without persistence).
 #[tokio::test(flavor = "multi_thread")]
-async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message() {
+async fn qos_2_publish_reusing_forgotten_packet_id_is_new_message() {
     let server = MqttServer::start(|_| {});
     for n in 0..20 {
         let mut client = server.connect(Options::v311("a").stays()).await;
@@ -256,7 +256,7 @@ async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
+async fn full_outbox_rejects_publishes_while_local_delivery_continues() {
     let server = MqttServer::start(|c| {
         c.outbox.max_bytes = 16 << 20;
         c.mappings = vec![local("local/#")];
@@ -295,7 +295,7 @@ async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_counters_say_what_happened() {
+async fn mqtt_metrics_count_messages_and_bytes() {
     let server = MqttServer::start(|c| c.mappings = vec![local("local/#")]);
     let mut client = server.connect(Options::new("a")).await;
     client.subscribe("local/#", 0).await;

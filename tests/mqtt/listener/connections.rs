@@ -12,7 +12,7 @@ use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connect_that_does_not_come_in_time_ends_the_connection() {
+async fn missing_connect_packet_times_out_the_connection() {
     let server = MqttServer::start(|c| c.mqtt.connect_timeout = Duration::from_millis(300));
     let silent = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
     let slow = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
@@ -34,7 +34,7 @@ async fn a_connect_that_does_not_come_in_time_ends_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_packet_that_is_too_large_and_no_message_is_refused_from_its_first_bytes() {
+async fn oversized_subscribe_is_rejected_from_its_first_bytes() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
     let mut client = server.connect(Options::new("a")).await;
     // A SUBSCRIBE: four megabytes are announced, and none comes.
@@ -45,7 +45,7 @@ async fn a_packet_that_is_too_large_and_no_message_is_refused_from_its_first_byt
 
 /// An oversized message is discarded as it arrives, under the usual read timeout.
 #[tokio::test]
-async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
+async fn oversized_publish_is_discarded_without_buffering_and_times_out() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
     let mut client = server.connect(Options::new("a")).await;
     let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
@@ -62,7 +62,7 @@ async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connect_has_256_kib() {
+async fn connect_packet_is_limited_to_256_kib() {
     let server = MqttServer::start(|_| {});
     let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut connect = Options::new("a").bytes();
@@ -75,7 +75,7 @@ async fn a_connect_has_256_kib() {
 
 /// A partial packet holds part of the shared memory budget for large packets.
 #[tokio::test]
-async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
+async fn stalled_large_mqtt_packet_times_out() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a")).await;
     let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
@@ -93,7 +93,7 @@ async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_another() {
+async fn unfinished_mqtt_packets_from_one_address_leave_memory_for_others() {
     let server = MqttServer::start(|_| {});
     let mut hogs = Vec::new();
     // Exceed the shared budget of 32 MiB.
@@ -114,7 +114,7 @@ async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nonsense_ends_only_its_own_connection() {
+async fn invalid_mqtt_bytes_close_only_their_own_connection() {
     let server = MqttServer::start(|_| {});
     let mut well = server.connect(Options::new("well")).await;
     let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
@@ -128,7 +128,7 @@ async fn nonsense_ends_only_its_own_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_consumer_disturbs_nobody() {
+async fn slow_mqtt_subscriber_does_not_affect_other_clients() {
     const MESSAGES: usize = 400;
     let server = MqttServer::start(|c| c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local);
     // It subscribes and never reads again.
@@ -152,7 +152,7 @@ async fn a_slow_consumer_disturbs_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_client_says_is_heard_while_much_waits_for_it() {
+async fn client_packets_are_read_while_its_output_is_backlogged() {
     const MESSAGES: usize = 200;
     let server = MqttServer::start(|c| {
         c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local;
@@ -179,7 +179,7 @@ async fn what_a_client_says_is_heard_while_much_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beyond_the_cap_connections_wait_and_are_served_later() {
+async fn mqtt_connections_beyond_the_limit_wait_and_are_served_later() {
     let server = MqttServer::start(|c| c.mqtt.max_connections = 1);
     let first = server.connect(Options::new("a")).await;
     let mut second = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
@@ -193,7 +193,7 @@ async fn beyond_the_cap_connections_wait_and_are_served_later() {
 const BYTES_PER_CONNECTION_MAX: u64 = 11 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_connection_takes_little_memory() {
+async fn idle_mqtt_connection_uses_little_memory() {
     let count = crate::support::setting("TIDEGATE_TEST_CONNECTIONS", 2000);
     let edge = super::kill::Edge::start();
     // Exclude one-time costs: threads, their buffers and the first commit.
@@ -214,7 +214,7 @@ async fn an_idle_connection_takes_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_with_connect_is_taken() {
+async fn publish_pipelined_behind_connect_is_processed() {
     let server = MqttServer::start(|_| {});
     let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut bytes = Options::new("a").bytes();
@@ -225,7 +225,7 @@ async fn what_comes_with_connect_is_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn at_the_end_what_is_in_flight_is_answered_and_clients_are_told() {
+async fn shutdown_acknowledges_in_flight_publishes_and_disconnects_clients() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a")).await;
     let mut old = server.connect(Options::v311("b")).await;

@@ -24,7 +24,7 @@ fn messages(v5: bool, count: usize, qos: u8) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_comes_back_at_once_loses_nothing_and_leaves_no_will() {
+async fn immediately_reconnecting_client_loses_nothing_and_triggers_no_will() {
     let mut edge = Edge::start();
     let mut witness = Client::connect(edge.mqtt, Options::new("witness")).await;
     witness.subscribe("devices/#", 0).await;
@@ -49,7 +49,7 @@ async fn a_client_that_comes_back_at_once_loses_nothing_and_leaves_no_will() {
 
 /// The client does not even wait for CONNACK.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_waits_for_no_answer_loses_nothing() {
+async fn fire_and_forget_mqtt_client_loses_no_messages() {
     let server = MqttServer::start(|_| {});
     for n in 0..CONNECTIONS {
         let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
@@ -67,7 +67,7 @@ async fn a_client_that_waits_for_no_answer_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_disconnect_ends_is_not_there_for_the_next_connection() {
+async fn session_ended_by_disconnect_is_absent_on_reconnect() {
     let server = MqttServer::start(|_| {});
     for _ in 0..100 {
         let mut client = server.connect(Options::new("a").stays()).await;
@@ -81,7 +81,7 @@ async fn a_session_that_disconnect_ends_is_not_there_for_the_next_connection() {
 
 /// The client closes with unread data, so its socket answers PUBACK with a reset.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_closes_without_reading_its_answers_is_read_to_the_end() {
+async fn publishes_are_stored_when_client_closes_without_reading_acknowledgments() {
     const MESSAGES: usize = 1000;
     let server = MqttServer::start(|_| {});
     for (round, v5) in [(1, true), (2, false)] {
@@ -98,7 +98,7 @@ async fn a_client_that_closes_without_reading_its_answers_is_read_to_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_stops_takes_what_it_has_received() {
+async fn stopping_gateway_stores_already_received_mqtt_messages() {
     const MESSAGES: usize = 1500;
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a").will("devices/d/state", "gone")).await;

@@ -28,7 +28,7 @@ async fn absent(server: &MqttServer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_journal_does_not_take_is_not_acknowledged() {
+async fn mqtt_packet_is_not_acknowledged_if_journal_write_fails() {
     let server = MqttServer::start(|c| {
         c.mappings = vec![Mapping { topic: "local/#".into(), upstream: false, ..Mapping::default() }];
     });
@@ -77,7 +77,7 @@ async fn what_the_journal_does_not_take_is_not_acknowledged() {
 
 /// Data that was written but not synced is lost in a power cut.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_promises_something_means_that_the_disk_was_waited_for() {
+async fn durable_mqtt_acknowledgments_are_sent_only_after_disk_sync() {
     let server = MqttServer::start(|c| {
         c.mappings = vec![Mapping { topic: "local/#".into(), upstream: false, ..Mapping::default() }];
     });
@@ -107,7 +107,7 @@ async fn an_answer_that_promises_something_means_that_the_disk_was_waited_for() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_journal_that_fails_is_seen_and_works_again_with_its_disk() {
+async fn session_journal_failure_is_reported_and_clears_when_disk_recovers() {
     let edge = Edge::start();
     let warnings =
         |page: &str| edge.process.get(page).map_or(usize::MAX, |p| p["warnings"].as_array().map_or(0, Vec::len));

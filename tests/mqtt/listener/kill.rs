@@ -14,7 +14,7 @@ fn start() -> Gateway {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn qos_2_is_stored_once_whenever_the_process_is_killed() {
+async fn qos_2_message_is_stored_once_across_kill_at_any_step() {
     let mut edge = start();
     let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", 6);
     for round in 1..=rounds {
@@ -43,7 +43,7 @@ async fn qos_2_is_stored_once_whenever_the_process_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retained_queued_and_subscribed_survive() {
+async fn retained_messages_queues_and_subscriptions_survive_kill() {
     let mut edge = start();
     let mut client = edge.client(Options::new("a").stays()).await;
     client.subscribe("site/#", 1).await;
@@ -70,7 +70,7 @@ async fn retained_queued_and_subscribed_survive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_will_of_a_lasting_session_is_published_after_the_process_was_killed() {
+async fn will_of_persistent_session_is_published_after_kill() {
     let mut edge = start();
     let mut witness = edge.client(Options::new("witness").stays()).await;
     witness.subscribe("devices/#", 1).await;

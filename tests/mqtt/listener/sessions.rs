@@ -6,7 +6,7 @@ use super::harness::MqttServer;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_connection_takes_over_and_the_first_is_told() {
+async fn session_takeover_disconnects_the_first_connection_with_reason_code() {
     let server = MqttServer::start(|_| {});
     let mut first = server.connect(Options::new("a").stays()).await;
     let second = server.connect(Options::new("a").stays()).await;
@@ -19,7 +19,7 @@ async fn a_second_connection_takes_over_and_the_first_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_will_of_a_client_that_vanishes_reaches_subscribers_and_the_outbox() {
+async fn will_of_vanished_client_reaches_subscribers_and_outbox() {
     let server = MqttServer::start(|_| {});
     let mut witness = server.connect(Options::new("witness")).await;
     witness.subscribe("devices/d/#", 1).await;
@@ -44,7 +44,7 @@ async fn the_will_of_a_client_that_vanishes_reaches_subscribers_and_the_outbox()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
+async fn keep_alive_timeout_closes_connection_and_publishes_will() {
     let server = MqttServer::start(|_| {});
     let mut witness = server.connect(Options::new("witness")).await;
     witness.subscribe("will", 0).await;
@@ -69,7 +69,7 @@ async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retained_and_queued_messages_wait_for_their_subscriber() {
+async fn retained_and_queued_messages_reach_returning_subscriber() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a").stays()).await;
     client.subscribe("site/#", 1).await;
@@ -92,7 +92,7 @@ async fn retained_and_queued_messages_wait_for_their_subscriber() {
 
 /// Home Assistant subscribes to 78 filters of its own plus one per entity, one packet each, and ignores the SUBACKs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_subscribes_like_home_assistant_hears_of_every_entity() {
+async fn home_assistant_style_client_receives_every_entity() {
     let server = MqttServer::start(|_| {});
     let discovery =
         (0..39).flat_map(|n| ["+/config", "+/+/config"].map(|rest| format!("homeassistant/component_{n}/{rest}")));
@@ -118,7 +118,7 @@ async fn a_client_that_subscribes_like_home_assistant_hears_of_every_entity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_gateway_tells_about_itself() {
+async fn gateway_publishes_its_state_on_sys_topics() {
     let server = MqttServer::start(|c| c.mqtt.sys_interval = Duration::from_millis(50));
     let mut client = server.connect(Options::new("a")).await;
     client.subscribe("$SYS/broker/clients/connected", 0).await;
@@ -130,7 +130,7 @@ async fn the_gateway_tells_about_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_that_come_by_http_reach_local_subscribers() {
+async fn http_events_reach_local_mqtt_subscribers() {
     let edge = super::kill::Edge::start();
     let mut client = Client::connect(edge.mqtt, Options::new("a")).await;
     client.subscribe("http/#", 1).await;

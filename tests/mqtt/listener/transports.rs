@@ -35,7 +35,7 @@ async fn bytes(socket: &mut WebSocketStream<TcpStream>, n: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn packets_and_frames_have_nothing_to_do_with_each_other() {
+async fn mqtt_packets_are_independent_of_websocket_frame_boundaries() {
     let server = MqttServer::start(|_| {});
     let mut socket = upgrade(&server, Some("other, mqtt")).await.unwrap();
     let connect = Options::v311("a").bytes();
@@ -65,7 +65,7 @@ async fn packets_and_frames_have_nothing_to_do_with_each_other() {
 
 /// Frames are not buffered whole: a partial frame counts as a partial packet.
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
+async fn partial_websocket_frame_is_budgeted_and_may_exceed_packet_limit() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 200_000);
     let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();
@@ -90,7 +90,7 @@ async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_sub_protocol_there_is_no_upgrade() {
+async fn websocket_upgrade_requires_the_mqtt_subprotocol() {
     let server = MqttServer::start(|_| {});
     for offer in [None, Some("mqttx"), Some("graphql")] {
         match upgrade(&server, offer).await {
@@ -101,7 +101,7 @@ async fn without_the_sub_protocol_there_is_no_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_text_frame_ends_the_connection() {
+async fn websocket_text_frame_closes_mqtt_connection() {
     let server = MqttServer::start(|_| {});
     let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();

@@ -87,7 +87,7 @@ pub async fn check_production(broker: &Broker, ca: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface and Python"]
-async fn each_cell_of_the_security_table_holds_by_default() {
+async fn security_table_holds_with_default_configuration() {
     let broker = Broker::shared();
     check(&Installation::by_default(&broker).await).await;
 }

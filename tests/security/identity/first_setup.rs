@@ -68,7 +68,7 @@ fn publish(ca: &str, port: &str, topic: &str, more: &[&str]) -> (bool, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_nothing_to_devices_with_token_and_certificate() {
+async fn cli_sets_up_devices_with_token_and_certificate_from_scratch() {
     let dir = tempfile::tempdir().unwrap();
     let (tls, config) = (dir.path().join("tls"), dir.path().join("edge.toml"));
     let said = tidegate(&["keys", "server", "--name", "localhost", "--dir", text(&tls)]);
@@ -116,7 +116,7 @@ async fn from_nothing_to_devices_with_token_and_certificate() {
 }
 
 #[test]
-fn many_at_once_edit_the_devices_file_and_nothing_is_lost() {
+fn concurrent_devices_file_edits_lose_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("etc/devices.toml");
     thread::scope(|scope| {
@@ -143,7 +143,7 @@ fn many_at_once_edit_the_devices_file_and_nothing_is_lost() {
 }
 
 #[test]
-fn mistakes_are_named_with_the_way_out_and_code_64() {
+fn devices_command_errors_give_remedy_and_exit_code_64() {
     let dir = tempfile::tempdir().unwrap();
     let (file, tls) = (dir.path().join("devices.toml"), dir.path().join("tls"));
     let (file, tls) = (text(&file), text(&tls));

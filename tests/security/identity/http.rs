@@ -40,7 +40,7 @@ pub fn jwt(key: &rcgen::KeyPair, device: &str, expires_s: i64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_kind_of_credential_is_the_device_and_nobody_else() {
+async fn every_http_credential_type_authenticates_only_its_own_device() {
     let (mut gateway, key) = gateway_with_jwt();
     let signed = |device: &str| format!("authorization: Bearer {}\r\n", jwt(&key, device, at(600)));
     for (name, shown) in [
@@ -86,7 +86,7 @@ async fn every_kind_of_credential_is_the_device_and_nobody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_speaks_for_itself_whatever_the_event_says() {
+async fn device_cannot_send_http_events_with_foreign_subject() {
     let (gateway, _) = gateway_with_jwt();
     let event =
         |subject: &str| json!({ "specversion": "1.0", "id": "1", "source": "s", "type": "t", "subject": subject });
@@ -121,7 +121,7 @@ async fn a_device_speaks_for_itself_whatever_the_event_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_open_mode_everybody_may_but_nobody_is_a_device_without_its_secret() {
+async fn open_mode_admits_anonymous_clients_but_device_identity_needs_secret() {
     let devices = device("press-7", "");
     let gateway = start_gateway("mode = \"open\"\ndeny_subscribe = [\"secret/#\"]", &devices, "");
     assert_eq!(gateway.post("anything", "").await.status, 202);

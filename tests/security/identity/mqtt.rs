@@ -17,7 +17,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Client, Options, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_kind_of_credential_is_let_in_and_the_others_are_told_why() {
+async fn mqtt_accepts_every_credential_type_and_denies_others_with_reason() {
     let (mut gateway, key) = http::gateway();
     let far = chrono::Utc::now().timestamp() + 600;
     let signed = jwt(&key, "typed", far);
@@ -68,7 +68,7 @@ async fn connack_by_wss(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_is_taken_over_secure_websocket_too() {
+async fn client_certificate_is_accepted_over_secure_websocket() {
     let (gateway, _) = http::gateway();
     let certificate = gateway.certificate("shown");
     assert_eq!(connack_by_wss(&gateway, Some(&certificate), None, Options::v311("w")).await, [0x20, 2, 0, 0]);
@@ -76,7 +76,7 @@ async fn a_certificate_is_taken_over_secure_websocket_too() {
 
 /// A browser opens WebSockets for any page, and presents its client certificate on them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_another_site_comes_in_only_with_a_credential_of_its_own() {
+async fn cross_site_websocket_needs_an_explicit_credential() {
     let gateway = start_gateway("mode = \"open\"", &device("a", ""), "");
     let certificate = gateway.certificate("shown");
     let (evil, own) = (Some("http://evil.example"), Some("https://localhost"));
@@ -96,7 +96,7 @@ async fn a_page_of_another_site_comes_in_only_with_a_credential_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_are_out_of_reach() {
+async fn device_cannot_use_topics_wills_or_sessions_of_others() {
     let devices = device("a", "") + &device("b", "");
     let mut gateway = closed_gateway(&devices);
     let mut a = gateway.client(with_token(Options::new("a1"), "a").stays()).await;
@@ -128,7 +128,7 @@ async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_ar
 
 /// In MQTT 5.0, a CloudEvent names its subject in the payload or in user properties.
 #[tokio::test(flavor = "multi_thread")]
-async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
+async fn device_cannot_send_mqtt_events_with_foreign_subject() {
     let mut gateway = closed_gateway(&(device("a", "speaks_for = [\"a-*\"]") + &device("b", "")));
     let mut a = gateway.client(with_token(Options::new("a"), "a")).await;
     let content_type = [&[0x03][..], &mqtt::text("application/cloudevents+json")].concat();
@@ -153,7 +153,7 @@ async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
 
 /// MQTT 3.1.1 and QoS 0 cannot report a rejection, so the event is stored with its topic's subject.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_of_another_whose_sender_cannot_be_told_is_stored_as_one_of_its_topic() {
+async fn unrejectable_event_with_foreign_subject_is_stored_under_topic_subject() {
     let mapping = "[[mapping]]\ntopic = \"devices/#\"\npayload = \"cloudevents\"\n";
     let mut gateway = start_gateway("mode = \"required\"", &device("a", ""), mapping);
     let event = |id| format!(r#"{{"specversion":"1.0","id":"{id}","source":"s","type":"t","subject":"sensor-1"}}"#);
@@ -186,7 +186,7 @@ async fn watched(watcher: &mut Client, last: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_but_an_operator_gives_commands_by_any_way() {
+async fn only_operators_can_send_commands_by_any_route() {
     let wide = "publish = [\"devices/#\"]";
     let devices = device("a", "")
         + &device("b", "")
@@ -239,7 +239,7 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
 
 /// HTTP events are republished on a topic built from device-controlled attributes.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_by_http_never_comes_out_as_a_command() {
+async fn http_event_is_never_republished_as_a_command() {
     let devices = device("a", "") + &device("watcher", "subscribe = [\"devices/#\"]");
     let mut gateway = start_gateway("mode = \"required\"", &devices, "");
     gateway.process.kill9();
@@ -261,7 +261,7 @@ async fn an_event_by_http_never_comes_out_as_a_command() {
 
 /// A device with a hung connection can reconnect even at its connection limit.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_has_so_many_connections_and_may_take_its_own_over() {
+async fn device_at_connection_limit_can_take_over_its_own_session() {
     let devices = device("a", "") + &device("b", "");
     let mut gateway = start_gateway("mode = \"required\"\nmax_connections = 2", &devices, "");
     let mut first = gateway.client(with_token(Options::new("1"), "a")).await;
@@ -279,7 +279,7 @@ async fn a_device_has_so_many_connections_and_may_take_its_own_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
+async fn password_guessing_locks_out_the_address_but_tokens_still_work() {
     let (user, devices) = ("typed", device("a", ""));
     let hash = tidegate_identity::secrets::password_hash(b"right").unwrap();
     let devices = devices + &format!("[[device]]\nname = \"{user}\"\npassword = \"{hash}\"\n");
@@ -313,7 +313,7 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
 
 /// Only the audit log explains why a client keeps reconnecting, or why an MQTT 3.1.1 message is missing.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_be_refused_each_time_is_in_the_log_of_refusals() {
+async fn permanent_mqtt_rejections_appear_in_the_audit_log() {
     let mut gateway = closed_gateway(&(device("a", "") + &device("b", "")));
     let will = Options::v311("b").will("devices/b/gone", &"x".repeat(65_530));
     assert_eq!(gateway.connack(with_token(will, "b")).await, 5);

@@ -24,7 +24,7 @@ fn check_told(answer: &Answer, of_whom: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_http_too_much_is_refused_with_the_time_to_wait() {
+async fn http_over_quota_is_rejected_with_retry_after() {
     let devices = device("few", "max_events_per_second = 3")
         + &device("small", "max_bytes_per_second = 1000")
         + &device("free", "");
@@ -44,7 +44,7 @@ async fn by_http_too_much_is_refused_with_the_time_to_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_devices_together_have_a_quota_too() {
+async fn total_quota_limits_all_devices_together() {
     let devices = device("a", "") + &device("b", "");
     let gateway = start_gateway("mode = \"required\"\ntotal_events_per_second = 4", &devices, "");
     let mut http = gateway.connect().await;
@@ -57,7 +57,7 @@ async fn all_devices_together_have_a_quota_too() {
 
 /// There is no uplink, so nothing that is stored is ever delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_fills_the_disk_leaves_room_for_others() {
+async fn device_filling_the_disk_leaves_capacity_for_others() {
     let devices = device("loud", "") + &device("quiet", "");
     let gateway = start_gateway("mode = \"required\"", &devices, "[outbox]\nmax_bytes = \"16MiB\"");
     let mut http = gateway.connect().await;
@@ -100,7 +100,7 @@ async fn flood(client: &mut Client, name: &str, messages: u16) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
+async fn mqtt_5_over_quota_gets_reason_code_and_stays_connected() {
     let devices = device("few", "max_events_per_second = 5") + &device("free", "");
     let mut gateway = closed_gateway(&devices);
     let mut free = gateway.client(with_token(Options::new("f"), "free")).await;
@@ -122,7 +122,7 @@ async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
+async fn mqtt_3_over_quota_is_throttled_without_loss() {
     let devices = device("few", "max_events_per_second = 20") + &device("free", "");
     let gateway = closed_gateway(&devices);
     let mut free = gateway.client(with_token(Options::v311("f"), "free")).await;
@@ -141,7 +141,7 @@ async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
 
 /// Each connection sends a single unacknowledged message.
 #[tokio::test(flavor = "multi_thread")]
-async fn by_mqtt_who_connects_anew_for_each_message_is_slowed_down_and_loses_nothing() {
+async fn mqtt_client_reconnecting_per_message_is_throttled_without_loss() {
     const MESSAGES: u64 = 150;
     let mut gateway =
         start_gateway("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");

@@ -14,7 +14,7 @@ const DEVICES: usize = 40;
 const CHANGES: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn devices_that_do_not_change_never_notice_that_others_do() {
+async fn devices_file_reload_does_not_disturb_unchanged_devices() {
     let names: Vec<String> = (0..DEVICES).map(|n| format!("d{n}")).collect();
     let devices = names.iter().map(|name| device(name, "")).collect::<String>() + &device("flip", "");
     let mut gateway = closed_gateway(&devices);
@@ -61,7 +61,7 @@ async fn devices_that_do_not_change_never_notice_that_others_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_file_changes_nothing_and_is_said() {
+async fn invalid_devices_file_reload_is_reported_and_ignored() {
     let mut gateway = closed_gateway(&device("a", ""));
     let mut client = gateway.client(with_token(Options::new("c"), "a")).await;
     fs::write(gateway.path("devices.toml"), "[[device]]\nnam = \"s3cret\"\n").unwrap();
@@ -83,7 +83,7 @@ async fn a_bad_file_changes_nothing_and_is_said() {
 
 /// A power cut can leave the files damaged like this.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_with_bad_files_keeps_out_whom_they_name_until_they_are_good() {
+async fn damaged_identity_files_at_startup_deny_access_until_fixed() {
     let mut gateway = closed_gateway(&device("a", ""));
     let certificate = gateway.path("tls/server.pem");
     let good = fs::read(&certificate).unwrap();

@@ -13,7 +13,7 @@ use crate::support::mqtt::{Client, Options, Reply};
 const OPERATOR: &str = "publish = [\"devices/#\"]\nrole = \"operator\"";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_streams_polls_and_connections_of_a_revoked_device_end() {
+async fn revoking_a_device_ends_its_sessions_streams_polls_and_connections() {
     let (boss, others) = (device("boss", "role = \"operator\""), device("b", ""));
     let mut gateway = closed_gateway(&(boss.clone() + &others + &device("a", "")));
     let listen = async |name: &str| {
@@ -60,7 +60,7 @@ async fn sessions_streams_polls_and_connections_of_a_revoked_device_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disabled_and_a_rotated_device_are_judged_anew() {
+async fn disabled_device_and_rotated_token_force_reauthentication() {
     let mut gateway = closed_gateway(&device("a", ""));
     let mut first = gateway.client(with_token(Options::new("1"), "a")).await;
     let rotated = gateway.devices(&["rotate", "a"]);
@@ -89,7 +89,7 @@ async fn a_disabled_and_a_rotated_device_are_judged_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_runs_out_and_a_certificate_that_is_shut_out_end_their_connections() {
+async fn expired_token_and_revoked_certificate_end_their_connections() {
     let (mut gateway, key) = gateway_with_jwt();
     // One minute of clock skew is tolerated.
     let soon = chrono::Utc::now().timestamp() - 60 + 6;
@@ -135,7 +135,7 @@ async fn topics(client: &mut Client, last: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_delayed_will_of_an_operator_who_was_shut_out_is_no_command() {
+async fn delayed_will_of_revoked_operator_is_not_delivered_as_command() {
     let mut gateway = closed_gateway(&(device("thief", OPERATOR) + &device("boss", OPERATOR) + &device("valve", "")));
     let valve = || with_token(Options::new("valve"), "valve").stays();
     let mut at_valve = gateway.client(valve()).await;
@@ -171,7 +171,7 @@ async fn the_delayed_will_of_an_operator_who_was_shut_out_is_no_command() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_and_retained_messages_of_an_operator_who_was_shut_out_reach_nobody() {
+async fn commands_and_retained_messages_of_revoked_operator_are_withheld() {
     let mut gateway = closed_gateway(&(device("thief", OPERATOR) + &device("boss", OPERATOR) + &device("valve", "")));
     for name in ["thief", "boss"] {
         let command = json!({ "id": name, "name": "open" }).to_string();
@@ -205,7 +205,7 @@ async fn commands_and_retained_messages_of_an_operator_who_was_shut_out_reach_no
 
 /// A certificate or JWT only admits an unlisted device if no devices file has ever listed it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_was_taken_out_of_the_file_stays_shut_out_until_it_is_let_in_again() {
+async fn device_removed_from_file_stays_denied_until_added_again() {
     let (mut gateway, key) = gateway_with_jwt();
     let until = chrono::Utc::now().timestamp() + 600;
     let certificates = ["shown", "never-listed"].map(|name| (name, gateway.certificate(name)));

@@ -32,7 +32,7 @@ fn renew(gateway: &Gateway) -> CertificateDer<'static> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_replaced_while_clients_publish_and_none_of_them_notices() {
+async fn server_certificate_rotation_does_not_disturb_publishing_clients() {
     let mut gateway = start_gateway("mode = \"required\"\nmax_connections = 100", &device("a", ""), "");
     let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut all = JoinSet::new();
@@ -73,7 +73,7 @@ async fn certificates_are_replaced_while_clients_publish_and_none_of_them_notice
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_files_change_nothing_and_are_said() {
+async fn invalid_tls_files_on_reload_are_reported_and_ignored() {
     let mut gateway = closed_gateway(&device("a", ""));
     let good = fs::read(gateway.path("tls/server.pem")).unwrap();
     let first = shown(&gateway.tls(gateway.mqtts, None).await);
@@ -95,7 +95,7 @@ async fn bad_files_change_nothing_and_are_said() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_certificates_end_is_shown() {
+async fn certificate_expiry_shows_in_status_metrics_and_cli() {
     let gateway = closed_gateway(&device("a", ""));
     let status = gateway.status();
     let all = status["tls"]["certificates"].as_array().unwrap();
@@ -115,7 +115,7 @@ async fn when_certificates_end_is_shown() {
 
 /// After the CA is replaced, certificates of the old CA are rejected, but open connections stay.
 #[tokio::test(flavor = "multi_thread")]
-async fn authorities_of_devices_are_replaced_too() {
+async fn device_ca_can_be_replaced_at_runtime() {
     let mut gateway = closed_gateway("[[device]]\nname = \"shown\"\n");
     let mine = gateway.certificate("shown");
     let mut inside = Client::over(gateway.tls(gateway.mqtts, Some(&mine)).await, Options::new("in")).await;

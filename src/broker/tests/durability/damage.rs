@@ -62,7 +62,7 @@ fn position(bytes: &[u8], number: u64) -> usize {
 }
 
 #[test]
-fn a_flipped_byte_in_a_segment_costs_at_most_the_message_it_hits() {
+fn flipped_byte_in_broker_segment_loses_at_most_one_message() {
     let (files, mut random) = (prepare(tempfile::tempdir().unwrap().path()), Seeded(1));
     for segment in 0..2 {
         let flip = |at: &mut dyn FnMut(usize) -> usize| {
@@ -89,7 +89,7 @@ fn a_flipped_byte_in_a_segment_costs_at_most_the_message_it_hits() {
 }
 
 #[test]
-fn a_ruined_segment_costs_only_its_own_messages_and_never_a_start() {
+fn broker_starts_with_destroyed_segment_and_keeps_other_messages() {
     let files = prepare(tempfile::tempdir().unwrap().path());
     let [first, second] = [0, 1].map(|index| lost_after(&files, |segments| edit(&segments[index], |b| b.fill(0))));
     assert!(!first.is_empty() && !second.is_empty());

@@ -87,7 +87,7 @@ fn fill_and_drain(dir: &Path, disk_max: u64, reason: &str, check: impl Fn()) {
 }
 
 #[test]
-fn at_disk_max_producers_are_refused_until_consumers_catch_up() {
+fn broker_stays_below_disk_max_by_rejecting_producers() {
     let dir = tempfile::tempdir().unwrap();
     // Each segment's snapshot and marker are not reserved in advance.
     fill_and_drain(dir.path(), MIB, "broker.disk_max", || assert!(segment_bytes(dir.path()) < MIB + 1024));
@@ -95,7 +95,7 @@ fn at_disk_max_producers_are_refused_until_consumers_catch_up() {
 
 #[test]
 #[ignore = "needs root and mounts"]
-fn the_broker_refuses_producers_before_its_disk_is_full() {
+fn broker_rejects_producers_before_its_disk_is_full() {
     let mount = Mount::tmpfs(4 * MIB);
     fill_and_drain(mount.path(), 16 * MIB, "must stay free", || {
         assert!(files::free_bytes(mount.path()).unwrap() > MIB / 2);
@@ -104,7 +104,7 @@ fn the_broker_refuses_producers_before_its_disk_is_full() {
 
 #[test]
 #[ignore = "needs root and mounts"]
-fn a_broker_whose_disk_others_filled_delivers_restarts_and_recovers() {
+fn broker_delivers_restarts_and_recovers_on_externally_filled_disk() {
     let mount = Mount::tmpfs(8 * MIB);
     let (dir, hog) = (mount.path(), mount.path().join("hog"));
     let fill_disk = || assert!(fs::write(&hog, vec![1; 8 << 20]).is_err());
@@ -138,7 +138,7 @@ fn a_broker_whose_disk_others_filled_delivers_restarts_and_recovers() {
 
 #[test]
 #[ignore = "needs root and mounts"]
-fn acknowledgments_free_a_disk_that_has_no_byte_left() {
+fn acknowledgments_free_space_on_completely_full_broker_disk() {
     let mount = Mount::tmpfs(4 * MIB);
     let server = start(mount.path(), 4 * MIB, &Clock::system(), (60, -1));
     publish(&server, 0..600);
@@ -152,7 +152,7 @@ fn acknowledgments_free_a_disk_that_has_no_byte_left() {
 }
 
 #[test]
-fn retention_by_size_deletes_only_acknowledged_messages_beyond_the_limit() {
+fn size_retention_deletes_only_acknowledged_messages_beyond_the_limit() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(dir.path(), 4 * MIB, &Clock::system(), (-1, 1));
     publish(&server, 0..1000);
@@ -168,7 +168,7 @@ fn retention_by_size_deletes_only_acknowledged_messages_beyond_the_limit() {
 }
 
 #[test]
-fn retention_by_time_deletes_only_old_acknowledged_messages_and_keeps_the_last_sequence_id() {
+fn time_retention_deletes_old_acknowledged_messages_and_keeps_sequence_id() {
     let dir = tempfile::tempdir().unwrap();
     let (clock, now_ms) = Clock::set_to(Clock::system().unix_ms());
     let server = start(dir.path(), MIB, &clock, (60, -1));

@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_code_is_0_only_when_all_that_it_was_for_run_it() {
+    fn rollout_wait_exits_zero_only_when_all_gateways_succeed() {
         let rollout = |change: Value| {
             let mut rollout = json!({ "stage": "completed", "members": 3, "succeeded": 3, "held": 0 });
             change.as_object().unwrap().iter().for_each(|(key, value)| rollout[key] = value.clone());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_waited_for_is_told_when_it_changes() {
+    fn rollout_wait_prints_pending_gateways_only_on_change() {
         let rollout = |refused: Value| {
             json!({
                 "id": "r", "stage": "running", "paused": null, "waits_for_approval": true,

@@ -42,7 +42,7 @@ fn counts(audit: &LaneAudit) -> [u64; 5] {
 }
 
 #[test]
-fn report_reveals_confirmed_events_that_the_sink_lacks() {
+fn gateway_report_reveals_confirmed_events_missing_from_sink() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=50);
     assert!(audit.report("g", &progress(&[("a", 260)], 250, &[])));
@@ -54,7 +54,7 @@ fn report_reveals_confirmed_events_that_the_sink_lacks() {
 }
 
 #[test]
-fn same_number_in_two_runs_names_two_events() {
+fn same_sequence_number_in_two_gateway_runs_counts_twice() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=250);
     audit.start("g.b.l", RunStart { first: 51, after: Some("a") });
@@ -63,7 +63,7 @@ fn same_number_in_two_runs_names_two_events() {
 }
 
 #[test]
-fn successor_reveals_the_undelivered_end_of_a_run() {
+fn next_gateway_run_reveals_undelivered_end_of_previous_run() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=40);
     audit.start("g.b.l", RunStart { first: 51, after: Some("a") });
@@ -72,7 +72,7 @@ fn successor_reveals_the_undelivered_end_of_a_run() {
 }
 
 #[test]
-fn run_with_an_unknown_start_follows_the_one_below() {
+fn audit_run_with_unknown_start_continues_the_preceding_run() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=40);
     deliver(&mut audit, "b", 51..=60);
@@ -80,7 +80,7 @@ fn run_with_an_unknown_start_follows_the_one_below() {
 }
 
 #[test]
-fn waiting_events_become_missing_when_their_disk_is_overwritten() {
+fn waiting_events_become_missing_when_gateway_disk_is_overwritten() {
     for restored in [&[("a", 50)][..], &[("a", 50), ("b", 51)], &[]] {
         let mut audit = LaneAudit::default();
         deliver(&mut audit, "a", 1..=50);
@@ -92,7 +92,7 @@ fn waiting_events_become_missing_when_their_disk_is_overwritten() {
 }
 
 #[test]
-fn reported_losses_are_not_missing_and_never_shrink() {
+fn audit_counts_reported_losses_monotonically_and_not_as_missing() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", [1, 2, 3, 7]);
     audit.report("g", &progress(&[("a", 7)], 7, &[(3, 5, 3)]));
@@ -103,7 +103,7 @@ fn reported_losses_are_not_missing_and_never_shrink() {
 }
 
 #[test]
-fn survivors_of_thinning_wait_and_are_not_missing() {
+fn events_that_survive_thinning_count_as_waiting_not_missing() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", (1..=19).step_by(2));
     audit.report("g", &progress(&[("a", 60), ("b", 100)], 19, &[(1, 100, 50)]));
@@ -111,7 +111,7 @@ fn survivors_of_thinning_wait_and_are_not_missing() {
 }
 
 #[test]
-fn losses_of_one_copy_do_not_explain_gaps_of_another() {
+fn losses_of_one_disk_clone_do_not_explain_gaps_of_another() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=50);
     audit.report("g", &progress(&[("a", 60)], 60, &[]));
@@ -120,7 +120,7 @@ fn losses_of_one_copy_do_not_explain_gaps_of_another() {
 }
 
 #[test]
-fn accepting_a_forged_number_does_not_hide_later_gaps() {
+fn accepting_forged_sequence_number_does_not_hide_later_gaps() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", (1..=10).chain([i64::MAX as u64]));
     audit.report("g", &progress(&[("a", 10)], 10, &[]));
@@ -133,7 +133,7 @@ fn accepting_a_forged_number_does_not_hide_later_gaps() {
 }
 
 #[test]
-fn closed_stream_stays_closed_until_it_grows() {
+fn closed_audit_stream_stays_closed_until_new_events_arrive() {
     let (mut audit, report) = (LaneAudit::default(), progress(&[("a", 100)], 50, &[]));
     deliver(&mut audit, "a", 1..=40);
     audit.report("g", &report);
@@ -146,7 +146,7 @@ fn closed_stream_stays_closed_until_it_grows() {
 }
 
 #[test]
-fn streams_beyond_the_limit_count_as_unchecked_until_others_are_closed() {
+fn streams_beyond_audit_limit_stay_unchecked_until_others_close() {
     let mut audit = LaneAudit::default();
     (0..STREAMS_MAX).for_each(|n| _ = audit.observe(&format!("odd{n}.a.l"), 1, arrival(0)));
     let unchecked = |audit: &LaneAudit| audit.summaries().find(|(name, _)| *name == OTHERS).map(|(_, s)| s.unchecked);
@@ -158,7 +158,7 @@ fn streams_beyond_the_limit_count_as_unchecked_until_others_are_closed() {
 }
 
 #[test]
-fn years_of_daily_restarts_take_bounded_memory_and_keep_their_gap() {
+fn audit_keeps_gaps_in_bounded_memory_over_years_of_restarts() {
     let mut audit = LaneAudit::default();
     for day in 0..3000_u64 {
         let (run, before) = (day.to_string(), day.checked_sub(1).map(|day| day.to_string()));
@@ -170,7 +170,7 @@ fn years_of_daily_restarts_take_bounded_memory_and_keep_their_gap() {
 }
 
 #[test]
-fn runs_that_name_each_other_do_not_stall_the_audit() {
+fn cyclic_run_references_do_not_stall_the_audit() {
     let mut audit = LaneAudit::default();
     audit.start("g.a.l", RunStart { first: 5, after: Some("b") });
     audit.report("g", &progress(&[("a", 4), ("b", 9)], 0, &[(1, 2, 2)]));
@@ -180,7 +180,7 @@ fn runs_that_name_each_other_do_not_stall_the_audit() {
 proptest! {
     /// Each event of two runs arrived, was reported lost in some form, both, or neither.
     #[test]
-    fn totals_agree_with_a_list_of_all_events(
+    fn audit_totals_match_a_list_of_all_events(
         fates in prop::collection::vec(0..6_u8, 2..64),
         width in 1..20_usize,
         restart in any::<prop::sample::Index>(),

@@ -47,7 +47,7 @@ fn cut_off(control: &Control) {
 }
 
 #[tokio::test]
-async fn no_wave_is_over_while_nobody_hears_of_failures() {
+async fn wave_does_not_advance_while_reports_cannot_be_read() {
     let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
     roll_out(&control, 1, &rollout, &node);
     let told = NodeVerdict { node, number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
@@ -61,7 +61,7 @@ async fn no_wave_is_over_while_nobody_hears_of_failures() {
 
 /// Topics can move between brokers several times while a gateway is offline.
 #[tokio::test]
-async fn who_is_away_for_a_day_is_given_up_although_the_reports_were_lost_meanwhile() {
+async fn gateway_offline_for_a_day_is_absent_despite_report_outages() {
     let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
     let ago = |time: Duration| Instant::now().checked_sub(time);
     roll_out(&control, NOW_MS as u64 - 25 * HOUR_MS, &rollout, &node);
@@ -77,7 +77,7 @@ async fn who_is_away_for_a_day_is_given_up_although_the_reports_were_lost_meanwh
 }
 
 #[tokio::test]
-async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
+async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
     for was_read in [false, true] {
         let (control, node) = (control(), NodeId::from("press-7"));
         if was_read {
@@ -114,7 +114,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
 }
 
 #[tokio::test]
-async fn a_report_that_does_not_count_is_counted_once_and_not_again_at_every_start() {
+async fn rejected_report_is_not_counted_again_after_restart() {
     let (clock, metrics) = (Clock::set_to(NOW_MS).0, Metrics::default());
     let control = Control::start(&Tasks::new(), &CloudConfig::default(), Default::default(), &clock, &metrics).unwrap();
     let (position, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());

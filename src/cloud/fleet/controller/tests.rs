@@ -88,7 +88,7 @@ fn present() -> report::ReportBody {
 }
 
 #[test]
-fn who_falls_silent_after_its_assignment_is_waited_for_and_who_was_away_is_not() {
+fn gateway_silent_since_assignment_is_awaited_longer_than_offline_gateway() {
     let mut lead = TestLeader::new();
     let begun_ms = 100_000_000;
     for (node, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
@@ -115,7 +115,7 @@ fn who_falls_silent_after_its_assignment_is_waited_for_and_who_was_away_is_not()
 }
 
 #[test]
-fn another_gateway_of_a_name_that_was_taken_out_joins_what_the_one_before_had_joined() {
+fn replacement_gateway_joins_the_rollouts_of_its_removed_predecessor() {
     let mut lead = TestLeader::new();
     lead.roll_out(1, &["press-1"]);
     let press = NodeId::from("press-7");
@@ -151,7 +151,7 @@ fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::Rep
 }
 
 #[test]
-fn what_a_gateway_ran_well_and_has_lost_is_given_to_it_again_once_when_what_followed_had_failed_there() {
+fn lost_good_document_is_reassigned_once_after_its_successor_failed() {
     let mut lead = TestLeader::new();
     lead.watch.reports_since = Some(Instant::now());
     let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
@@ -176,7 +176,7 @@ fn what_a_gateway_ran_well_and_has_lost_is_given_to_it_again_once_when_what_foll
 }
 
 #[test]
-fn a_gateway_that_has_lost_its_newest_document_takes_that_from_its_inbox_and_no_older_one() {
+fn gateway_that_lost_newest_document_gets_no_older_one() {
     let mut lead = TestLeader::new();
     lead.watch.reports_since = Some(Instant::now());
     assigned(&mut lead, TargetDigest([1; 32]), Verdict::Success);
@@ -188,7 +188,7 @@ fn a_gateway_that_has_lost_its_newest_document_takes_that_from_its_inbox_and_no_
 }
 
 #[test]
-fn a_gateway_that_has_lost_all_is_given_what_it_ran_well_when_the_newest_has_failed_there_again() {
+fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
     for has_new_disk in [false, true] {
         let mut lead = TestLeader::new();
         lead.watch.reports_since = Some(Instant::now());
@@ -216,7 +216,7 @@ fn a_gateway_that_has_lost_all_is_given_what_it_ran_well_when_the_newest_has_fai
 }
 
 #[test]
-fn a_gateway_on_its_own_file_is_given_no_document_that_was_replaced_or_that_it_has_left() {
+fn gateway_on_local_configuration_is_not_given_obsolete_documents() {
     let away = |lead: &mut TestLeader, document| {
         lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document) });
     };
@@ -246,7 +246,7 @@ fn a_gateway_on_its_own_file_is_given_no_document_that_was_replaced_or_that_it_h
 }
 
 #[test]
-fn a_model_that_a_gateway_cannot_store_has_failed_there_and_those_that_it_has_have_not() {
+fn model_storage_failure_fails_only_the_affected_model() {
     let (mut lead, press) = (TestLeader::new(), NodeId::from("press-7"));
     let name = |name: &str| ModelName::parse(name).unwrap();
     let model = |of: &str| {

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_a_version_counts_and_no_lower_one_after_it() {
+    fn model_catalog_rejects_duplicate_and_lower_versions() {
         let mut catalog = Catalog::default();
         assert_eq!(catalog.apply(&event("a", 2, "anna")).unwrap().by, "anna");
         for again in [1, 2] {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_a_forgotten_version_does_not_come_again() {
+    fn model_catalog_is_bounded_and_rejects_forgotten_versions() {
         let (mut catalog, name) = (Catalog::default(), ModelName::parse("a").unwrap());
         let many = VERSIONS_MAX as u64 + 5;
         for version in 1..=many {
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_versions_are_kept_and_the_parent() {
+    fn model_catalog_keeps_newest_versions_and_the_parent() {
         let mut catalog = Catalog::default();
         for version in 1..=9 {
             catalog.apply(&event("a", version, "anna")).unwrap();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_is_told_from_a_part_of_it_and_from_something_else() {
+    fn model_format_check_rejects_truncated_and_foreign_files() {
         assert!(looked(&model(300)).is_ok());
         for part in 0..model(300).len() {
             assert!(looked(&model(300)[..part]).is_err(), "{part}");
@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_break_it(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn model_format_check_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = looked(&bytes);
         }
     }

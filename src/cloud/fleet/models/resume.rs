@@ -198,7 +198,7 @@ mod tests {
     proptest! {
         /// The same publisher resumes after an interruption at any point, keeping the original layout.
         #[test]
-        fn a_publication_goes_on_wherever_it_broke_off(seed: u64, length in 1_usize..20_000, at: prop::sample::Index) {
+        fn model_publication_resumes_after_interruption_at_any_point(seed: u64, length in 1_usize..20_000, at: prop::sample::Index) {
             let bytes = file(seed, length);
             let first = version(1, &bytes[..length / 2 + 1], &[]);
             let began = version(2, &bytes, &[&first.layout.index]);
@@ -214,7 +214,7 @@ mod tests {
 
         /// Modified messages are rejected unless the change leaves the decoded content intact.
         #[test]
-        fn what_is_not_this_one_s_is_not_gone_on_with(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
+        fn model_publication_does_not_resume_from_modified_messages(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
             let began = version(2, &file(seed, 5_000), &[]);
             let mut there = began.messages.clone();
             let total: usize = there.iter().map(Vec::len).sum();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_another_key_and_a_pack_that_is_not_there_are_told() {
+    fn model_publication_resume_rejects_different_file_key_or_missing_pack() {
         let bytes = file(7, 9_000);
         let first = version(1, &bytes[..5_000], &[]);
         let began = version(2, &bytes, &[&first.layout.index]);

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_line_is_the_manifest_and_the_rest_the_file_however_it_is_cut() {
+    async fn model_upload_splits_manifest_from_file_at_any_chunk_boundary() {
         let dir = tempfile::tempdir().unwrap();
         for parts in [&["{}\nab\nc"][..], &["{", "}", "\n", "ab\n", "c"], &["{}\n", "", "ab\nc"]] {
             let mut incoming = incoming(parts);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_longer_and_a_shorter_file_and_no_manifest_are_refused() {
+    async fn model_upload_rejects_wrong_size_and_missing_manifest() {
         let dir = tempfile::tempdir().unwrap();
         for (size, found) in [(2, 4), (5, 4)] {
             let mut incoming = incoming(&["{}\nab", "cd"]);

@@ -101,7 +101,7 @@ fn chunk(acks: &Acks, messages: Vec<ReceivedMessage>) -> MessageChunk {
 }
 
 #[test]
-fn only_entries_that_are_stored_whole_are_acknowledged_and_only_after_the_commit() {
+fn lane_writer_acknowledges_only_fully_committed_entries() {
     let bench = Bench::new();
     let mut store = bench.open();
     let (acks, stored) = watch::channel(None);
@@ -119,7 +119,7 @@ fn only_entries_that_are_stored_whole_are_acknowledged_and_only_after_the_commit
 }
 
 #[test]
-fn an_entry_that_holds_nothing_is_acknowledged_once_what_lies_before_it_is_stored() {
+fn empty_entry_is_acknowledged_after_preceding_entries_are_stored() {
     let bench = Bench::new();
     let mut store = bench.open();
     let (acks, stored) = watch::channel(None);
@@ -131,7 +131,7 @@ fn an_entry_that_holds_nothing_is_acknowledged_once_what_lies_before_it_is_store
 }
 
 #[test]
-fn what_a_commit_holds_is_acknowledged_when_it_ends_and_not_what_came_meanwhile() {
+fn sink_commit_acknowledges_only_the_entries_it_contains() {
     let bench = Bench::new();
     let mut store = bench.open_table(Table { goes_on: true, ..Table::default() }, Checkpoint::default());
     let (acks, stored) = watch::channel(None);
@@ -148,7 +148,7 @@ fn what_a_commit_holds_is_acknowledged_when_it_ends_and_not_what_came_meanwhile(
 }
 
 #[test]
-fn after_a_sudden_end_what_comes_again_is_stored_once_and_not_called_a_duplicate() {
+fn redelivery_after_crash_is_stored_once_and_not_counted_as_duplicate() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
@@ -169,7 +169,7 @@ fn after_a_sudden_end_what_comes_again_is_stored_once_and_not_called_a_duplicate
 }
 
 #[test]
-fn losses_that_a_gateway_reported_before_a_commit_failed_are_in_the_next_one() {
+fn reported_losses_survive_a_failed_sink_commit() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let chunks = || chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1), message("a.b.c", 3, 2, 0, 1)]);
@@ -192,7 +192,7 @@ fn losses_that_a_gateway_reported_before_a_commit_failed_are_in_the_next_one() {
 }
 
 #[test]
-fn a_file_that_is_completed_without_new_events_shows_that_the_disk_works_again() {
+fn successful_file_rotation_clears_the_lane_disk_problem() {
     let bench = Bench::new();
     let mut store = bench.open();
     store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message("a.b.c", 1, 1, 0, 1)])).unwrap();
@@ -205,7 +205,7 @@ fn a_file_that_is_completed_without_new_events_shows_that_the_disk_works_again()
 }
 
 #[test]
-fn what_came_from_no_gateway_is_told_by_its_place_as_long_as_the_topic_is_the_same() {
+fn third_party_events_are_deduplicated_by_position_within_same_topic() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
@@ -235,7 +235,7 @@ fn entry_of_a_replaced_topic_is_not_acknowledged_in_the_new_one() {
 }
 
 #[test]
-fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stream() {
+fn redelivery_is_stored_once_even_beyond_audit_stream_limit() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
@@ -252,7 +252,7 @@ fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stre
 }
 
 #[test]
-fn an_absurd_publish_time_leaves_a_time_in_the_account_that_a_database_can_hold() {
+fn absurd_publish_time_is_clamped_in_the_checkpoint() {
     /// The last day of PostgreSQL's timestamps, in the year 294276.
     const LAST_MS: i64 = 9_224_318_016_000_000 - 1;
     let bench = Bench::new();
@@ -320,7 +320,7 @@ impl LaneSink for Table {
 }
 
 #[test]
-fn what_comes_while_a_commit_goes_on_does_not_wait_for_its_end() {
+fn event_arriving_during_running_commit_is_stored_without_waiting() {
     let bench = Bench::new();
     let (acks, stored) = watch::channel(None);
     let acks = Arc::new(acks);
@@ -335,7 +335,7 @@ fn what_comes_while_a_commit_goes_on_does_not_wait_for_its_end() {
 }
 
 #[test]
-fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_more() {
+fn third_party_events_are_stored_again_after_table_loses_commits() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let rows = Arc::new(AtomicU64::new(0));
@@ -347,10 +347,10 @@ fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_mo
     assert_eq!(rows.load(Ordering::Relaxed), 1);
 }
 
-/// `cargo test --release --lib -- --ignored --nocapture events_per_second_of_the_store`
+/// `cargo test --release --lib -- --ignored --nocapture benchmark_lane_writer_events_per_second`
 #[test]
 #[ignore = "a figure, not a test"]
-fn events_per_second_of_the_store() {
+fn benchmark_lane_writer_events_per_second() {
     const CHUNKS: u64 = 1200;
     const EACH: u64 = 500;
     let bench = Bench::new();

@@ -256,7 +256,7 @@ mod tests {
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]
-    fn a_file_is_removed_here_only_when_the_bucket_says_that_it_has_it() {
+    fn local_file_is_deleted_only_after_bucket_confirms_upload() {
         let dir = tempfile::tempdir().unwrap();
         let (path, secret) =
             (dir.path().join("lane/2026-11-23T06-00-00Z-000001.ndjson.zst"), dir.path().join("secret"));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_in_the_server_s_words() {
+    fn s3_error_response_is_parsed_into_code_and_message() {
         let xml = "<?xml version=\"1.0\"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
         assert_eq!(parse_s3_error(xml), "AccessDenied: Access Denied");
         assert_eq!(parse_s3_error("<html>"), "request rejected");

@@ -376,7 +376,7 @@ mod tests {
     use crate::topics::EntryId;
 
     #[test]
-    fn what_the_server_has_no_room_for_is_in_no_account_and_not_set_aside() {
+    fn rows_rejected_by_full_clickhouse_are_neither_checkpointed_nor_dead_lettered() {
         let (inserts, is_full) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
         let (inserted, full) = (inserts.clone(), is_full.clone());
         let address = http::testing::server(move |asked| {

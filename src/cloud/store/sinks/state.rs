@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_every_damage_is_seen() {
+    fn sink_state_round_trips_and_detects_any_damage() {
         let current = CurrentFile { name: "x".into(), committed: 7, crc: 9, opened_ms: -1 };
         let state = FileSinkState { next: 3, current: Some(current) };
         let checkpoint = Checkpoint { without_stream: 5, ..Checkpoint::default() };

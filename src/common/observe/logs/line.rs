@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn both_formats_show_the_escapes() {
+    fn both_log_formats_escape_control_characters() {
         let line = line("a\n\u{9b}");
         let human = r#"now  WARN edge: a\n\u009b topic=a\n\u009b client="a\n\u009b" bytes=7 left_out=2"#;
         let json = concat!(
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn a_value_cannot_pass_for_another_field() {
+    fn log_value_cannot_forge_another_field() {
         assert!(line("a bytes=8").human(false).contains(r#" topic="a bytes=8" "#));
     }
 
     proptest! {
         #[test]
-        fn any_text_makes_one_short_line(part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}", times in 1_usize..500) {
+        fn arbitrary_text_produces_one_bounded_log_line(part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}", times in 1_usize..500) {
             let text = part.repeat(times);
             let line = line(&text);
             for out in [line.human(false), line.json()] {

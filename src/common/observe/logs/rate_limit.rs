@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_ends_with_its_last_line_and_a_count_and_spares_other_call_sites() {
+    fn log_rate_limit_summarizes_flood_and_spares_other_call_sites() {
         let mut limit = RateLimit::new();
         assert_eq!((0..1000).filter_map(|n| limit.admit("flood", line(n), Duration::ZERO)).count(), 20);
         assert!(limit.admit("other", line(0), Duration::ZERO).is_some());
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_flood_gets_a_line_every_ten_seconds_and_all_are_counted() {
+    fn lasting_log_flood_emits_one_counted_line_every_ten_seconds() {
         let mut limit = RateLimit::new();
         let lines: Vec<Line> = (0..=3600).filter_map(|n| limit.admit((), line(n), Duration::from_secs(n))).collect();
         assert_eq!(lines.len(), 20 + 360);

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_busy_collector_is_asked_again_when_it_says() {
+    async fn span_export_honors_retry_after_of_busy_collector() {
         for (head, wait) in [
             ("429 Too Many Requests\r\nretry-after: 15", Duration::from_secs(15)),
             ("503 Service Unavailable\r\nretry-after: 0", RETRY_DELAY),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_of_a_private_authority_is_shown_what_the_file_holds_at_the_time() {
+    async fn span_export_trusts_private_ca_and_rereads_token_file() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let private = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_collector_refuses_is_counted_and_told_once_with_its_reason() {
+    async fn spans_rejected_by_collector_are_counted_and_logged_once() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
         let _here = tracing::subscriber::set_default(lines);

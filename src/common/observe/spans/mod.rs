@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_is_the_child_of_the_one_before_whoever_asks_and_whenever() {
+    fn span_of_each_step_is_child_of_the_previous_step() {
         let begin = |step, traceparent: &str, id| SpanStart::new(step, subject(traceparent, id)).unwrap();
         let ingest = begin(Step::Ingest, DEVICE, "1");
         assert_eq!(ingest.parent, TraceParent::parse(DEVICE).map(|device| device.span));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_that_begins_here_begins_with_the_ingest() {
+    fn trace_started_by_gateway_has_ingest_span_as_root() {
         let trace = [7; 16];
         let begun = TraceParent::new(trace, span_id(trace, NO_PARENT, "urn:test", "1")).to_string();
         let ingest = SpanStart::new(Step::Ingest, subject(&begun, "1")).unwrap();
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn only_recorded_traces_have_spans() {
+    fn only_sampled_traces_produce_spans() {
         for traceparent in [&DEVICE.replace("-01", "-00"), "", "nonsense"] {
             assert!(SpanStart::new(Step::Ingest, subject(traceparent, "1")).is_none());
         }

@@ -237,7 +237,7 @@ mod tests {
     use tidegate_config::EdgeConfig;
 
     #[test]
-    fn a_cluster_has_another_name_at_another_address_only() {
+    fn cluster_name_may_change_only_together_with_its_address() {
         let uplink = |pulsar: &str, cluster: &str| {
             let pulsar = vec![pulsar.to_owned()];
             Uplink { pulsar, cluster: cluster.to_owned(), ..EdgeConfig::default().uplink }

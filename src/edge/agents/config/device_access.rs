@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn one_accepted_event_is_enough_and_without_any_refusals_decide() {
+    async fn device_access_check_fails_only_on_rejections_without_accepted_events() {
         let accepted = Arc::new(AtomicU64::new(7));
         let refused = Arc::new(AtomicU64::new(3));
         let come = Arc::new(AtomicU64::new(0));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_that_lets_in_one_event_a_second_shuts_out_nobody() {
+    fn device_access_check_tolerates_brief_quota_rejections() {
         let refused = |reason| AccessCounts { accepted: 7, rejected: [(reason, 8)].into() };
         let judged = |reason, watched| check_rejections(&AccessCounts::default(), &refused(reason), watched);
         assert_eq!(judged(QUOTA, Duration::from_millis(900)), Ok(()));

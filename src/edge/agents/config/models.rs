@@ -251,7 +251,7 @@ mod tests {
     use tidegate_models::store::DIR;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn models_whose_directory_cannot_be_used_at_the_start_are_looked_after_once_it_can_be() {
+    async fn model_assignment_succeeds_once_its_directory_becomes_usable() {
         let dir = tempfile::tempdir().unwrap();
         let in_the_way = dir.path().join(DIR);
         std::fs::write(&in_the_way, "").unwrap();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn models_that_cannot_be_stored_for_long_are_refused_so_that_no_roll_out_waits_for_ever() {
+    async fn persistently_unstorable_models_are_reported_as_rejected() {
         let mut kept = ModelReports::new(None);
         let waiting = |n: u64| {
             let name = ModelName::parse("anomaly").unwrap();

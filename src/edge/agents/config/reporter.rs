@@ -254,7 +254,7 @@ mod tests {
     use tidegate_fleet::report::RunningConfig;
 
     #[tokio::test]
-    async fn what_the_cloud_has_to_hear_waits_for_the_key() {
+    async fn decision_reports_wait_for_the_report_key() {
         let tasks = Tasks::new();
         let (link, _heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&Metrics::default()));
         let report = GatewayReport {

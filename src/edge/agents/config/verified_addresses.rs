@@ -117,7 +117,7 @@ mod tests {
     use tidegate_config::edge::Standby;
 
     #[test]
-    fn addresses_of_the_own_file_need_no_proof_and_others_do_if_anybody_is_believed() {
+    fn pushed_addresses_need_verification_unless_in_local_configuration() {
         let mut own = EdgeConfig::default();
         own.uplink.pulsar = vec!["pulsar://a".to_owned()];
         own.downlink.controller_keys = vec!["a key".to_owned()];

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_published_is_a_failure() {
+    async fn model_hook_fails_when_its_topic_cannot_be_published() {
         let model = Model { topic: Some("models/anomaly".to_owned()), ..Model::default() };
         let failed = notify(&model, &switched(), &Nobody).await;
         assert_eq!(failed, Err("cannot publish to models/anomaly: the journal is full".to_owned()));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_url_is_told_of_the_version_in_use_and_its_answer_counts() {
+    async fn model_hook_posts_active_version_and_checks_response_status() {
         for (status, well) in [("204 No Content", true), ("503 Service Unavailable", false), ("302 Found", false)] {
             let (url, served) = server(status);
             let model = Model { http: Some(url), ..Model::default() };
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_check_is_made_again_until_it_succeeds_or_its_time_is_over() {
+    async fn model_health_check_retries_until_success_or_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let script = format!(
             "test $TIDEGATE_MODEL_VERSION = 7 && {{ test -e {0} || {{ touch {0}; exit 1; }}; }}",

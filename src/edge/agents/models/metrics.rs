@@ -51,7 +51,7 @@ mod tests {
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]
-    fn the_first_model_that_fails_is_an_increase() {
+    fn model_failure_counters_are_exported_from_zero() {
         let metrics = Metrics::default();
         let _meters = ModelMetrics::new(&metrics);
         let text = metrics.text().unwrap();

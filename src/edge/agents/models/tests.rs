@@ -167,7 +167,7 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_model_that_scores_nan_is_slow_crashes_or_is_none_is_taken_back_with_its_reason() {
+async fn unhealthy_model_is_reverted_with_its_reason() {
     assert_eq!(tried(b"well too").await, (Ok(()), Some(2)));
     for (file, words) in [
         (&b"nan"[..], "no finite score for"),
@@ -228,7 +228,7 @@ async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_with_which_the_process_ends_is_run_by_some_starts_and_then_taken_back() {
+async fn model_version_that_crashes_the_process_is_reverted_after_retries() {
     for mode in [Mode::Active, Mode::Shadow] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());

@@ -66,7 +66,7 @@ async fn overfill(live: &RunningEdge) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn a_document_gives_up_events_only_once_it_is_kept_and_leaves_no_such_rule_behind() {
+async fn document_on_trial_evicts_no_events_until_committed() {
     let (_dir, mut refuses) = testing::config(&["a"]);
     refuses.outbox.max_bytes = 16 * MIB;
     let mut drops = refuses.clone();
@@ -93,7 +93,7 @@ async fn a_document_gives_up_events_only_once_it_is_kept_and_leaves_no_such_rule
 }
 
 #[tokio::test]
-async fn a_bridge_that_was_taken_out_does_not_look_like_one_that_is_down() {
+async fn removed_bridge_is_not_reported_as_down() {
     let (_dir, without) = testing::config(&["a"]);
     let bridge = Bridge { name: "hall".to_owned(), url: "mqtt://127.0.0.1:1".to_owned(), ..Bridge::default() };
     let with = EdgeConfig { bridges: vec![bridge], ..without.clone() };

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_wrapped_as_dapr_does() {
+    fn dapr_publish_wraps_body_in_a_cloudevent() {
         let order = event("", Some("application/json"), r#"{"id": 1}"#).unwrap();
         assert_eq!((order.ty.as_str(), order.source.as_str(), order.key()), (TYPE, "shop", "shop"));
         assert_eq!(order.data, r#"{"id": 1}"#, "byte by byte");
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_sets_attributes_and_the_key() {
+    fn dapr_metadata_sets_event_attributes_and_key() {
         let query =
             "metadata.cloudevent.id=7&metadata.cloudevent.type=paid&metadata.partitionKey=c-1&metadata.ttlInSeconds=60";
         let order = event(query, None, "x").unwrap();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cloudevent_is_not_wrapped_again_unless_it_is_raw() {
+    fn dapr_publish_wraps_a_cloudevent_only_in_raw_mode() {
         let body = r#"{"specversion":"1.0","id":"a","source":"urn:s","type":"t","topic":"mine","data":{"n":1}}"#;
         let own = event("", Some("application/cloudevents+json; charset=utf-8"), body).unwrap();
         assert_eq!((own.id.as_str(), own.source.as_str(), own.ty.as_str()), ("a", "urn:s", "t"));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_that_it_is_json_must_be() {
+    fn dapr_publish_rejects_invalid_json_with_json_content_type() {
         assert_eq!(event("", Some("application/json"), "{").unwrap_err().kind, RejectionKind::MalformedBody);
         assert_eq!(
             event("", Some("application/cloudevents+json"), "{}").unwrap_err().kind,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_names_what_the_call_does_not() {
+    fn dapr_mapping_provides_default_type_and_key() {
         let mapped =
             DaprMapping { ty: Some("shop.order".into()), subject: Some("eu".into()), ..DaprMapping::default() };
         let call = PublishCall { mapped, ..call() };

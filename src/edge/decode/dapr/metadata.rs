@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_read_as_programs_write_it() {
+    fn dapr_metadata_is_parsed_from_query_string() {
         let said = Metadata::from_query(
             "metadata.ttlInSeconds=60&x=1&metadata.rawPayload=true&metadata.partitionKey=a%20b+c&",
         );
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_said() {
+    fn invalid_dapr_metadata_values_are_rejected() {
         let ttl = |text: &str| Metadata::from_query(&format!("metadata.ttlInSeconds={text}")).ttl_seconds();
         assert_eq!((ttl("-1"), ttl("0"), ttl("")), (Ok(None), Ok(None), Ok(None)));
         for bad in ["-2", "1.5", "foo", "99999999999999999999"] {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_has_a_bounded_number_of_names() {
+    fn dapr_metadata_has_a_bounded_number_of_names() {
         let read = |n: usize| {
             let names: Vec<String> = (0..n).map(|i| format!("\"{i}\":0")).collect();
             serde_json::from_str::<Metadata>(&format!("{{{}}}", names.join(",")))
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_may_have_numbers_and_null() {
+    fn dapr_body_metadata_accepts_numbers_and_null() {
         let read = |json: &str| serde_json::from_str::<Metadata>(json).unwrap();
         assert_eq!(read(r#"{"ttlInSeconds": 5, "a": true}"#).ttl_seconds(), Ok(Some(5)));
         assert_eq!(read("null"), Metadata::default());

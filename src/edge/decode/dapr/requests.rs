@@ -345,14 +345,14 @@ mod tests {
     /// Tiny elements use a lot of memory once parsed, so parsing must stop at the limit, before it reaches the syntax
     /// error.
     #[test]
-    fn reading_ends_at_the_first_event_too_many() {
+    fn dapr_bulk_parsing_stops_at_the_event_limit() {
         let read = |body: &'static str| entries(&Metadata::default(), &Bytes::from_static(body.as_bytes()), 3);
         assert_eq!(read("[{},{},{},{}").unwrap_err().kind, RejectionKind::TooManyEvents);
         assert_eq!(read("[{},{},{}").unwrap_err().kind, RejectionKind::MalformedBody, "it has no end");
     }
 
     #[test]
-    fn one_call_has_a_bounded_number_of_keys() {
+    fn dapr_state_request_has_a_bounded_number_of_keys() {
         let space = KeyScope { app: "a".into(), store: "s".into() };
         let list = |element: &str, n: usize| format!("[{}]", vec![element; n].join(","));
         let read = |n| requested_keys(&space, format!("{{\"keys\":{}}}", list("\"k\"", n)).as_bytes());
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn an_etag_is_a_text_or_wrapped_and_short() {
+    fn dapr_etag_is_a_short_string_or_wrapped_value() {
         let space = KeyScope { app: "a".into(), store: "s".into() };
         let condition = |etag: &str| {
             let body = format!(r#"[{{"key":"k","etag":{etag}}}]"#);

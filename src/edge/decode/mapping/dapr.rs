@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_mapping_nothing_is_said() {
+    fn dapr_publish_without_matching_mapping_uses_defaults() {
         let local = Mapping { topic: "#".into(), upstream: false, ..Mapping::default() };
         for mapper in [mapper(&[]), mapper(&[local])] {
             assert_eq!(mapper.dapr("pubsub", "orders", SENDER), Some(DaprMapping::default()));
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_that_names_the_topic_decides() {
+    fn mapping_for_dapr_topic_decides_lane_and_forwarding() {
         let orders = Mapping {
             topic: "$dapr/+/orders/{region}".into(),
             lane: Some("orders".into()),

@@ -156,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn every_name_becomes_a_valid_and_unique_attribute_name() {
+    fn user_properties_become_valid_unique_attribute_names() {
         let sent = [("unit", "°C"), ("Device_ID", "7"), ("tag", "a"), ("tag", "b\n"), ("温度", "c"), (VIA, "gate")];
         assert_eq!(attached(&user(&sent), false), ["unit=°C", "deviceid=7", "tag=a", "tag2=b\\n", "user=c"]);
     }
 
     #[test]
-    fn a_property_cannot_set_a_reserved_attribute() {
+    fn user_property_cannot_set_a_reserved_attribute() {
         let sent = [("type", "a"), ("data", "b"), ("tg-score", "c"), ("retained", "d"), ("TraceParent", "e")];
         let expected = ["usertype=a", "userdata=b", "usertgscore=c", "userretained=d", "usertraceparent=e"];
         assert_eq!(attached(&user(&sent), false), expected);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn trace_properties_are_counted_unless_the_event_has_them() {
+    fn unused_trace_properties_are_counted_as_omitted() {
         assert_eq!(attached(&user(&[("traceparent", "bad"), ("tracestate", "a=1")]), false), ["mqttomitted=2"]);
         let sent =
             user(&[("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"), ("tracestate", "a=1")]);
@@ -181,20 +181,20 @@ mod tests {
     }
 
     #[test]
-    fn binary_mode_adds_only_the_properties_that_are_not_attributes_already() {
+    fn binary_mode_does_not_duplicate_properties_already_used_as_attributes() {
         let sent = user(&[("specversion", "1.0"), ("site", "south"), ("Trace-Id", "7")]);
         assert_eq!(attached(&sent, true), ["traceid=7"]);
     }
 
     #[test]
-    fn correlation_data_is_text_or_base64() {
+    fn correlation_data_becomes_text_or_base64_attribute() {
         let with = |data: &'static [u8]| Properties { correlation_data: Some(data.into()), ..Properties::default() };
         assert_eq!(attached(&with(b"req-7"), false), ["mqttcorrelationdata=req-7"]);
         assert_eq!(attached(&with(b"\0\x01"), false), ["mqttcorrelationbase64=AAE="]);
     }
 
     #[test]
-    fn properties_beyond_the_limits_are_counted() {
+    fn user_properties_beyond_the_limits_are_counted_as_omitted() {
         let long = "x".repeat(ATTRIBUTE_BYTES_MAX + 1);
         assert_eq!(attached(&user(&[("a", &long), ("b", "1")]), false), ["b=1", "mqttomitted=1"]);
         let many = attached(&user(&[("n", "1"); 100]), false);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_payload_format_indicator_does_not_apply_to_json_objects_and_arrays() {
+    fn payload_format_indicator_is_ignored_for_json_objects_and_arrays() {
         let of = |payload_is_utf8, payload: &str| {
             indicated_content_type(&Properties { payload_is_utf8, ..Properties::default() }, payload.as_bytes())
         };
@@ -213,7 +213,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_event_stays_valid_and_within_its_size(
+        fn event_with_user_properties_stays_valid_and_within_size(
             user in prop::collection::vec(("(?s).{0,4}|[a-z]{50,80}|id|tgscore", "(?s).{0,40}|x{1000,1050}"), 0..40),
             data in prop::collection::vec(any::<u8>(), 0..900),
             own in 0..=EXTENSIONS_MAX,

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_filled_in() {
+    fn mapping_template_substitutes_placeholders() {
         let sender = Sender { device: "d", client: "c-1", user_hash: "" };
         let pattern = "plants/{plant}/+/{device}/#";
         let filter = tidegate_config::filter::Filter::new(pattern);

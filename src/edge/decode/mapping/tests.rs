@@ -30,7 +30,7 @@ fn defaults() -> Mapper {
 }
 
 #[test]
-fn without_mappings_topics_speak_for_themselves() {
+fn unmapped_topic_determines_event_type_and_subject() {
     let mapper = defaults();
     for (topic, sender, ty, subject) in [
         ("devices/press-7/telemetry", NOBODY, "telemetry", "press-7"),
@@ -48,7 +48,7 @@ fn without_mappings_topics_speak_for_themselves() {
 }
 
 #[test]
-fn dollar_topics_are_mapped_like_others() {
+fn dollar_topics_are_mapped_like_other_topics() {
     assert_eq!(upstream(&defaults(), "$aws/things/a/shadow/update", DEVICE).subject, "press-7");
     let all = Mapping { r#type: Some("any".into()), ..mapping("#") };
     let mapper = Mapper::new(&[mapping("$aws/things/{device}/#"), all], &[], UnmappedPolicy::Local);
@@ -57,7 +57,7 @@ fn dollar_topics_are_mapped_like_others() {
 }
 
 #[test]
-fn the_first_mapping_counts() {
+fn first_matching_mapping_wins() {
     let mappings = [
         Mapping { upstream: false, ..mapping("plants/+/secret/#") },
         Mapping {
@@ -95,7 +95,7 @@ fn the_first_mapping_counts() {
 }
 
 #[test]
-fn a_lane_takes_the_topics_it_names() {
+fn lane_receives_the_mqtt_topics_it_lists() {
     let lanes = [lane("alarms", &["+/alarm"]), lane("more", &["#"]), lane("rest", &[])];
     let named = Mapping { lane: Some("rest".into()), ..mapping("x/alarm") };
     let mapper = Mapper::new(&[named, mapping("y/+")], &lanes, UnmappedPolicy::Local);
@@ -149,7 +149,7 @@ fn topic_of(event: &Event) -> Option<&str> {
 }
 
 #[test]
-fn a_plain_message_is_data() {
+fn plain_mqtt_payload_becomes_event_data() {
     let event = sent("devices/a/t", "\u{1}2").with("unit", "K").event();
     assert_eq!((event.id.as_str(), event.id_is_ours), ("id-1", true));
     assert_eq!((event.source.as_str(), event.ty.as_str()), ("/nodes/edge/mqtt/c%201", "t"));
@@ -161,7 +161,7 @@ fn a_plain_message_is_data() {
 }
 
 #[test]
-fn binary_mode_takes_user_properties_as_attributes() {
+fn mqtt_binary_mode_reads_attributes_from_user_properties() {
     let sent = sent("devices/a/t", "{\"v\":1}")
         .with("specversion", "1.0")
         .with("id", "7")
@@ -179,7 +179,7 @@ fn binary_mode_takes_user_properties_as_attributes() {
 }
 
 #[test]
-fn structured_mode_takes_the_payload_as_the_event() {
+fn mqtt_structured_mode_reads_event_from_payload() {
     const EVENT: &str = r#"{"specversion":"1.0","id":"9","source":"urn:y","type":"z","data":{"v":1}}"#;
     let event = sent("devices/a/t", EVENT).typed("application/CloudEvents+json; charset=utf-8").event();
     assert_eq!((event.id.as_str(), event.ty.as_str(), &event.data[..]), ("9", "z", &br#"{"v":1}"#[..]));
@@ -195,7 +195,7 @@ fn structured_mode_takes_the_payload_as_the_event() {
 }
 
 #[test]
-fn what_is_no_event_says_why() {
+fn unmappable_mqtt_message_is_rejected_with_reason() {
     let long = format!("devices/a/{}", "x".repeat(1015));
     for (unfit, reason, word) in [
         (sent(&long, "").refused(), ReasonCode::TOPIC_NAME_INVALID, "1025 bytes"),
@@ -231,14 +231,14 @@ fn what_is_no_event_says_why() {
 }
 
 #[test]
-fn one_extension_is_kept_for_the_topic() {
+fn one_extension_attribute_is_reserved_for_the_mqtt_topic() {
     let many = |n: usize| (0..n).fold(sent("a", "").with("specversion", "1.0"), |s, i| s.with(&format!("e{i}"), "v"));
     assert_eq!(many(31).event().extensions.len(), 32);
     assert!(many(32).refused().to_string().contains("more than 31"));
 }
 
 #[test]
-fn a_message_sent_again_keeps_its_name() {
+fn resent_mqtt_message_keeps_its_event_id() {
     let payload = Bytes::new();
     let view = MessageView { topic: "a", payload: &payload, content_type: None, user: &[] };
     let mapper = defaults();

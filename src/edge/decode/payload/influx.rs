@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn every_type_of_field_keeps_its_value() {
+    fn line_protocol_preserves_values_of_every_field_type() {
         let line = r#"m a=1,b=-1.5e3,c=.5,d=-9223372036854775808i,e=18446744073709551615u,f=T,g=false,h="007",i="""#;
         let fields = json!({
             "a": 1.0, "b": -1500.0, "c": 0.5, "d": i64::MIN, "e": u64::MAX, "f": true, "g": false, "h": "007", "i": ""
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn a_backslash_escapes_only_delimiters() {
+    fn line_protocol_backslash_escapes_only_delimiters() {
         let line = r#"a\ b\,c,k\=\ 1=v\,\=°,share=\\server\x,id=12e4 f\ 1="q\"\\ \n,=" 5"#;
         let tags = json!({"k= 1": "v,=°", "share": r"\\server\x", "id": "12e4"});
         assert_eq!(one(line), Ok(json!({"measurement": "a b,c", "tags": tags, "fields": {"f 1": r#"q"\ \n,="#}})));
     }
 
     #[test]
-    fn comments_blank_lines_and_line_breaks_in_strings_are_counted() {
+    fn line_protocol_numbering_counts_comments_blanks_and_quoted_newlines() {
         let found = parsed("\u{feff}# a=\"\r\n\r\n m s=\"1\n2\" -7 \r\nm s=\"open\nm v=1\r\n\0");
         let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
         assert_eq!(numbers, [(3, true), (5, false), (6, true)]);
@@ -230,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_utf_8_cost_only_their_line() {
+    fn invalid_utf8_in_line_protocol_affects_only_its_line() {
         let found = parsed(b"m v=1\nm s=\"21 \xb0C\"\n# \xb0\n\xb0\nm v=1\xb0\nm v=2");
         let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
         assert_eq!(numbers, [(1, true), (2, false), (4, false), (5, false), (6, true)]);
     }
 
     #[test]
-    fn an_invalid_line_says_what_was_expected() {
+    fn line_protocol_error_names_the_expected_syntax() {
         let many: Vec<_> = (0..=KEYS_MAX).map(|n| format!("f{n}=1")).collect();
         for (line, words) in [
             ("ON", "a field key, found the end of the line"),
@@ -261,7 +261,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_gives_valid_json_or_errors(text in r#"(m|°|1|i| v=|[ ,="\\\n\r#?]){0,24}"#) {
+        fn line_protocol_parser_yields_valid_json_or_errors(text in r#"(m|°|1|i| v=|[ ,="\\\n\r#?]){0,24}"#) {
             let found = parsed(text.as_bytes().iter().map(|b| if *b == b'?' { 0xff } else { *b }).collect::<Vec<_>>());
             prop_assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0));
         }

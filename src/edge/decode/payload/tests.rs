@@ -93,7 +93,7 @@ fn shown(fields: &[Vec<u8>]) -> Value {
 }
 
 #[test]
-fn a_birth_gives_names_and_data_types_to_aliases() {
+fn sparkplug_birth_resolves_aliases_to_names_and_data_types() {
     let decoders = Decoders::default();
     send(&decoders, "DBIRTH/n/oven", &[defined("Heat", 1, 2), defined("Count", 2, 7)].concat());
     let by_name = metric(&[nested(1, "Heat"), number(10, 0xFFFB)]);
@@ -114,7 +114,7 @@ fn a_birth_gives_names_and_data_types_to_aliases() {
 }
 
 #[test]
-fn an_unknown_alias_keeps_its_bits_and_gets_no_name() {
+fn unknown_sparkplug_alias_keeps_raw_value_without_name() {
     let decoders = Decoders::default();
     send(&decoders, "DBIRTH/n/oven", &defined("Heat", 1, 2));
     for (bridge, topic) in [("site", "g/DDATA/n/press"), ("site", "g/DDATA/other/oven"), ("other", "g/DDATA/n/oven")] {
@@ -125,7 +125,7 @@ fn an_unknown_alias_keeps_its_bits_and_gets_no_name() {
 }
 
 #[test]
-fn a_device_cannot_change_the_aliases_of_another_and_a_hosts_command_uses_them() {
+fn sparkplug_aliases_are_isolated_per_sender_but_resolve_host_commands() {
     let decoders = Decoders::default();
     let name = |sender: &str, kind: &str, payload: &[u8]| {
         let events = decode(&decoders, Payload::SparkplugB, sender, &format!("spBv1.0/g/{kind}/n"), payload);
@@ -140,7 +140,7 @@ fn a_device_cannot_change_the_aliases_of_another_and_a_hosts_command_uses_them()
 }
 
 #[test]
-fn aliases_end_with_their_session_and_with_the_next_birth() {
+fn sparkplug_aliases_expire_with_session_or_next_birth() {
     let is_named_after = |topic: &str, payload: &[u8]| {
         let decoders = Decoders::default();
         send(&decoders, "NBIRTH/n", &session(4));
@@ -158,7 +158,7 @@ fn aliases_end_with_their_session_and_with_the_next_birth() {
 }
 
 #[test]
-fn an_event_has_the_time_of_its_payload_unless_that_cannot_be_right() {
+fn sparkplug_event_uses_payload_timestamp_unless_implausible() {
     let time = |topic: &str, fields: &[Vec<u8>]| send(&Decoders::default(), topic, &fields.concat()).time.unix_ms();
     assert_eq!(time("NDATA/n", &[metric(&[number(3, 7)]), metric(&[number(3, 5)])]), 7);
     assert_eq!(time("NDATA/n", &[number(1, 0)]), NOW_MS);
@@ -167,7 +167,7 @@ fn an_event_has_the_time_of_its_payload_unless_that_cannot_be_right() {
 }
 
 #[test]
-fn simple_values_and_arrays_keep_their_meaning() {
+fn sparkplug_scalars_and_arrays_are_decoded_by_data_type() {
     let float = |value: f32| [&[(12 << 3) | 5][..], &value.to_le_bytes()].concat();
     for (datatype, field, expected) in [
         (1, number(10, 233), json!(-23)),
@@ -202,7 +202,7 @@ fn simple_values_and_arrays_keep_their_meaning() {
 }
 
 #[test]
-fn datasets_and_properties_use_their_own_data_types() {
+fn sparkplug_datasets_and_properties_use_their_own_data_types() {
     let row = nested(4, [nested(1, number(1, 0xFFFF_FFFF)), nested(1, nested(6, "a"))].concat());
     let dataset = [nested(2, "n"), nested(2, "s"), number(3, 3), number(3, 12), row].concat();
     let properties = [nested(1, "low"), nested(2, [number(1, 3), number(3, 0xFFFF_FFD8)].concat())].concat();
@@ -212,7 +212,7 @@ fn datasets_and_properties_use_their_own_data_types() {
 }
 
 #[test]
-fn members_of_a_template_get_their_data_types_from_the_birth() {
+fn sparkplug_template_members_get_data_types_from_the_birth() {
     let decoders = Decoders::default();
     let members = [defined("Speed", 2, 3), defined("Torque", 3, 1), nested(4, "Motor")].concat();
     send(&decoders, "NBIRTH/n", &metric(&[nested(1, "M1"), number(2, 1), number(4, 19), nested(18, members)]));
@@ -225,13 +225,13 @@ fn members_of_a_template_get_their_data_types_from_the_birth() {
 }
 
 #[test]
-fn a_payload_with_a_vendors_fields_is_kept_beside_its_json() {
+fn sparkplug_payload_with_vendor_fields_is_also_kept_as_base64() {
     let found = data(&send(&Decoders::default(), "NDATA/n", &[number(3, 1), number(6, 1)].concat()));
     assert_eq!((&found["seq"], &found["payload_base64"]), (&json!(1), &json!("GAEwAQ==")));
 }
 
 #[test]
-fn a_sparkplug_payload_that_cannot_be_decoded_is_stored_unchanged() {
+fn undecodable_sparkplug_payload_is_stored_unchanged() {
     let compressed = |inner: &[u8]| {
         let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());
         encoder.write_all(inner).unwrap();
@@ -255,7 +255,7 @@ fn a_sparkplug_payload_that_cannot_be_decoded_is_stored_unchanged() {
 }
 
 #[test]
-fn each_influx_line_is_an_event_and_the_last_has_the_id_of_the_message() {
+fn each_influx_line_becomes_an_event_with_derived_id() {
     let payload = b"a v=1i 1700000000000000001\nbroken\nb v=2i\nc v=3i -9000000000000000000\n";
     let events = decode(&Decoders::default(), Payload::Influx, "site", "t", payload);
     assert_eq!(events.iter().map(|event| event.id.as_str()).collect::<Vec<_>>(), ["m.1", "m.2", "m.3", "m"]);
@@ -266,14 +266,14 @@ fn each_influx_line_is_an_event_and_the_last_has_the_id_of_the_message() {
 }
 
 #[test]
-fn an_influx_timestamp_counts_in_the_precision_of_the_mapping() {
+fn influx_timestamp_uses_the_precision_of_the_mapping() {
     let events =
         decode_with(Precision(1_000_000), &Decoders::default(), Payload::Influx, "site", "t", b"m v=1 1700000000123");
     assert_eq!(events[0].time.unix_ms(), 1_700_000_000_123);
 }
 
 #[test]
-fn an_influx_payload_without_a_valid_line_or_beyond_a_limit_is_stored_unchanged() {
+fn invalid_or_oversized_influx_payload_is_stored_unchanged() {
     for (payload, words) in [
         ("{\n\"a\": 1\n}".to_owned(), "line 1: "),
         ("# only a comment".to_owned(), "no line"),
@@ -289,7 +289,7 @@ fn an_influx_payload_without_a_valid_line_or_beyond_a_limit_is_stored_unchanged(
 }
 
 #[test]
-fn decoded_will_has_a_lower_size_limit() {
+fn decoded_mqtt_will_has_a_lower_size_limit() {
     let lines = "m v=1\n".repeat(1000);
     let events = |sender| decode(&Decoders::default(), Payload::Influx, sender, "t", lines.as_bytes());
     assert_eq!(events("site").len(), 1000);
@@ -309,7 +309,7 @@ fn any_message() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_sparkplug_payload_becomes_valid_json_or_stays_as_it_is(fields in prop::collection::vec(any_message(), 0..4)) {
+    fn any_sparkplug_payload_becomes_valid_json_or_stays_unchanged(fields in prop::collection::vec(any_message(), 0..4)) {
         let (decoders, payload) = (Decoders::default(), metric(&fields));
         for topic in ["NBIRTH/n", "NDATA/n", "NDEATH/n"] {
             let event = send(&decoders, topic, &payload);

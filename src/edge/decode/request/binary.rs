@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn header_values_are_decoded_as_the_binding_says() {
+    fn binary_mode_headers_are_percent_decoded() {
         assert_eq!(text("Euro%20%E2%82%AC%20%F0%9F%98%80").unwrap(), "Euro € 😀");
         assert_eq!(text("\"a \\\"b\\\" %41\"").unwrap(), "a \"b\" A");
         assert_eq!(text("50%").unwrap(), "50%");

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_lines_with_timestamps_and_without_comments_are_recognized() {
+    fn line_protocol_detection_requires_timestamps_and_no_comments() {
         let line = "m,t=#1 v=1 1700000000000000000\r\n";
         assert!(is_line_protocol(line.repeat(9).as_bytes()));
         let (late_comment, mixed) = (line.repeat(9) + "# note", format!("{line}bye"));

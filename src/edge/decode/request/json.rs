@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_specversion_counts_only_at_the_top() {
+    fn specversion_is_detected_only_at_json_top_level() {
         assert!(peek(br#"{"a":1,"specversion":"1.0"}"#).unwrap().has_specversion);
         assert!(peek(br#"{"spec\u0076ersion":"1.0"}"#).unwrap().has_specversion);
         assert!(!peek(br#"{"a":{"specversion":"1.0"}}"#).unwrap().has_specversion);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_says_where() {
+    fn malformed_json_error_includes_the_position() {
         let refused = |body: &[u8]| peek(body).unwrap_err();
         assert_eq!(refused(b"").kind, RejectionKind::MalformedBody);
         let e = refused(b"{\"a\":1,\n\"b\":}");
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_bounded_and_brackets_in_strings_do_not_count() {
+    fn json_depth_limit_ignores_brackets_in_strings() {
         let nested = |n: usize| format!("{}{}", "[".repeat(n), "]".repeat(n));
         assert!(peek(nested(DEPTH_MAX).as_bytes()).is_ok());
         assert!(peek(nested(DEPTH_MAX + 1).as_bytes()).unwrap_err().detail.contains("deeper than 128"));

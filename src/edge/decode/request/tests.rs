@@ -31,7 +31,7 @@ fn refused(content_type: &'static str, body: &str) -> Rejection {
 }
 
 #[test]
-fn every_refusal_names_its_event() {
+fn batch_rejection_names_the_offending_event() {
     const BATCH: &str = "application/cloudevents-batch+json";
     const LINES: &str = "application/x-ndjson";
     let ok = r#"{"specversion":"1.0","id":"1","source":"s","type":"t"}"#;
@@ -82,7 +82,7 @@ fn every_refusal_names_its_event() {
 }
 
 #[test]
-fn a_body_of_nothing_or_of_too_much_is_refused() {
+fn empty_body_and_oversized_batch_are_rejected() {
     assert_eq!(refused("application/cloudevents-batch+json", "").kind, RejectionKind::MalformedBody);
     assert_eq!(refused("text/plain", "").kind, RejectionKind::MalformedBody);
     assert_eq!(refused("application/x-ndjson", " \n\r\n").kind, RejectionKind::MalformedBody);
@@ -96,7 +96,7 @@ fn a_body_of_nothing_or_of_too_much_is_refused() {
 /// Tiny attributes use a lot of memory once parsed, so parsing must stop at the limit, before it reaches the syntax
 /// error.
 #[test]
-fn reading_ends_at_the_first_extension_attribute_too_many() {
+fn event_parsing_stops_at_the_extension_attribute_limit() {
     let begun = r#"{"specversion":"1.0","id":"1","source":"s","type":"t""#;
     let without_end = |n| refused("application/cloudevents+json", &format!("{begun}{}", r#","a":0"#.repeat(n)));
     assert_eq!(without_end(EXTENSIONS_MAX).kind, RejectionKind::MalformedBody);
@@ -105,14 +105,14 @@ fn reading_ends_at_the_first_extension_attribute_too_many() {
 }
 
 #[test]
-fn a_cloudevent_as_plain_json_is_told_its_content_type() {
+fn cloudevent_sent_as_plain_json_gets_content_type_hint() {
     let refusal = refused("application/json", r#"{"specversion":"1.0"}"#);
     assert_eq!(refusal.kind, RejectionKind::UnsupportedMediaType);
     assert!(refusal.detail.contains("application/cloudevents+json"));
 }
 
 #[test]
-fn content_types_decide() {
+fn content_type_selects_the_body_format() {
     let kind = |pairs: &[(&'static str, &'static str)]| Format::from_headers(&headers(pairs)).map_err(|e| e.kind);
     assert!(matches!(kind(&[("content-type", "Application/JSON; charset=\"UTF-8\"")]), Ok(Format::Plain(_))));
     assert!(matches!(kind(&[("ce-id", "1")]), Ok(Format::Binary(_))));
@@ -132,7 +132,7 @@ fn content_types_decide() {
 }
 
 #[test]
-fn an_event_in_binary_mode_may_have_no_data() {
+fn binary_mode_event_may_have_no_data() {
     let format =
         Format::from_headers(&headers(&[("content-type", "application/json; charset=utf-8"), ("ce-type", "opened")]));
     let event = decode(format.unwrap(), &context(), &Bytes::new()).unwrap().events.remove(0);
@@ -140,7 +140,7 @@ fn an_event_in_binary_mode_may_have_no_data() {
 }
 
 #[test]
-fn the_path_decides_whose_events_these_are() {
+fn device_in_request_path_determines_event_subject() {
     let mut context = Context { device: Some("d".into()), ..context() };
     let event =
         |subject: &str| format!(r#"{{"specversion":"1.0","id":"1","source":"s","type":"t","subject":"{subject}"}}"#);
@@ -153,7 +153,7 @@ fn the_path_decides_whose_events_these_are() {
 }
 
 #[test]
-fn a_structured_event_without_a_type_takes_the_requests_or_none() {
+fn structured_event_without_type_uses_request_type_or_is_rejected() {
     let body = r#"{"specversion":"1.0","id":"1","source":"s"}"#;
     assert!(refused("application/cloudevents+json", body).detail.contains("\"type\" is missing"));
     let typed = Context { ty: Some("t".into()), ..context() };
@@ -161,7 +161,7 @@ fn a_structured_event_without_a_type_takes_the_requests_or_none() {
 }
 
 #[test]
-fn data_are_slices_of_the_body_not_copies() {
+fn decoded_event_data_borrows_from_the_request_body() {
     let body = Bytes::from_static(br#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":{"a":1}}"#);
     let event = decode(Format::Structured, &context(), &body).unwrap().events.remove(0);
     let offset = event.data.as_ptr() as usize - body.as_ptr() as usize;
@@ -170,7 +170,7 @@ fn data_are_slices_of_the_body_not_copies() {
 
 proptest! {
     #[test]
-    fn noise_is_refused_or_taken_and_never_panics(body in "[\\[\\]{}\",:0-9a-z\\\\\n ]{0,60}") {
+    fn body_decoder_never_panics_on_random_input(body in "[\\[\\]{}\",:0-9a-z\\\\\n ]{0,60}") {
         for content_type in ["application/json", "application/x-ndjson", "application/cloudevents+json",
                              "application/cloudevents-batch+json"] {
             if let Ok(decoded) = run(content_type, &context(), &body) {
@@ -182,14 +182,14 @@ proptest! {
 
     /// Any JSON that serde_json produces is accepted, and its bytes are preserved.
     #[test]
-    fn plain_json_is_kept(numbers in proptest::collection::vec(any::<f64>(), 0..5), text in "\\PC{0,20}") {
+    fn plain_json_body_is_preserved_byte_for_byte(numbers in proptest::collection::vec(any::<f64>(), 0..5), text in "\\PC{0,20}") {
         let body = serde_json::json!({ "n": numbers, "t": text }).to_string();
         let decoded = run("application/json", &context(), &body).unwrap();
         prop_assert_eq!(&decoded.events[0].data, body.as_bytes());
     }
 
     #[test]
-    fn base64_data_comes_back(data in proptest::collection::vec(any::<u8>(), 0..50)) {
+    fn base64_event_data_is_decoded(data in proptest::collection::vec(any::<u8>(), 0..50)) {
         use base64::Engine as _;
         let text = base64::engine::general_purpose::STANDARD.encode(&data);
         let body = format!(r#"{{"specversion":"1.0","id":"1","source":"s","type":"t","data_base64":"{text}"}}"#);
@@ -198,7 +198,7 @@ proptest! {
     }
 
     #[test]
-    fn any_binary_header_is_decoded_or_refused(value in proptest::collection::vec(0x20u8..0xff, 0..30)) {
+    fn arbitrary_binary_mode_header_never_panics(value in proptest::collection::vec(0x20u8..0xff, 0..30)) {
         let mut map = headers(&[("ce-type", "t")]);
         if let Ok(value) = HeaderValue::from_bytes(&value) {
             map.insert("ce-x", value);

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pulsar_may_forget_a_command_once_it_is_in_the_journal_and_not_before() {
+    async fn command_is_acknowledged_to_pulsar_only_after_journaling() {
         let dir = tempfile::tempdir().unwrap();
         let commands = open(dir.path());
         let (taking, mut told) = take(&commands, &["a"]);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_that_come_together_do_not_wait_for_the_disk_one_after_the_other() {
+    async fn concurrent_commands_do_not_wait_for_the_disk_sequentially() {
         let dir = tempfile::tempdir().unwrap();
         let commands = open(dir.path());
         let (mut taking, told) = take(&commands, &["a", "b", "c", "d"]);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_expired_command_does_not_return_while_the_clock_is_not_set() {
+    async fn expired_command_stays_expired_while_clock_is_unset() {
         let (dir, key) = (tempfile::tempdir().unwrap(), SecretKey::from_seed(&[3; 32]).unwrap());
         let receiver = CommandReceiver {
             commands: open(dir.path()),

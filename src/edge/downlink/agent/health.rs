@@ -110,7 +110,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn a_program_succeeds_or_says_why_not() {
+    async fn health_check_program_succeeds_or_reports_its_failure() {
         assert_eq!(run(&[], LONG).await, Ok(()));
         assert_eq!(shell("exit 0", LONG).await, Ok(()));
         let failed = shell("echo fine; echo 'the valve  hangs' >&2; exit 3", LONG).await.unwrap_err();
@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn much_output_stops_nothing_and_is_cut() {
+    async fn large_health_check_output_is_truncated_without_blocking() {
         let failed = shell("yes | head -c 1000000; exit 1", LONG).await.unwrap_err();
         assert!(failed.starts_with("/bin/sh failed with exit status: 1: y y") && failed.len() < 300, "{failed}");
     }
 
     #[tokio::test]
-    async fn a_program_that_takes_too_long_is_killed_with_what_it_started() {
+    async fn health_check_timeout_kills_the_program_and_its_children() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
         let script = format!("sleep 300 & echo $! > {}; echo waits; wait", file.display());
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_stays_behind_in_the_background_does_not_hold_it_up() {
+    async fn background_child_does_not_delay_health_check() {
         assert_eq!(shell("sleep 300 & exit 0", LONG).await, Ok(()));
     }
 }

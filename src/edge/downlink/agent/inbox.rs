@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_assignment_that_was_taken_but_never_tried_is_offered_again_after_a_start() {
+    fn accepted_but_untried_assignment_is_offered_again_after_restart() {
         let mut first = inbox(LastAccepted::default());
         let bytes = message(5, "", 1);
         let InboxRequest::Try(offer) = first.read(&bytes, 0.into(), None).request else { panic!("not offered") };
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_message_is_told_once_and_the_memory_of_it_is_bounded() {
+    fn rejected_inbox_message_is_reported_once_with_bounded_memory() {
         let mut inbox = inbox(LastAccepted::default());
         let stranger = message(5, "", 9);
         assert_eq!(codes(&inbox.read(&stranger, 0.into(), None)), ["unknown-key"]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn after_the_loss_of_its_file_the_last_assignment_may_come_again_and_no_older_one() {
+    fn inbox_accepts_last_assignment_but_no_older_after_state_loss() {
         let mut inbox = inbox(accepted_after_loss(5.into()));
         assert!(matches!(inbox.read(&message(5, "", 1), 5.into(), None).request, InboxRequest::Try(_)));
         assert_eq!(inbox.read(&message(4, "", 1), 5.into(), None).request.number(), None);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn without_keys_nobody_is_believed() {
+    fn inbox_is_closed_without_trusted_keys() {
         let (inbox, _) = Inbox::new("press-7", &Downlink::default(), None, LastAccepted::default()).unwrap();
         assert!(!inbox.is_open());
         assert!(self::inbox(LastAccepted::default()).is_open());

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_is_made_once_and_another_one_when_it_is_damaged() {
+    fn report_key_persists_and_is_regenerated_when_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
         assert!(report_key(&gone).is_none());
@@ -95,7 +95,7 @@ mod tests {
         assert_ne!(report_key(dir.path()).unwrap().public(), key.public());
     }
     #[test]
-    fn a_key_that_cannot_be_read_for_a_moment_stays_the_gateway_s_key() {
+    fn temporarily_unreadable_report_key_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let key = report_key(dir.path()).unwrap();
         let [file, kept] = [FILE, "kept"].map(|name| dir.path().join(name));

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn without_anything_pushed_the_own_file_runs_and_nothing_is_written() {
+    fn startup_without_document_runs_local_configuration_and_writes_nothing() {
         let gateway = Fixture::new();
         let (events, begun) = gateway.begin();
         assert_eq!((events, begun.source), (gateway.own.config().uplink.batch_events, ConfigSource::Local));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_document_runs_or_the_own_file_if_it_cannot() {
+    fn startup_runs_committed_document_or_falls_back_to_local_configuration() {
         let gateway = Fixture::new();
         gateway.record(gateway.put(Slot::A, 3, GOOD), None, 0);
         assert_eq!(gateway.begin().0, 7);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_on_trial_is_counted_before_it_is_loaded_and_given_up_after_too_many_starts() {
+    fn document_on_trial_is_reverted_after_too_many_starts() {
         let gateway = Fixture::new();
         let committed = gateway.put(Slot::A, 3, GOOD);
         let other = gateway.put(Slot::B, 4, "[uplink]\nbatch_events = 9\n");
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn when_the_record_cannot_be_written_what_is_on_trial_does_not_run() {
+    fn trial_does_not_start_when_its_record_cannot_be_written() {
         let gateway = Fixture::new();
         let committed = gateway.put(Slot::A, 3, GOOD);
         let candidate = gateway.put(Slot::B, 4, "[uplink]\nbatch_events = 9\n");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_document_on_trial_the_own_file_is_started_if_the_committed_one_cannot_be() {
+    fn local_configuration_backs_a_trial_when_committed_document_cannot_load() {
         let gateway = Fixture::new();
         let candidate = gateway.put(Slot::B, 4, GOOD);
         gateway.record(gateway.put(Slot::A, 3, OTHER), Some(candidate), 0);

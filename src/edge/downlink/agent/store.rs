@@ -290,7 +290,7 @@ mod tests {
     use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 
     #[test]
-    fn what_is_kept_is_found_again_by_one_process_at_a_time() {
+    fn downlink_store_persists_its_state_and_is_locked_exclusively() {
         let dir = tempfile::tempdir().unwrap();
         assert!(peek(dir.path()).unwrap().is_none());
         let store = ConfigStore::open(dir.path()).unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_start_makes_a_data_directory_that_is_closed_to_others() {
+    fn first_start_creates_a_private_data_directory() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         ConfigStore::open(&data).unwrap();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn models_wait_until_they_are_forgotten() {
+    fn pending_models_persist_until_cleared() {
         let dir = tempfile::tempdir().unwrap();
         let name = ModelName::parse("anomaly").unwrap();
         let model = |version| ModelAssignment {
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_has_room_for_one_more_document_and_the_room_is_made_again() {
+    fn reserve_file_lets_full_disk_store_one_more_document() {
         let dir = tempfile::tempdir().unwrap();
         let store = ConfigStore::open(dir.path()).unwrap();
         let reserve = store.dir().join(RESERVE);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_the_own_file_or_a_document_over_it() {
+    fn config_source_loads_local_configuration_or_overlaid_document() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
         fs::write(&file, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();

@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_of_the_uplink_is_not_this_link_s() {
+    fn control_link_timeouts_are_independent_of_uplink_settings() {
         let mut config = EdgeConfig::default();
         assert!(Settings::of(&config, 0).unwrap().is_none());
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:6650".to_owned()];

@@ -57,7 +57,7 @@ async fn while_it_is_judged(gate: &Authenticator, password: &str, devices: Vec<D
 }
 
 #[tokio::test]
-async fn a_device_that_does_not_change_does_not_notice_that_others_do() {
+async fn unchanged_device_stays_logged_in_when_others_change() {
     let a = device("a", "right");
     let gate = gate(vec![a.clone()]);
     let identity = while_it_is_judged(&gate, "right", vec![a, device("b", "x")]).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_device_that_does_not_change_does_not_notice_that_others_do() {
 }
 
 #[tokio::test]
-async fn a_device_that_changes_meanwhile_is_judged_by_the_new_file() {
+async fn login_during_devices_file_change_uses_the_new_file() {
     let a = device("a", "right");
     let disabled = Device { disabled: true, ..a.clone() };
     for (after, denied) in [
@@ -84,7 +84,7 @@ async fn a_device_that_changes_meanwhile_is_judged_by_the_new_file() {
 }
 
 #[tokio::test]
-async fn a_user_name_alone_is_a_token_only_if_it_is_known_or_looks_like_one() {
+async fn user_name_counts_as_token_only_if_known_or_token_shaped() {
     let tokens = vec![secrets::token_hash(b"imported")];
     let gate = gate(vec![Device { name: "a".into(), tokens, ..Device::default() }]);
     assert_eq!(gate.authenticate(shown("imported", "")).await.unwrap().name(), "a");
@@ -97,7 +97,7 @@ async fn a_user_name_alone_is_a_token_only_if_it_is_known_or_looks_like_one() {
 }
 
 #[tokio::test]
-async fn a_right_password_does_not_pay_for_guessing_anothers() {
+async fn own_valid_password_does_not_reset_lockout_for_guessing_others() {
     let gate = gate(vec![device("mine", "right"), device("other", "secret")]);
     let after = gate.state().policy.config.lockout_after;
     for _ in 0..after {
@@ -109,7 +109,7 @@ async fn a_right_password_does_not_pay_for_guessing_anothers() {
 }
 
 #[tokio::test]
-async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_new_ones() {
+async fn changed_identity_settings_revoke_logins_and_apply_to_new_ones() {
     let gate = Authenticator::open();
     let nobody = PresentedCredentials { user: None, secret: None, ..shown("", "") };
     let before = gate.authenticate(nobody).await.unwrap();
@@ -139,7 +139,7 @@ async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_ne
 /// The gateway was not explicitly configured as open. It listens on loopback only, but a proxy may forward traffic from
 /// anywhere.
 #[tokio::test]
-async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_operator() {
+async fn default_identity_mode_makes_only_local_token_an_operator() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EdgeConfig::default();
     config.node.data_dir = dir.path().to_owned();
@@ -169,7 +169,7 @@ async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_op
 
 /// A power loss can leave a recently written file empty.
 #[tokio::test]
-async fn an_emptied_devices_file_lets_nobody_in_whom_it_had_disabled() {
+async fn emptied_devices_file_does_not_admit_disabled_devices() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("devices.toml");
     let mut config = EdgeConfig::default();
@@ -201,7 +201,7 @@ async fn an_emptied_devices_file_lets_nobody_in_whom_it_had_disabled() {
 }
 
 #[tokio::test]
-async fn a_signed_token_gives_its_bearer_the_rights_that_it_names_and_no_others() {
+async fn jwt_grants_exactly_the_permissions_in_its_claims() {
     let (dir, pair) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
     let file = dir.path().join("jwt.pem");
     std::fs::write(&file, pair.public_key_pem()).unwrap();
@@ -225,7 +225,7 @@ async fn a_signed_token_gives_its_bearer_the_rights_that_it_names_and_no_others(
 }
 
 #[tokio::test]
-async fn an_expired_jwt_stays_expired_when_the_clock_falls_back_to_1970() {
+async fn expired_jwt_stays_expired_when_clock_resets_to_1970() {
     let (dir, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
     let file = dir.path().join("jwt.pem");
     std::fs::write(&file, pair.public_key_pem()).unwrap();

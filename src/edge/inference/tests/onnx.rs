@@ -26,7 +26,7 @@ fn refused(name: &str, shape: &ModelShape) -> String {
 }
 
 #[test]
-fn a_model_gives_the_same_scores_alone_and_in_batches() {
+fn onnx_model_scores_match_singly_and_in_batches() {
     for name in ["sum.onnx", "one-row.onnx"] {
         let mut model = open(name, &shape(2)).unwrap();
         for count in [1, 2, 3, 64, 1] {
@@ -38,7 +38,7 @@ fn a_model_gives_the_same_scores_alone_and_in_batches() {
 }
 
 #[test]
-fn scores_are_those_of_scikit_learn() {
+fn onnx_scores_match_scikit_learn() {
     let expected: Value = serde_json::from_slice(&file("expected.json")).unwrap();
     let numbers = |value: &Value| -> Vec<f32> {
         value.as_array().unwrap().iter().map(|number| number.as_f64().unwrap() as f32).collect()
@@ -55,7 +55,7 @@ fn scores_are_those_of_scikit_learn() {
 }
 
 #[test]
-fn what_does_not_fit_the_configuration_is_refused_with_its_reason() {
+fn onnx_model_that_mismatches_configuration_is_rejected_with_reason() {
     assert!(refused("sum.onnx", &shape(3)).contains("2 columns"), "{}", refused("sum.onnx", &shape(3)));
     let output = |name: &str| ModelShape { output: Some(name.to_owned()), ..shape(2) };
     assert!(!refused("sum.onnx", &output("nothing")).is_empty());
@@ -64,7 +64,7 @@ fn what_does_not_fit_the_configuration_is_refused_with_its_reason() {
 }
 
 #[test]
-fn no_bytes_bring_the_loader_down() {
+fn onnx_loader_survives_damaged_model_files() {
     let good = file("forest.onnx");
     assert!(BUILT_IN(b"", &shape(2)).is_err());
     for cut in (0..good.len()).step_by(97) {
@@ -74,7 +74,7 @@ fn no_bytes_bring_the_loader_down() {
 }
 
 #[tokio::test]
-async fn numbers_that_are_none_are_no_scores() {
+async fn non_finite_model_outputs_are_not_scores() {
     let site = Site::with(BUILT_IN, vec![anomaly()]);
     site.switch("current", 1, &file("log.onnx"));
     site.set().await;
@@ -85,7 +85,7 @@ async fn numbers_that_are_none_are_no_scores() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn real_models_are_switched_under_load() {
+async fn onnx_models_are_switched_under_load() {
     let config = Config { output: Some("probabilities".to_owned()), column: Some(1), ..anomaly() };
     let site = Site::with(BUILT_IN, vec![config]);
     let of = |n| file(if n % 2 == 0 { "network.onnx" } else { "forest.onnx" });

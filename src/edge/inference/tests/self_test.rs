@@ -19,7 +19,7 @@ fn run(test: Value, model: &str, config: &Config) -> Result<(), String> {
 }
 
 #[test]
-fn a_wrong_model_fails_its_self_test_with_row_output_and_both_values() {
+fn failed_model_self_test_names_row_output_and_both_values() {
     assert_eq!(run(sums(), "times 1", &anomaly()), Ok(()));
     for (model, told) in [
         ("times 2", "for 3 of 3 rows: row 1, output \"y\", column 0: expected 3, got 6; check the export"),
@@ -35,7 +35,7 @@ fn a_wrong_model_fails_its_self_test_with_row_output_and_both_values() {
 }
 
 #[test]
-fn a_configuration_that_feeds_the_model_differently_from_training_fails_the_self_test() {
+fn model_self_test_fails_when_features_differ_from_training() {
     let fields = |fields: &[&str]| Config { fields: fields.iter().map(|f| (*f).to_owned()).collect(), ..anomaly() };
     let missing = |missing| Config { missing: Some(missing), ..anomaly() };
     assert_eq!(run(sums(), "times 1", &missing(Missing::Number(10.0))), Ok(()));
@@ -51,7 +51,7 @@ fn a_configuration_that_feeds_the_model_differently_from_training_fails_the_self
 }
 
 #[test]
-fn a_self_test_that_proves_little_causes_a_warning() {
+fn weak_model_self_test_causes_a_warning() {
     let warnings = |test: Value, gap_rule| {
         let test: Option<SelfTest> = serde_json::from_value(test).unwrap();
         self_test::warnings_for_author(test.as_ref(), gap_rule).join("\n")

@@ -8,7 +8,7 @@ use super::*;
 use tidegate_common::sys::tasks::Tasks;
 
 #[tokio::test]
-async fn nothing_configured_changes_nothing() {
+async fn events_pass_unchanged_without_inference_configuration() {
     let site = Site::new(Vec::new());
     site.set().await;
     assert!(!site.inference.scores_type("press.telemetry"));
@@ -18,7 +18,7 @@ async fn nothing_configured_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_switch_takes_effect_and_back_again() {
+async fn model_version_switch_and_revert_take_effect() {
     let site = Site::new(vec![anomaly()]);
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await), [None; 4]);
@@ -43,7 +43,7 @@ async fn a_switch_takes_effect_and_back_again() {
 }
 
 #[tokio::test]
-async fn the_first_that_takes_a_type_scores_and_others_are_left_alone() {
+async fn first_matching_inference_rule_scores_the_event() {
     let all = Config { model: "other".to_owned(), types: vec!["*".to_owned()], ..anomaly() };
     let site = Site::new(vec![anomaly(), all]);
     site.switch("current", 1, b"times 1");
@@ -56,7 +56,7 @@ async fn the_first_that_takes_a_type_scores_and_others_are_left_alone() {
 }
 
 #[tokio::test]
-async fn a_candidate_scores_its_share_beside_the_active_one() {
+async fn shadow_model_scores_its_configured_share_of_events() {
     let site = Site::new(vec![Config { shadow_share: 10, alarm_above: Some(5.0), ..anomaly() }]);
     site.switch("current", 1, b"times 1");
     site.switch("shadow", 2, b"times 100");
@@ -77,7 +77,7 @@ async fn a_candidate_scores_its_share_beside_the_active_one() {
 }
 
 #[tokio::test]
-async fn a_score_above_the_threshold_makes_one_alarm() {
+async fn score_above_threshold_raises_one_alarm() {
     let site = Site::new(vec![Config { alarm_above: Some(0.8), alarm_type: "press.alarm".to_owned(), ..anomaly() }]);
     site.switch("current", 1, b"times 1");
     site.set().await;
@@ -93,7 +93,7 @@ async fn a_score_above_the_threshold_makes_one_alarm() {
 /// Each score identifies the version that produced it. To use this test as a benchmark, set `INFERENCE_SECONDS` and
 /// `INFERENCE_RATE` and run `cargo test --release`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_event_is_lost_or_unscored_while_versions_change() {
+async fn no_event_is_lost_or_unscored_during_model_switches() {
     let site = Site::new(vec![anomaly()]);
     let report = under_load(&site, &|n| (if n % 2 == 0 { b"times 1" } else { b"times 2" }).to_vec(), 1.0, 2000.0).await;
     assert_eq!(report.unscored, 0);

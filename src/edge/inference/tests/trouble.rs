@@ -14,7 +14,7 @@ async fn with(file: &[u8], config: Config) -> Site {
 }
 
 #[tokio::test]
-async fn a_model_that_says_nan_scores_nothing() {
+async fn model_returning_nan_leaves_event_unscored() {
     let site = with(b"nan", anomaly()).await;
     let sent = event("1", 1.0, 2.0);
     let scored = site.score(vec![sent.clone()]).await;
@@ -23,7 +23,7 @@ async fn a_model_that_says_nan_scores_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_sender_says_in_our_words_does_not_stay() {
+async fn forged_score_attributes_are_removed_from_events() {
     let site = with(b"nan", anomaly()).await;
     let mut forged = event("1", 1.0, 2.0);
     forged.extensions.push((SCORE.to_owned(), "0".to_owned()));
@@ -31,7 +31,7 @@ async fn what_a_sender_says_in_our_words_does_not_stay() {
 }
 
 #[tokio::test]
-async fn one_bad_event_spoils_it_for_no_other() {
+async fn unscorable_event_does_not_affect_others_in_its_batch() {
     let site = with(b"limit 5", anomaly()).await;
     let broken = Event { data: "{".into(), ..event("x", 0.0, 0.0) };
     let events = vec![event("1", 1.0, 2.0), event("2", 9.0, 0.0), broken, event("3", 0.5, 1.0)];
@@ -42,7 +42,7 @@ async fn one_bad_event_spoils_it_for_no_other() {
 }
 
 #[tokio::test]
-async fn panics_and_too_few_scores_are_failures_like_others() {
+async fn model_panic_and_missing_scores_count_as_model_failures() {
     for file in [&b"panic"[..], b"few"] {
         let site = with(file, anomaly()).await;
         for _ in 0..3 {
@@ -53,7 +53,7 @@ async fn panics_and_too_few_scores_are_failures_like_others() {
 }
 
 #[tokio::test]
-async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
+async fn slow_model_times_out_and_trips_the_circuit_breaker() {
     let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(30), ..anomaly() }).await;
     let begun = Instant::now();
     for _ in 0..50 {
@@ -67,7 +67,7 @@ async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
 }
 
 #[tokio::test]
-async fn a_slow_candidate_does_not_cost_the_active_score() {
+async fn slow_shadow_model_does_not_affect_active_score() {
     let site = Site::new(vec![Config { latency_max: Duration::from_millis(200), ..anomaly() }]);
     site.switch("current", 1, b"times 1");
     site.switch("shadow", 2, b"sleep 2000");
@@ -80,7 +80,7 @@ async fn a_slow_candidate_does_not_cost_the_active_score() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_loaded_leaves_the_one_before_at_work() {
+async fn failed_model_load_keeps_previous_version_running() {
     let site = with(b"times 1", anomaly()).await;
     let huge = vec![b'x'; FILE_BYTES_MAX as usize + 1];
     for (version, file) in [(2, &b"broken"[..]), (3, b"panics"), (4, b"\xff\xff"), (5, &huge)] {
@@ -96,7 +96,7 @@ async fn what_cannot_be_loaded_leaves_the_one_before_at_work() {
 }
 
 #[tokio::test]
-async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
+async fn inference_runs_only_verified_model_bytes() {
     let site = with(b"times 1", anomaly()).await;
     site.inference.wait_until_loaded().await;
     site.switch("current", UNPROVEN, b"times 2");
@@ -118,7 +118,7 @@ async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
 }
 
 #[tokio::test]
-async fn models_that_hang_cost_a_bounded_number_of_threads() {
+async fn hanging_models_use_a_bounded_number_of_threads() {
     // A worker skips an event that is already late, and then the model never hangs. Give it time to start.
     let site = with(b"times 1", Config { latency_max: Duration::from_millis(500), ..anomaly() }).await;
     for version in 2..12 {
@@ -132,7 +132,7 @@ async fn models_that_hang_cost_a_bounded_number_of_threads() {
 }
 
 #[tokio::test]
-async fn an_event_without_room_goes_on_as_it_is() {
+async fn oversized_event_passes_through_inference_unscored() {
     let site = with(b"times 1", anomaly()).await;
     let pad = "x".repeat(site.config.outbox.max_event as usize);
     let full: Vec<_> = (0..31).map(|i| (format!("e{i}"), String::new())).collect();
@@ -166,7 +166,7 @@ async fn checked(file: &[u8], config: Config) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_version_that_is_not_well_is_told_with_its_reason() {
+async fn model_health_check_reports_why_a_version_is_unhealthy() {
     let config = || Config { latency_max: Duration::from_millis(50), ..anomaly() };
     assert_eq!(checked(b"times 2", Config { latency_max: Duration::from_secs(5), ..anomaly() }).await, Ok(()));
     assert_eq!(checked(b"broken", config()).await, Err("it is broken".to_owned()));

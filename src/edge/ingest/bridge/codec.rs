@@ -367,7 +367,7 @@ mod tests {
     const BOTH: [Codec; 2] = [Codec(BridgeVersion::V311), Codec(BridgeVersion::V5)];
 
     #[test]
-    fn a_message_is_read_when_all_of_it_is_there() {
+    fn bridge_codec_decodes_only_complete_packets() {
         // MQTT 3.1.1 §3.3: QoS 1, DUP, topic "a/b", packet id 10, payload "x".
         let bytes: &[u8] = b"\x3a\x08\x00\x03a/b\x00\x0ax";
         for end in 0..bytes.len() {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_kept_does_not_keep_what_was_read_with_it() {
+    fn decoded_bridge_message_does_not_retain_the_read_buffer() {
         // QoS 0, topic "a", payload "x"; in 5.0 with correlation data "c".
         for (codec, bytes) in BOTH.iter().zip([&b"\x30\x04\x00\x01ax"[..], b"\x30\x09\x00\x01a\x04\x09\x00\x01cx"]) {
             let mut input = BytesMut::from(bytes);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_helps() {
+    fn bridge_connect_rejection_includes_a_remedy() {
         let Some(Incoming::Rejected(why, way_out)) =
             BOTH[0].read(&mut BytesMut::from(&b"\x20\x02\x00\x05"[..])).unwrap()
         else {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_is_known_by_its_head() {
+    fn bridge_codec_detects_oversized_packet_from_its_header() {
         // Remaining length 268,435,455.
         for codec in BOTH {
             let e = codec.read(&mut BytesMut::from(&b"\x30\xff\xff\xff\x7f"[..])).unwrap_err();
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn connect_is_as_the_standard_draws_it() {
+    fn bridge_connect_packet_matches_the_mqtt_standard() {
         let login =
             |credentials| ConnectOptions { client_id: "c".into(), keep_alive_s: 30, credentials, receive_max: 7 };
         let mut out = BytesMut::new();
@@ -434,7 +434,7 @@ mod tests {
 
         /// A dependency parses the packets, and must not panic or loop on any input.
         #[test]
-        fn noise_never_panics(first in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn bridge_codec_never_panics_on_random_bytes(first in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
             for codec in BOTH {
                 let mut whole = vec![first, u8::try_from(noise.len()).unwrap()];
                 whole.extend(&noise);

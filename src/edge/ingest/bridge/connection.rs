@@ -392,7 +392,7 @@ mod tests {
     use tidegate_config::edge::BridgeVersion;
 
     #[tokio::test(start_paused = true)]
-    async fn a_broker_that_hangs_is_found_while_nothing_is_taken() {
+    async fn bridge_detects_hung_broker_during_backpressure() {
         let (ours, _theirs) = io::duplex(READ_BYTES);
         let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
         connection.keep_alive = Some(Duration::from_secs(5));

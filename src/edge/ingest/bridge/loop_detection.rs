@@ -70,7 +70,7 @@ mod tests {
     use tidegate_mqtt::packet::QoS;
 
     #[test]
-    fn only_our_own_mark_counts() {
+    fn loop_detection_recognizes_only_its_own_marker() {
         let (topic, payload, qos) = ("t".into(), "x".into(), QoS::AtLeastOnce);
         let mut message =
             AppMessage { topic, qos, retain: false, payload, properties: None, expires_at: None, publisher: None };
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_round_is_noticed_once_in_each_span_and_what_is_counted_is_bounded() {
+    fn bridge_loop_is_reported_once_per_window_with_bounded_memory() {
         let mut rounds = LoopDetector::default();
         let ms = Duration::from_millis;
         // Ten repeats per second are tolerated.

@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_apart() {
+    fn bridge_url_is_split_into_tls_host_and_port() {
         assert_eq!(address("mqtt://broker:1"), (false, "broker", 1));
         assert_eq!(address("mqtts://[::1]:8883"), (true, "::1", 8883));
     }
 
     #[test]
-    fn a_password_is_the_files_one_line() {
+    fn bridge_password_is_read_as_single_line_from_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("password");
         let written = |text: &str| {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_session_has_one_name_for_good() {
+    fn bridge_client_id_is_stable_and_configurable() {
         let bridge = Bridge { name: "old".into(), url: "mqtt://b:1".into(), ..Bridge::default() };
         assert_eq!(read(&bridge, "n").unwrap_or_else(|e| panic!("{e}")).login.client_id, "tidegate-n-old");
         let bridge = Bridge { client_id: Some("c".into()), ..bridge };

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_broker_has_dropped_is_counted() {
+    fn packet_id_gaps_count_messages_dropped_by_remote_broker() {
         let mut ids = PacketIdTracker::default();
         assert_eq!(left_out(&mut ids, (65_000..=65_535).chain(1..=10)), 0);
         assert_eq!(left_out(&mut ids, [21, 22, 24]), 11);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_that_do_not_count_are_not_suspected() {
+    fn non_sequential_packet_ids_are_not_counted_as_drops() {
         let mut ids = PacketIdTracker::default();
         // A broker that picks the lowest free ID out of 100.
         assert_eq!(left_out(&mut ids, (0..10_000).map(|n| 1 + n % 100 / 7 * 7)), 0);

@@ -88,7 +88,7 @@ async fn taken_until_renewal(ours: DuplexStream, broker: impl Future<Output = ()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_held_back_comes_also_under_a_load_that_never_ends() {
+async fn bridge_renews_lagging_connection_under_constant_load() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
         let message = message(100 << 10);
@@ -98,7 +98,7 @@ async fn what_was_held_back_comes_also_under_a_load_that_never_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_comes_slowly_is_not_cut_off() {
+async fn bridge_does_not_cut_off_slowly_arriving_message() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
         // More than the read-ahead limit.
@@ -117,7 +117,7 @@ async fn a_message_that_comes_slowly_is_not_cut_off() {
 /// On a slow network, the broker drops ping responses as well as QoS 1 messages, which it resends on the next
 /// connection.
 #[tokio::test(start_paused = true)]
-async fn a_broker_that_has_thrown_something_away_is_connected_to_again() {
+async fn bridge_reconnects_after_remote_broker_drops_packets() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
         theirs.write_all(&message(10).repeat(150)).await.unwrap();
@@ -131,7 +131,7 @@ async fn a_broker_that_has_thrown_something_away_is_connected_to_again() {
 
 /// Simulates a controller that publishes all its values in one burst every minute.
 #[tokio::test(start_paused = true)]
-async fn a_burst_over_a_fast_network_is_no_reason_to_connect_again() {
+async fn burst_on_fast_network_does_not_make_bridge_reconnect() {
     for is_slow in [false, true] {
         let (ours, mut theirs) = io::duplex(64 << 10);
         let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
@@ -151,7 +151,7 @@ async fn a_burst_over_a_fast_network_is_no_reason_to_connect_again() {
 }
 
 #[test]
-fn messages_that_the_other_broker_leaves_out_are_counted() {
+fn bridge_counts_messages_dropped_by_remote_broker() {
     let metrics = Metrics::default();
     let mut taking = bench("mqtt://old").taking;
     taking.report =
@@ -169,7 +169,7 @@ fn messages_that_the_other_broker_leaves_out_are_counted() {
 }
 
 #[tokio::test]
-async fn what_was_read_ahead_is_taken_although_the_other_broker_has_closed_the_connection() {
+async fn bridge_stores_buffered_messages_after_remote_broker_disconnects() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("mqtt://{}", listener.local_addr().unwrap());
     let Bench { setup, mut taking, bridges, queue, done } = bench(&url);
@@ -193,7 +193,7 @@ async fn what_was_read_ahead_is_taken_although_the_other_broker_has_closed_the_c
 
 /// MQTT 3.1.1 cannot announce a size limit, so the remote broker would resend the message first on every connection.
 #[tokio::test]
-async fn a_message_that_is_too_large_is_acknowledged_and_does_not_hold_up_the_others() {
+async fn bridge_acknowledges_oversized_message_and_continues() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let Bench { setup, mut taking, bridges, queue, done } = bench("mqtt://old");
     let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));

@@ -396,7 +396,7 @@ mod tests {
 
     /// Covers storing every message, and storing one in four while the rest stay local.
     #[tokio::test]
-    async fn no_commit_waits_for_messages_that_come_only_after_its_answer() {
+    async fn bridge_commit_does_not_wait_for_messages_blocked_on_its_acknowledgment() {
         for one_in in [1, 4] {
             let (_dir, mut config) = testing::config(&["telemetry"]);
             config.outbox.commit_wait = Duration::from_secs(3600);
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_retry_does_not_decode_sparkplug_data_with_a_later_birth() {
+    async fn bridge_retry_does_not_decode_sparkplug_data_with_later_birth() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::SparkplugB, ..Mapping::default() }];
         let outbox = testing::open(&config);
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_that_grow_in_decoding_are_stored_in_several_rounds() {
+    async fn bridge_stores_expanding_messages_in_several_rounds() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         config.outbox.max_bytes = 256 << 20;
         config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::Influx, ..Mapping::default() }];
@@ -476,7 +476,7 @@ mod tests {
 
     /// The outbox has space for the second message but not for the first.
     #[tokio::test]
-    async fn what_comes_behind_a_refused_message_is_stored_after_it() {
+    async fn bridge_keeps_message_order_after_outbox_rejection() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         config.outbox.max_bytes = 6 << 20;
         config.outbox.commit_wait = Duration::from_millis(100);

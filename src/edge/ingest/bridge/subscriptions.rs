@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_new_is_subscribed_while_the_session_lives() {
+    fn bridge_subscribes_only_to_new_topics_in_resumed_session() {
         let dir = tempfile::tempdir().unwrap();
         let note = |qos| SubscriptionRecord::new(&dir.path().join("bridges"), "old", "c", "mqtt://b:1", qos);
         let all = SubscriptionPlan { subscribe: topics(&["a", "b/#"]), ..SubscriptionPlan::default() };

@@ -11,7 +11,7 @@ fn handle(packet_id: u16, exactly_once: bool) -> AckHandle {
 }
 
 #[test]
-fn acknowledgements_keep_the_order_of_arrival() {
+fn bridge_acknowledges_messages_in_arrival_order() {
     let mut window = AckWindow::default();
     let ArrivalKind::New(first) = window.arrived(handle(1, false), false, 1) else { panic!() };
     let ArrivalKind::New(second) = window.arrived(handle(2, true), false, 2) else { panic!() };
@@ -26,7 +26,7 @@ fn acknowledgements_keep_the_order_of_arrival() {
 }
 
 #[test]
-fn what_was_never_acknowledged_is_known_again() {
+fn bridge_recognizes_redelivery_of_unacknowledged_message() {
     let mut window = AckWindow::default();
     let ArrivalKind::New(ticket) = window.arrived(handle(7, false), false, 1) else { panic!() };
     window.connected(true);
@@ -77,7 +77,7 @@ proptest! {
 
     /// Every message is stored. Only a QoS 1 message whose acknowledgment was lost is stored twice.
     #[test]
-    fn nothing_is_lost_and_only_a_lost_puback_doubles(steps in prop::collection::vec(step(), 1..200)) {
+    fn bridge_loses_nothing_and_duplicates_only_after_lost_puback(steps in prop::collection::vec(step(), 1..200)) {
         let mut window = AckWindow::default();
         let mut peer = Peer { next: 0, free: vec![3, 2, 1], unanswered: VecDeque::new(), releasing: Vec::new() };
         let mut storing: Vec<(MessageTicket, u64)> = Vec::new();

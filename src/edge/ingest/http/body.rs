@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pieces_become_one_and_are_charged() {
+    async fn body_chunks_are_joined_and_charged_to_memory_budget() {
         let budget = MemoryBudget::new(1 << 20, Gauge::default());
         let mut lease = budget.reserve();
         let body = read_body(&mut pieces(vec![Ok(b"ab"), Ok(b""), Ok(b"cd")]), bounds(4), &mut lease).await;
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_limit_refuses() {
+    async fn body_reader_enforces_size_and_memory_limits() {
         let budget = MemoryBudget::new(100_000, Gauge::default());
         let kind = |r: Result<Bytes, Rejection>| r.unwrap_err().kind;
         let over = read_body(&mut pieces(vec![Ok(b"ab"), Ok(b"cd")]), bounds(3), &mut budget.reserve()).await;
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_comes_in_drops_takes_little_of_the_memory_for_all() {
+    async fn trickling_body_reserves_little_of_the_memory_budget() {
         let budget = MemoryBudget::new(1 << 20, Gauge::default());
         let drops = [&b"a"[..], b"b", b"c"].map(|drop| Ok::<_, &str>(Frame::data(Bytes::from_static(drop))));
         let mut body = StreamBody::new(stream::iter(drops).chain(stream::pending()));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_stops_coming_is_given_up() {
+    async fn stalled_request_body_times_out() {
         let budget = MemoryBudget::new(100, Gauge::default());
         let mut stuck = StreamBody::new(stream::pending::<Result<Frame<Bytes>, &'static str>>());
         let result = read_body(&mut stuck, bounds(9), &mut budget.reserve()).await;

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_as_the_standards_say() {
+    fn bearer_and_basic_credentials_are_parsed() {
         assert_eq!(read("Bearer abc"), (None, None, Some("abc".into())));
         assert_eq!(read("bearer  abc"), (None, None, Some("abc".into())));
         let basic = |text: &str| read(&format!("BASIC {}", STANDARD.encode(text)));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn from_another_machine_only_an_operator_sees_the_inside() {
+    async fn remote_access_to_gateway_internals_requires_operator_role() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("devices.toml");
         let device = |name: &str, role: &str| {

@@ -346,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_strictly() {
+    fn command_api_paths_are_parsed_strictly() {
         assert_eq!(Target::parse("/v1/devices/a%2Fb/commands"), Some(Target::All("a%2Fb")));
         assert_eq!(Target::parse("/v1/devices/d/commands/"), Some(Target::All("d")));
         assert_eq!(Target::parse("/v1/devices/d/commands/1"), Some(Target::One("d", "1")));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_takes_its_own_and_sends_nothing() {
+    fn device_may_receive_only_its_own_commands_and_send_none() {
         let ask = |who: &dyn CommandAccess, device, action| authorize(who, device, action, String::new);
         assert_eq!(ask(&Device("d"), "d", Action::Receive), Ok(()));
         assert_eq!(ask(&Device("d"), "e", Action::Receive).unwrap_err().kind, RejectionKind::Forbidden);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_always_a_place_and_never_all_of_them() {
+    fn command_listener_limit_is_positive_and_leaves_other_connections_free() {
         assert_eq!(listeners_max(1), 1);
         assert_eq!(listeners_max(10_240), 7680);
     }

@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_for_all_and_what_it_shows_for_operators() {
+    fn console_page_is_public_but_its_data_needs_operator_role() {
         for path in
             ["/v1/status", "/v1/status/", "/v1/status/history", "/v1/status/history/", "/v1/devices", "/metrics"]
         {

@@ -464,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_strictly() {
+    fn event_api_paths_are_parsed_strictly() {
         assert_eq!(Target::parse("/v1/events"), Some(Target::Events));
         assert_eq!(Target::parse("/v1/devices/a%2Fb/events"), Some(Target::Device("a%2Fb")));
         assert_eq!(Target::parse("/v1/events/"), Some(Target::Events));

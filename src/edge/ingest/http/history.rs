@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_is_kept_in_steps_and_no_more() {
+    fn lane_history_keeps_one_day_at_two_resolutions() {
         let (history, links) = (History::default(), Links::default());
         links.update("a", |link| link.state = LinkState::Up);
         let day = 24 * 3600;
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lanes_pace_is_that_of_the_last_half_minute_with_a_link() {
+    fn lane_rates_cover_the_last_half_minute_of_connectivity() {
         let (history, links) = (History::default(), Links::default());
         let add = |at: u64, accepted, confirmed| {
             history.add(at, &[LaneStatus { confirmed, ..lane("a", accepted) }], &links);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_come_and_go() {
+    fn lane_history_follows_added_and_removed_lanes() {
         let (history, links) = (History::default(), Links::default());
         history.add(0, &[lane("a", 1)], &links);
         history.add(5, &[lane("a", 1), lane("b", 1)], &links);

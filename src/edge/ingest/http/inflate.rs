@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_compressed_comes_back_at_exactly_the_limit() {
+    fn compressed_body_inflates_up_to_exactly_the_limit() {
         for data in [&b"a"[..], &[7; 50_000]] {
             let max = data.len() as u64;
             for (encoding, body) in [(Encoding::Gzip, gzip(data)), (Encoding::Zstd, zstd(data))] {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_stopped_by_the_limit_and_by_the_memory() {
+    fn decompression_bomb_is_stopped_by_size_and_memory_limits() {
         for (encoding, bomb) in [(Encoding::Gzip, gzip(&vec![0; 64 << 20])), (Encoding::Zstd, zstd(&vec![0; 64 << 20]))]
         {
             assert!(bomb.len() < 100_000);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_asks_for_a_huge_window_is_refused() {
+    fn zstd_body_with_huge_window_is_rejected() {
         let mut out = zstd::stream::write::Encoder::new(Vec::new(), 3).unwrap();
         out.window_log(27).unwrap();
         out.write_all(b"small").unwrap();
@@ -162,13 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn members_in_a_row_are_one_body() {
+    fn concatenated_gzip_members_form_one_body() {
         let two = Bytes::from([gzip(b"one,"), gzip(b"two")].concat());
         assert_eq!(run(Encoding::Gzip, &two, 100).unwrap(), "one,two");
     }
 
     #[test]
-    fn unknown_encodings_are_named() {
+    fn unsupported_content_encoding_is_named_in_the_error() {
         let of = |v: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static(v));

@@ -29,7 +29,7 @@ mod tests {
     use tidegate_decode::rejection::RejectionKind;
 
     #[test]
-    fn a_client_that_must_wait_gets_a_status_after_which_it_keeps_its_batch() {
+    fn influx_backpressure_uses_a_status_that_clients_retry() {
         let response = respond(&Rejection::new(RejectionKind::QuotaExceeded, "wait"));
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert!(response.headers().contains_key(RETRY_AFTER));

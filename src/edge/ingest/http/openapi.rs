@@ -425,6 +425,6 @@ fn document() -> Value {
 }
 
 #[test]
-fn openapi_json_is_what_the_gateway_says() {
+fn gateway_openapi_file_matches_the_routes() {
     openapi::assert_up_to_date("src/edge/ingest/http/openapi.json", &document());
 }

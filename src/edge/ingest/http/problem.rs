@@ -107,7 +107,7 @@ mod tests {
     use http_body_util::BodyExt;
 
     #[tokio::test]
-    async fn a_refusal_is_a_document_that_names_type_and_place() {
+    async fn rejection_is_rendered_as_problem_document_with_type_and_position() {
         let response = respond(&Rejection::new(RejectionKind::Busy, "wait").at(Some(ItemPosition::Line(2))));
         assert_eq!(response.status(), 429);
         assert_eq!(response.headers()[RETRY_AFTER], "1");

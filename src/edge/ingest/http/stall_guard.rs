@@ -131,7 +131,7 @@ mod tests {
     use tokio::io::{AsyncWriteExt, duplex};
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_never_reads_is_given_up() {
+    async fn stall_guard_times_out_peer_that_never_reads() {
         let (ours, _theirs) = duplex(8);
         let mut guarded = StallGuard::new(ours, Arc::default());
         let e = guarded.write_all(&[0; 9]).await.unwrap_err();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_reader_is_not() {
+    async fn stall_guard_tolerates_slow_reader() {
         use tokio::io::AsyncReadExt;
         let (ours, mut theirs) = duplex(1);
         let mut guarded = StallGuard::new(ours, Arc::default());
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_parts_of_a_response_arrive_in_order_whatever_its_size() {
+    async fn response_parts_are_written_in_order_at_any_size() {
         use tokio::io::AsyncReadExt;
         for length in [1, JOINED_BYTES_MAX - 4, JOINED_BYTES_MAX - 3, 1000] {
             let (ours, mut theirs) = duplex(2000);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn closing_waits_for_the_rest_only_if_some_is_unread() {
+    async fn connection_close_lingers_only_with_unread_request_data() {
         for (unread, expected) in [(false, Duration::ZERO), (true, LINGER_MAX)] {
             let (ours, theirs) = duplex(1024);
             let mut guarded = StallGuard::new(ours, Arc::new(AtomicBool::new(unread)));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn closing_ends_with_the_sender() {
+    async fn lingering_close_ends_when_the_peer_closes() {
         let (ours, mut theirs) = duplex(1024);
         let mut guarded = StallGuard::new(ours, Arc::new(AtomicBool::new(true)));
         let sender = async {

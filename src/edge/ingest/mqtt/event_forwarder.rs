@@ -571,7 +571,7 @@ mod tests {
     /// A disconnected client's right to publish for another device cannot be checked. A bridged broker has already
     /// authorized its clients.
     #[tokio::test]
-    async fn a_will_is_an_event_of_its_topics_subject_and_a_bridge_brings_anybodys() {
+    async fn will_and_bridged_events_take_subject_from_their_topic() {
         let (_dir, config) = testing::config(&["telemetry"]);
         let (outbox, inference) = (testing::open(&config), Inference::new(&config, &Metrics::default()));
         let router = Router::new(&config.lanes, &outbox).unwrap();
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_mapping_with_a_decoder_lets_a_message_grow() {
+    async fn only_mapping_with_decoder_reserves_memory_for_payload_growth() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         let lines =
             tidegate_config::edge::Mapping { topic: "lines".into(), payload: Payload::Influx, ..Default::default() };

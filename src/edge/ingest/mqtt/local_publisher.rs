@@ -156,7 +156,7 @@ mod tests {
     use tidegate_common::event::testing::sample;
 
     #[test]
-    fn a_topic_has_the_levels_of_its_template_whatever_the_event_says() {
+    fn event_values_cannot_add_levels_or_wildcards_to_topic_template() {
         let event = Event { ty: "a/b".into(), subject: Some("+#".into()), ..sample("1") };
         assert_eq!(fill("http/{device}/{type}/x{", &event), "http/__/a_b/x{");
         assert_eq!(fill("fixed", &event), "fixed");

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_and_time_are_there_after_a_restart_with_a_clock_at_1970() {
+    async fn session_store_records_and_time_survive_restart_with_unset_clock() {
         let dir = tempfile::tempdir().unwrap();
         let (clock, hand) = Clock::set_to(1_800_000_000_000);
         let record = BrokerRecord::SessionEnded { session: 7 };
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_record_that_is_too_large_is_an_error_and_the_others_are_kept() {
+    async fn session_store_rejects_oversized_record_and_keeps_the_others() {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::set_to(1_800_000_000_000).0;
         let (shelf, _) = open(dir.path(), &clock);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tidying_keeps_the_time() {
+    async fn session_store_compaction_preserves_the_timeline() {
         let dir = tempfile::tempdir().unwrap();
         let (clock, hand) = Clock::set_to(1_800_000_000_000);
         let (shelf, _) = open(dir.path(), &clock);

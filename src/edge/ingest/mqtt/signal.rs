@@ -94,7 +94,7 @@ mod tests {
     use futures_util::task::noop_waker;
 
     #[test]
-    fn what_is_said_is_heard_once_and_the_first_order_stands() {
+    fn connection_signal_fires_once_and_keeps_first_close_request() {
         let signal = Signal::default();
         let waker = noop_waker();
         let mut cx = Context::from_waker(&waker);

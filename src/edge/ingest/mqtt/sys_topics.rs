@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_formats_are_mosquittos() {
+    fn sys_topics_use_mosquitto_names_and_formats() {
         let lanes = [LaneSnapshot { name: "alarms", backlog_events: 5, link: "up" }];
         let said = SysTopics::default().update(60 * S, sample(), &lanes);
         assert!(said.iter().all(|(topic, _)| check_name(topic).is_ok()));
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_said_again() {
+    fn sys_topics_publish_only_changed_values() {
         let mut topics = SysTopics::default();
         let lane = |link| [LaneSnapshot { name: "alarms", backlog_events: 0, link }];
         let quiet = SysCounters {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_dies_away_and_is_then_silent() {
+    fn sys_load_average_decays_to_zero_and_stops_publishing() {
         let mut topics = SysTopics::default();
         let busy = SysCounters { messages_received: 1000, ..SysCounters::default() };
         topics.update(10 * S, busy, &[]);
@@ -306,7 +306,7 @@ mod tests {
 
         /// At a constant rate, the averages depend on the elapsed time, not on the sampling intervals.
         #[test]
-        fn load_does_not_depend_on_how_often_it_is_asked(steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000) {
+        fn sys_load_average_is_independent_of_sampling_interval(steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000) {
             let mut cut = LoadAverage::default();
             for &step in &steps {
                 cut.add(rate * step, Duration::from_secs(step));

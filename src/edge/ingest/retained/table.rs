@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_is_known_only_while_it_is_the_last_value() {
+    fn retained_replay_is_duplicate_only_if_it_matches_last_value() {
         let table = &mut Table::default();
         assert_eq!(ages(table, 1, Evidence::Replay, &[7, 7]), [Replay, Known]);
         assert_eq!(ages(table, 1, Evidence::Live, &[7, 8]), [Live, Live]);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_not_stored_is_new_to_the_next_connection_and_after_a_restart() {
+    fn unstored_retained_value_is_new_after_reconnect_and_restart() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         table.arrive(1, Value { topic: 0, payload: 8 }, Evidence::Live);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_not_read() {
+    fn damaged_retained_table_file_is_rejected() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         let file = table.encode();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_topics_stays_within_the_limit_and_spares_retained_ones() {
+    fn retained_table_stays_bounded_and_prefers_retained_topics() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         for topic in 1..2 * TOPICS_MAX as u64 {

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn in_one_ledger_the_end_tells_every_place_and_in_two_a_message_that_was_read_tells_the_rest() {
+    fn entry_locator_derives_positions_within_and_across_ledgers() {
         for change in 1..10 {
             let ids = topic(10, &[change]);
             let mut known = EntryLocator::new(10);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_is_never_behind_the_end() {
+    fn entry_locator_never_estimates_past_the_topic_end() {
         let mut known = EntryLocator::new(100);
         known.set_last(EntryId { ledger: 7, entry: 3 });
         known.record(0, EntryId { ledger: 7, entry: 0 });

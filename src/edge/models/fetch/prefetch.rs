@@ -98,7 +98,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
-        fn a_slow_link_is_asked_for_one_at_a_time_and_no_link_is_left_idle_for_long(
+        fn prefetch_depth_is_one_on_slow_links_and_fills_fast_links(
             bytes_per_s in 5_000_u64..50_000_000,
             round_trip_ms in 0_u64..1000,
         ) {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_no_fast_link_and_a_link_that_becomes_slow_is_asked_for_less() {
+    fn prefetch_depth_ignores_bursts_and_shrinks_on_slow_link() {
         let mut pace = PrefetchDepth::default();
         assert_eq!(pace.ahead(), 1, "nothing is known");
         pace.record_round_trip(Duration::from_millis(5));

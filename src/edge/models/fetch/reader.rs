@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_the_broker_counts_for_many_keeps_no_later_one_away() {
+    async fn false_batch_size_does_not_stall_model_pack_reader() {
         for count in [1000, i32::MAX, i32::MIN] {
             let (ours, mut broker) = duplex(64 << 10);
             let mut reader = PackReader::new(Connection::from_io(ours), "n", "topic");

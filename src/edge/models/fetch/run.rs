@@ -523,7 +523,7 @@ mod tests {
 
     /// Waiting models take one-minute turns, and a new assignment can end a turn while a message is in flight.
     #[tokio::test]
-    async fn a_fetch_begins_with_what_the_one_before_has_left_of_the_allowance() {
+    async fn model_download_inherits_remaining_allowance_of_previous_download() {
         let allowance = SharedFetchBudget::new(1000);
         assert_eq!(reserve(&mut *allowance.acquire().await, 0), Ok(()));
         let mut next = allowance.acquire().await;

@@ -86,7 +86,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
-        fn a_record_is_read_as_written_and_a_damaged_one_is_not(
+        fn active_model_record_round_trips_and_rejects_damage(
             current in prop::option::of(1_u64..),
             previous in prop::option::of(1_u64..),
             before in prop::option::of(1_u64..),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn going_back_does_not_go_forth_again() {
+    fn repeated_model_rollback_never_returns_to_newer_version() {
         let two = ActiveRecord::default().with(1).with(2).with(2);
         assert_eq!(two, ActiveRecord { current: Some(2), previous: Some(1), before: None });
         let one = two.rolled_back().unwrap();

@@ -50,7 +50,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
-        fn what_goes_is_enough_no_more_than_needed_the_oldest_and_nothing_that_stays(
+        fn model_eviction_frees_just_enough_oldest_unpinned_versions(
             items in prop::collection::vec((0_u64..100, 0_i64..5, any::<bool>(), any::<bool>()), 0..8),
             bytes in 0_u64..200,
             bytes_max in 0_u64..500,

@@ -59,7 +59,7 @@ mod tests {
     use tidegate_fleet::manifest::ModelName;
 
     #[test]
-    fn only_the_bytes_that_were_proven_are_usable_and_only_as_what_they_were_signed() {
+    fn only_verified_model_bytes_are_usable_under_their_signed_manifest() {
         let manifest = |version, format| Manifest {
             name: ModelName::parse("m").unwrap(),
             version,

@@ -135,7 +135,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn what_is_lacking_comes_within_the_budget_or_a_bad_pack_is_given_up(
+    fn model_fetch_completes_within_budget_or_abandons_bad_pack(
         topics in topics(),
         rate in prop_oneof![1000_u64..100_000, 100_000_u64..100_000_000],
         // Faults per step: seek offset, whether the link drops, and stall duration.

@@ -53,7 +53,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn any_bytes_are_swallowed(
+    fn model_pack_decoders_never_panic_on_random_bytes(
         start in prop::sample::select(vec![&b""[..], b"TGMP\x01", b"TGMP\x01\x01", b"TGMP\x01\x02", b"TGMI\x01"]),
         rest in prop::collection::vec(any::<u8>(), 0..200),
     ) {
@@ -62,7 +62,7 @@ proptest! {
 
     /// Changes, removes or duplicates a range of a valid message or index, then fixes the CRC.
     #[test]
-    fn any_changed_message_is_swallowed(
+    fn model_pack_decoders_never_panic_on_mutated_messages(
         which in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
         length in 0_usize..50,
@@ -96,7 +96,7 @@ fn piece(lengths: &[u32], body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_piece_that_inflates_beyond_what_it_says_or_may_is_refused() {
+fn model_piece_inflating_beyond_its_declared_size_is_rejected() {
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 3).unwrap();
     assert!(bomb.len() < 10_000);
     for lengths in [&[100][..], &[PIECE_BYTES_MAX as u32]] {
@@ -114,7 +114,7 @@ fn a_piece_that_inflates_beyond_what_it_says_or_may_is_refused() {
 
 /// A frame may request a window of gigabytes, but decoding writes into the bounded buffer and allocates no window.
 #[test]
-fn a_frame_that_asks_for_a_huge_window_takes_no_memory() {
+fn model_piece_with_huge_zstd_window_is_rejected_without_allocation() {
     // Magic, descriptor without single segment, window descriptor 0xf8 (2^41 bytes), one last raw block of 3 bytes.
     let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 0xf8, 0x19, 0x00, 0x00, b'a', b'b', b'c'];
     let message = piece(&[3], &frame);
@@ -122,7 +122,7 @@ fn a_frame_that_asks_for_a_huge_window_takes_no_memory() {
 }
 
 #[test]
-fn an_index_says_nothing_that_is_out_of_bounds() {
+fn chunk_index_rejects_out_of_bounds_entries() {
     let good = publish(1, &file(3, 3000, 500), &[]).index;
     assert_eq!(ChunkIndex::decode(&good.encode()).as_ref(), Ok(&good));
     let refused = |change: &dyn Fn(&mut ChunkIndex)| {
@@ -161,7 +161,7 @@ fn an_index_says_nothing_that_is_out_of_bounds() {
 }
 
 #[test]
-fn a_head_is_taken_in_order_and_within_its_bounds() {
+fn pack_header_parts_must_be_ordered_and_bounded() {
     let mut reader = PackHeaderReader::default();
     assert!(reader.push(1, b"x").is_err());
     assert!(reader.push(0, b"").is_err());
@@ -178,7 +178,7 @@ fn a_head_is_taken_in_order_and_within_its_bounds() {
 /// The largest possible index is a 1 GB model cut into minimum-size chunks. Its header uses the maximum number of
 /// messages.
 #[test]
-fn the_largest_index_fits_into_a_head() {
+fn largest_chunk_index_fits_into_pack_header() {
     let count = tidegate_fleet::chunks::CHUNKS_MAX - 1;
     let mut index = publish(1, &file(3, 3000, 0), &[]).index;
     *index.parts().entries = (0..count as u64)

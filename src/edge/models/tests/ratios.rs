@@ -94,7 +94,7 @@ fn travels(published: &Published) -> usize {
 }
 
 #[test]
-fn a_model_of_which_five_percent_changed_travels_as_at_most_fifteen() {
+fn five_percent_model_change_transfers_at_most_fifteen_percent() {
     let megabytes = std::env::var(SIZE).ok().and_then(|text| text.parse().ok()).unwrap_or(MEGABYTES);
     let bytes = weights(megabytes * 1_000_000, 1);
     let (first, ratio) = first_version("weights", &bytes);
@@ -112,7 +112,7 @@ fn a_model_of_which_five_percent_changed_travels_as_at_most_fifteen() {
 
 /// For a repetitive model, one frame per piece compresses worse than one frame for the whole file.
 #[test]
-fn a_first_version_of_few_values_travels_as_what_the_whole_file_is_compressed() {
+fn repetitive_model_transfers_at_about_whole_file_compressed_size() {
     let eight_bits = quantised(600_000, 2);
     // The same weights as 32-bit floats, as many runtimes store them.
     let floats: Vec<u8> = eight_bits.iter().flat_map(|weight| (f32::from(*weight) * 0.00123).to_le_bytes()).collect();

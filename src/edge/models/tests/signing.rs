@@ -12,7 +12,7 @@ fn verify(envelope: &Envelope) -> Result<SignedManifest, ManifestError> {
 }
 
 #[test]
-fn only_an_artefact_key_that_is_not_revoked_signs_a_model() {
+fn model_manifest_requires_an_unrevoked_artifact_key() {
     let manifest = manifest(3, b"weights");
     let good = verify(&manifest.sign(&key(1)).unwrap()).unwrap();
     assert_eq!((good.manifest(), good.signer()), (&manifest, key(1).public().id()));
@@ -33,7 +33,7 @@ fn only_an_artefact_key_that_is_not_revoked_signs_a_model() {
 }
 
 #[test]
-fn a_signature_for_a_document_is_none_for_a_model() {
+fn document_signature_is_not_valid_for_a_model() {
     let payload = serde_json::to_vec(&manifest(3, b"weights")).unwrap();
     let document = Envelope::new(PayloadKind::Config, payload).signed_by(&key(1));
     assert!(matches!(verify(&document), Err(ManifestError::WrongType { .. })));
@@ -42,7 +42,7 @@ fn a_signature_for_a_document_is_none_for_a_model() {
 }
 
 #[test]
-fn what_a_manifest_says_is_within_its_bounds() {
+fn model_manifest_fields_are_bounds_checked() {
     let refused = |change: fn(&mut Manifest)| {
         let mut manifest = manifest(3, b"weights");
         change(&mut manifest);
@@ -64,7 +64,7 @@ fn what_a_manifest_says_is_within_its_bounds() {
 
 /// Accepts JSON as the Python code in `deploy/examples` writes it: any key order, spaces, and omitted fields.
 #[test]
-fn any_json_of_a_manifest_is_taken_and_unknown_fields_are_not() {
+fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
     let json = format!(
         r#"{{ "blake3": "{}", "version": 1, "format": "onnx", "size": 7, "name": "press-anomaly" }}"#,
         Hash::of(b"weights")
@@ -87,7 +87,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn a_manifest_changed_anywhere_is_refused_or_says_the_same(
+    fn mutated_manifest_is_rejected_or_unchanged_in_meaning(
         from in any::<prop::sample::Index>(),
         length in 0_usize..40,
         put in prop::collection::vec(any::<u8>(), 0..12),

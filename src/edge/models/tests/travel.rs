@@ -112,7 +112,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(300)))]
 
     #[test]
-    fn any_file_and_any_edits_give_the_same_file_from_the_pieces_that_are_lacking(
+    fn edited_model_is_reassembled_from_missing_pieces(
         seed: u64,
         length in 0_usize..5000,
         flat in 0_usize..3000,
@@ -145,7 +145,7 @@ proptest! {
 }
 
 #[test]
-fn an_edit_in_place_travels_as_the_chunks_that_it_touches() {
+fn in_place_model_edit_transfers_only_affected_chunks() {
     let mut bytes = file(7, 200_000, 0);
     let first = publish(1, &bytes, &[]);
     bytes[100_000..100_100].fill(0);
@@ -157,7 +157,7 @@ fn an_edit_in_place_travels_as_the_chunks_that_it_touches() {
 }
 
 #[test]
-fn the_same_file_again_travels_as_its_head_alone() {
+fn identical_model_version_transfers_only_its_pack_header() {
     let bytes = file(7, 50_000, 0);
     let first = publish(1, &bytes, &[]);
     let second = publish(2, &bytes, &[&first]);
@@ -168,13 +168,13 @@ fn the_same_file_again_travels_as_its_head_alone() {
 }
 
 #[test]
-fn a_file_that_is_not_the_manifests_is_not_laid_out() {
+fn pack_layout_rejects_file_that_mismatches_the_manifest() {
     let cut = chunks::split(&b"other weights"[..], SMALL).unwrap();
     assert!(PackLayout::of(&signed(1, b"weights"), &cut, &[], SMALL_PIECE).is_err());
 }
 
 #[test]
-fn a_version_that_would_need_too_many_packs_carries_the_oldest_ones_itself() {
+fn model_version_at_pack_limit_includes_oldest_chunks_itself() {
     use tidegate_fleet::index::PACKS_MAX;
     let mut bytes = file(9, 600 * 300, 0);
     let mut packs = vec![publish(1, &bytes, &[])];

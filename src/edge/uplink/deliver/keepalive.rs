@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_event_has_the_time_that_a_slow_link_needs_for_it() {
+    fn keepalive_timeout_allows_large_event_on_slow_link() {
         let (batch, picture) = (128 << 10, 1 << 20);
         // 128 kbit/s.
         let needs = |bytes: u64| Duration::from_millis(bytes * 1000 / (16 << 10));

@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn large_events_fill_it_as_many_small_ones_do() {
+    fn send_queue_fills_by_bytes_as_well_as_event_count() {
         for (events, bytes) in [(1, 1 << 20), (4, 256 << 10), (1024, 10)] {
             let mut queue = Queue::default();
             queue.extend(chunk(events - 1, bytes));

@@ -57,7 +57,7 @@ fn readings(lane: &LaneTask, events: Seq) -> Vec<StoredEvent> {
 /// Readings compress to a tenth of their size. A limit on uncompressed bytes would leave the link idle until the next
 /// receipt or tick.
 #[tokio::test]
-async fn a_limit_counts_what_events_become_on_the_link() {
+async fn rate_limit_counts_compressed_bytes_on_the_link() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     config.uplink.max_rate = Some(1000);
     let outbox = testing::open(&config);
@@ -79,7 +79,7 @@ async fn a_limit_counts_what_events_become_on_the_link() {
 
 /// Unlike a rate limit, an exceeded daily limit cannot be offset by sending less afterward.
 #[tokio::test]
-async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_compresses_well() {
+async fn daily_limit_holds_when_incompressible_data_follows_compressible() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
@@ -114,7 +114,7 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
 
 /// An oversized message would make the broker close this connection and every later one that resends it.
 #[tokio::test]
-async fn events_are_never_put_together_to_more_than_the_broker_takes() {
+async fn batches_never_exceed_the_broker_message_size_limit() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     config.uplink.compression = Compression::None;
     let outbox = testing::open(&config);

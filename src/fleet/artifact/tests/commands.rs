@@ -25,7 +25,7 @@ fn judged(envelope: Envelope) -> Result<Command, Rejection> {
 }
 
 #[test]
-fn a_command_is_taken_from_a_controller_key_alone() {
+fn signed_command_requires_a_controller_key() {
     let envelope = command().to_envelope();
     assert_eq!(judged(envelope.clone().signed_by(&key(CONTROLLER))), Ok(command()));
     for (signed, code) in [
@@ -43,7 +43,7 @@ fn a_command_is_taken_from_a_controller_key_alone() {
 }
 
 #[test]
-fn a_command_waits_here_for_its_time_and_not_longer() {
+fn signed_command_lifetime_is_capped_by_its_expiry() {
     let waits =
         |node: &str, second: Option<i64>| command().remaining_lifetime(node, second.map(at)).map_err(|e| e.code());
     assert_eq!(waits("press-7", Some(1_800_000_020)), Ok(Duration::from_secs(40)));
@@ -55,7 +55,7 @@ fn a_command_waits_here_for_its_time_and_not_longer() {
 }
 
 #[test]
-fn a_command_that_cannot_be_meant_is_malformed() {
+fn signed_command_with_invalid_fields_is_malformed() {
     let changes: [fn(&mut Command); 8] = [
         |c| c.device = "a/b".to_owned(),
         |c| c.id = "a b".to_owned(),

@@ -9,7 +9,7 @@ use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
 
 /// github.com/secure-systems-lab/dsse, protocol.md, "Test Vectors".
 #[test]
-fn what_is_signed_is_what_dsse_says() {
+fn envelope_encoding_matches_dsse_test_vectors() {
     assert_eq!(
         pae("http://example.com/HelloWorld", b"hello world"),
         b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"
@@ -21,7 +21,7 @@ fn what_is_signed_is_what_dsse_says() {
 
 /// RFC 8032 §7.1, tests 1 and 2: secret, public, message, signature.
 #[test]
-fn keys_are_those_of_rfc_8032() {
+fn signing_keys_match_rfc_8032_test_vectors() {
     for (seed, public, message, signature) in [
         (
             "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60",
@@ -48,7 +48,7 @@ fn keys_are_those_of_rfc_8032() {
 
 /// The form that OpenSSL writes and reads (`openssl pkey -in FILE -pubout` was tried with ours).
 #[test]
-fn secret_keys_are_plain_pkcs_8() {
+fn secret_keys_are_stored_as_plain_pkcs8() {
     let pem = SecretKey::pem_of_seed(&[7; 32]);
     // RFC 8410 §7: the key in base64 fits one line of PEM.
     assert_eq!(
@@ -66,7 +66,7 @@ fn secret_keys_are_plain_pkcs_8() {
 }
 
 #[test]
-fn nothing_secret_is_shown() {
+fn secret_key_never_appears_in_debug_output_or_errors() {
     let key = key(7);
     assert_eq!(format!("{key:?}"), format!("SecretKey({})", key.public().id()));
     let envelope = signed_document("[uplink]\ntoken = \"s3cret\"\n[document]\nversion = 1", ARTIFACT);
@@ -79,7 +79,7 @@ fn nothing_secret_is_shown() {
 }
 
 #[test]
-fn both_alphabets_of_base64_are_read_and_no_mixture() {
+fn envelope_accepts_both_base64_alphabets_but_no_mixture() {
     let envelope = signed_document("\u{3ff}\u{3ff}~~???>>>", ARTIFACT);
     let json = envelope.encode();
     assert!(json.contains('+') && json.contains('/'), "{json}");
@@ -92,7 +92,7 @@ fn both_alphabets_of_base64_are_read_and_no_mixture() {
 }
 
 #[test]
-fn every_limit_is_reached_and_said() {
+fn envelope_limits_are_enforced_and_named() {
     let huge = vec![b' '; ENVELOPE_BYTES_MAX + 1];
     let too_large = JsonError::TooLarge { bytes: huge.len(), bytes_max: ENVELOPE_BYTES_MAX };
     assert_eq!(Envelope::decode(&huge), Err(EnvelopeError::Json(too_large)));
@@ -131,7 +131,7 @@ fn every_limit_is_reached_and_said() {
 
 /// Two full envelopes and an assignment fit within the size limit of an inbox message.
 #[test]
-fn the_largest_document_fits_into_a_message() {
+fn largest_document_fits_into_an_inbox_message() {
     let text = format!("{}\n[document]\nversion = 1\n", "#".repeat(DOCUMENT_BYTES_MAX - 30));
     let mut largest = message(1);
     let mut assigned = assignment(1, Some(&text), 1);
@@ -161,7 +161,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn what_is_written_is_read(
+    fn envelope_round_trips_through_encoding(
         payload in prop::collection::vec(any::<u8>(), 0..400),
         kind in 0_usize..3,
         keys in prop::collection::btree_set(0_u8..20, 0..4),
@@ -175,7 +175,7 @@ proptest! {
 
     /// Arbitrary input is parsed or rejected without a panic.
     #[test]
-    fn anything_is_refused_in_words(
+    fn envelope_parser_rejects_arbitrary_input_without_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         text in "[{}\\[\\]\":,a-z0-9\\\\]{0,80}",
         media in "\\PC{0,20}",

@@ -68,7 +68,7 @@ proptest! {
     /// number 1 acceptable. Earlier epochs are then rejected, regardless of the signer, of attached old keyrings, and
     /// of whether the keyring file survives.
     #[test]
-    fn a_higher_epoch_leaves_every_number_behind(
+    fn higher_epoch_supersedes_all_earlier_assignment_numbers(
         before in 0..4_u64,
         raise in 1..4_u64,
         first in prop::collection::vec(stolen(), 0..8),
@@ -105,7 +105,7 @@ proptest! {
 }
 
 #[test]
-fn each_refusal_of_an_epoch_says_the_way_out() {
+fn epoch_rejections_include_a_remedy() {
     let mut gateway = TestGateway { keyring: None, accepted: LastAccepted::default() };
     let ring = keyring(1, 1, CONTROLLER, None);
     let refused = |got: Result<DesiredState, Rejection>| got.map_err(|e| (e.code(), e.to_string())).unwrap_err();
@@ -134,7 +134,7 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
 }
 
 #[test]
-fn without_an_epoch_it_is_the_first_and_the_first_is_written_without() {
+fn missing_epoch_means_zero_and_zero_is_not_serialized() {
     let accepted: LastAccepted = serde_json::from_str(r#"{"number":7,"assignment":null}"#).unwrap();
     assert_eq!(accepted.assignment_number(), 7.into());
     let written = [

@@ -37,7 +37,7 @@ fn unharmed(bytes: &[u8], trust: &TrustStore, offer: &DesiredState, newer: &Trus
 
 /// Flips one bit, and then all bits, of every byte of a message.
 #[test]
-fn any_flipped_byte_is_refused_or_changes_nothing() {
+fn flipped_byte_in_signed_message_is_rejected_or_harmless() {
     let (mut bytes, trust, offer, newer) = whole();
     assert_eq!(unharmed(&bytes, &trust, &offer, &newer), (true, true));
     let (mut tried, mut as_before) = (0, 0);
@@ -59,7 +59,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn any_piece_cut_put_in_or_moved_is_refused_or_changes_nothing(
+    fn spliced_signed_message_is_rejected_or_unchanged_in_meaning(
         from in any::<prop::sample::Index>(),
         length in 0_usize..60,
         put in prop::collection::vec(any::<u8>(), 0..12),
@@ -79,7 +79,7 @@ proptest! {
 
     /// A signature by another key, or over another payload or type, is rejected.
     #[test]
-    fn any_other_key_payload_or_type_is_refused(
+    fn signature_for_other_key_payload_or_type_is_rejected(
         seed: [u8; 32],
         payload in prop::collection::vec(any::<u8>(), 0..60),
         other in prop::collection::vec(any::<u8>(), 0..60),

@@ -9,7 +9,7 @@ fn refused(message: &InboxMessage, situation: &VerifyContext<'_>) -> Rejection {
 }
 
 #[test]
-fn a_message_in_order_is_offered() {
+fn valid_assignment_message_is_accepted() {
     let offer = judged(&message(4), &situation(&trust())).unwrap();
     assert_eq!(offer.accepted.number, 4);
     let document = offer.document.unwrap();
@@ -23,7 +23,7 @@ fn a_message_in_order_is_offered() {
 
 #[test]
 #[allow(clippy::too_many_lines)] // a table
-fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
+fn assignment_rejections_name_subject_reason_and_remedy() {
     let trust = trust();
     let plain = situation(&trust);
     let digest = |m: &InboxMessage| Sha256Digest::of(m.assignment.unverified_payload());
@@ -131,7 +131,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
 }
 
 #[test]
-fn what_a_key_signed_must_still_make_sense() {
+fn validly_signed_but_malformed_assignment_is_rejected() {
     let trust = trust();
     let with = |edit: &dyn Fn(&mut serde_json::Value)| {
         let mut json = serde_json::to_value(assignment(4, None, 0)).unwrap();
@@ -229,7 +229,7 @@ proptest! {
     /// In any order of messages, exactly the valid ones are accepted and the number only grows. A process that crashes
     /// before storing the accepted state is offered the same message again.
     #[test]
-    fn histories_are_as_a_simple_model_says(history in prop::collection::vec(pushed(), 1..8)) {
+    fn assignment_acceptance_matches_reference_model(history in prop::collection::vec(pushed(), 1..8)) {
         let trust = trust();
         let mut accepted = LastAccepted::default();
         for pushed in history {

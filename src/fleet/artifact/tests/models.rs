@@ -16,7 +16,7 @@ fn assigned(models: Vec<ModelAssignment>) -> Result<DesiredState, Rejection> {
 }
 
 #[test]
-fn an_assignment_without_models_has_the_bytes_that_it_had_before_there_were_any() {
+fn assignment_without_models_omits_the_models_field() {
     let payload = serde_json::to_string(&assignment(3, None, 0)).unwrap();
     assert_eq!(
         payload,
@@ -28,7 +28,7 @@ fn an_assignment_without_models_has_the_bytes_that_it_had_before_there_were_any(
 }
 
 #[test]
-fn an_assignment_names_models_as_agreed_with_the_cloud() {
+fn assignment_models_match_the_wire_format() {
     let models = vec![model("anomaly", 7, Mode::Active), model("anomaly", 8, Mode::Shadow), model("old", 1, Mode::Off)];
     let with = Assignment { models: models.clone(), ..assignment(3, None, 0) };
     let digest = Sha256Digest::of(b"manifest");
@@ -42,7 +42,7 @@ fn an_assignment_names_models_as_agreed_with_the_cloud() {
 }
 
 #[test]
-fn models_out_of_bounds_are_refused() {
+fn assignment_with_invalid_model_list_is_rejected() {
     let many = |n: usize| (0..n).map(|n| model(&format!("m{n}"), 1, Mode::Active)).collect::<Vec<_>>();
     assert!(assigned(many(MODELS_MAX)).is_ok());
     for wrong in [
@@ -61,7 +61,7 @@ fn models_out_of_bounds_are_refused() {
 }
 
 #[test]
-fn the_largest_assignment_that_is_in_order_is_taken() {
+fn largest_valid_assignment_fits_the_size_limit() {
     let name = |n: usize| format!("{n:0>64}");
     let models: Vec<_> =
         (0..MODELS_MAX).map(|n| model(&name(n), tidegate_config::overlay::VERSION_MAX, Mode::Shadow)).collect();

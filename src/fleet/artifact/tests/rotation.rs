@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn histories_of_keyrings_are_as_sets_say(
+    fn keyring_rotation_matches_reference_model(
         history in prop::collection::vec(ring(), 1..6),
         revoked_here in prop::collection::btree_set(prop::sample::select(vec![2_u8, 4, 11]), 0..2),
         asked in prop::sample::select(KEYS.to_vec()),
@@ -129,7 +129,7 @@ fn keyring(version: u64) -> Keyring {
 /// A keyring that replaces a stolen controller key takes effect immediately, even if it arrives with an assignment
 /// signed by that key.
 #[test]
-fn a_keyring_counts_before_the_assignment_that_it_came_with() {
+fn keyring_is_applied_before_the_assignment_it_accompanies() {
     let trust = trust();
     let ring = Keyring {
         controller_keys: vec![key(13).public().clone()],
@@ -171,7 +171,7 @@ fn keyring_with_an_unknown_field_is_rejected() {
 }
 
 #[test]
-fn a_keyring_has_bounds() {
+fn keyring_rejects_oversized_lists_and_revoking_its_own_signer() {
     let refused =
         |ring: Keyring| trust().with_keyring(ring.to_envelope().signed_by(&key(ROOT))).unwrap_err().to_string();
     let many = Keyring { artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };

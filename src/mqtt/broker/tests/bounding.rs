@@ -27,7 +27,7 @@ fn check_books(site: &Site) {
 }
 
 #[test]
-fn a_will_that_has_no_room_is_refused_and_nothing_is_changed() {
+fn will_beyond_memory_budget_is_rejected_without_side_effects() {
     let mut site = tight();
     let a = site.connect(large_will(lasting("a"), 600));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
@@ -53,7 +53,7 @@ fn a_will_that_has_no_room_is_refused_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_will_has_64_kib() {
+fn mqtt_will_is_limited_to_64_kib() {
     let mut site = Site::new();
     let mut large = large_will(connect("a"), 10);
     let properties = Properties { user: vec![("n".repeat(100), "v".repeat(65_500))], ..Properties::default() };
@@ -65,7 +65,7 @@ fn a_will_has_64_kib() {
 }
 
 #[test]
-fn a_subscription_that_has_no_room_is_refused_and_who_takes_none_of_the_rest_has_his() {
+fn subscription_beyond_memory_budget_is_rejected_until_space_is_freed() {
     let mut site = tight();
     let hog = hog(&mut site);
     let a = site.connect(lasting("a"));
@@ -87,7 +87,7 @@ fn a_subscription_that_has_no_room_is_refused_and_who_takes_none_of_the_rest_has
 }
 
 #[test]
-fn the_levels_of_filters_are_counted_and_not_their_text_alone() {
+fn subscription_memory_cost_includes_filter_levels() {
     let mut site = tight();
     let deep = |n: usize, name: &str| filter(&[&vec!["a"; n - 1].join("/"), name].join("/"), AtMostOnce);
     let flat = filter(&"a".repeat(deep(20, "1").filter.len()), AtMostOnce);
@@ -104,7 +104,7 @@ fn the_levels_of_filters_are_counted_and_not_their_text_alone() {
 }
 
 #[test]
-fn a_client_that_never_releases_is_cut_off_also_over_several_connections() {
+fn client_withholding_pubrel_is_disconnected_even_across_reconnects() {
     for version in [Version::V311, Version::V5] {
         let mut site = Site::with(Limits { receive_max: 3, ..limits() });
         let connect = || Connect { version, ..lasting("a") };
@@ -131,7 +131,7 @@ fn a_client_that_never_releases_is_cut_off_also_over_several_connections() {
 }
 
 #[test]
-fn a_qos_2_message_that_has_no_room_is_refused_and_qos_1_goes_on() {
+fn qos_2_publish_beyond_budget_is_rejected_while_qos_1_continues() {
     let mut site = tight();
     let hog = hog(&mut site);
     let (a, b) = (site.connect(lasting("a")), site.connect(v311("b", false)));
@@ -166,7 +166,7 @@ fn a_qos_2_message_that_has_no_room_is_refused_and_qos_1_goes_on() {
 }
 
 #[test]
-fn topic_aliases_are_for_topics_of_1024_bytes_and_are_counted() {
+fn topic_aliases_are_limited_in_length_and_charged_to_budget() {
     let alias = |topic: &str, n| with(message(topic, AtMostOnce, "x"), |p| p.topic_alias = NonZeroU16::new(n));
     let mut site = Site::new();
     let a = site.connect(connect("a"));
@@ -190,7 +190,7 @@ fn topic_aliases_are_for_topics_of_1024_bytes_and_are_counted() {
 }
 
 #[test]
-fn a_long_topic_gets_no_alias_towards_a_client() {
+fn long_topic_gets_no_outbound_alias() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let s = site.connect(Connect { topic_alias_maximum: 4, ..connect("s") });
@@ -205,7 +205,7 @@ fn a_long_topic_gets_no_alias_towards_a_client() {
 }
 
 #[test]
-fn what_is_retained_has_a_topic_of_1024_bytes_and_a_refusal_is_said() {
+fn retained_topic_over_1024_bytes_is_rejected_and_reported() {
     let mut site = Site::new();
     let long = Publish { retain: true, ..message(&"t".repeat(1_025), AtLeastOnce, "x") };
     let a = site.connect(connect("a"));
@@ -222,7 +222,7 @@ fn what_is_retained_has_a_topic_of_1024_bytes_and_a_refusal_is_said() {
 }
 
 #[test]
-fn a_client_with_a_name_leaves_room_for_what_others_retain() {
+fn named_client_leaves_retained_message_capacity_for_others() {
     let retain = |topic: String| Publish { retain: true, ..message(&topic, AtLeastOnce, "x") };
     let mut site = Site::new();
     let anybody = site.connect(connect("a"));
@@ -245,7 +245,7 @@ fn a_client_with_a_name_leaves_room_for_what_others_retain() {
 }
 
 #[test]
-fn a_retained_value_is_replaced_by_a_longer_one_however_much_its_client_has() {
+fn client_above_fair_share_can_still_replace_its_retained_value() {
     let retain = |payload: &str| Publish { retain: true, ..message("t", AtLeastOnce, payload) };
     let mut site = Site::new();
     let anybody = site.connect(connect("a"));
@@ -265,7 +265,7 @@ fn a_retained_value_is_replaced_by_a_longer_one_however_much_its_client_has() {
 }
 
 #[test]
-fn who_replaces_its_values_by_ever_longer_ones_leaves_room_for_others() {
+fn growing_retained_values_leave_capacity_for_other_clients() {
     let retain =
         |topic: &str, bytes: usize| Publish { retain: true, ..message(topic, AtLeastOnce, &"x".repeat(bytes)) };
     let mut site = Site::with(Limits { max_retained_bytes: 4_000, ..limits() });
@@ -279,7 +279,7 @@ fn who_replaces_its_values_by_ever_longer_ones_leaves_room_for_others() {
 }
 
 #[test]
-fn a_retained_qos_2_message_that_may_be_stored_is_not_refused_when_it_comes_again() {
+fn resent_retained_qos_2_message_is_not_rejected_by_limit() {
     let retain = |topic: &str| Publish { retain: true, ..message(topic, ExactlyOnce, "x") };
     let mut site = Site::with(Limits { max_retained: 1, ..limits() });
     let a = site.connect(lasting("a"));
@@ -297,7 +297,7 @@ fn a_retained_qos_2_message_that_may_be_stored_is_not_refused_when_it_comes_agai
 
 /// If the stored state exceeds a lowered limit, all of it is restored and only growth is rejected.
 #[test]
-fn what_is_restored_may_be_more_than_fits_now() {
+fn restored_mqtt_state_may_exceed_lowered_limits() {
     let mut site = Site::new();
     let mut absent = Vec::new();
     for name in ["a", "b", "c", "d"] {
@@ -322,7 +322,7 @@ fn what_is_restored_may_be_more_than_fits_now() {
 
 /// Retained messages need no queue, but in-flight ones use the shared budget and disk space.
 #[test]
-fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
+fn unacknowledged_retained_deliveries_stay_within_queue_budget() {
     let mut site =
         Site::with(Limits { max_total_bytes: 20_000, max_sessions: 100, max_retained_bytes: 1 << 20, ..limits() });
     let a = site.connect(connect("a"));
@@ -367,7 +367,7 @@ fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
 
 /// A message is queued for each session that subscribes to its topic.
 #[test]
-fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_them() {
+fn abandoned_sessions_of_one_identity_cannot_multiply_queued_messages() {
     let mut site = Site::with(Limits { max_sessions: 1_000, max_matches: 20, ..limits() });
     let all = || vec![filter("site/#", AtLeastOnce)];
     let (modest, ..) = site.try_connect(lasting("m"), client_identity("modest", &[]));
@@ -395,7 +395,7 @@ fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_th
 }
 
 #[test]
-fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
+fn greedy_subscriber_leaves_subscription_capacity_for_others() {
     for greedy in ["", "greedy"] {
         let mut site =
             Site::with(Limits { session_memory: MemoryLimit { guaranteed: 1_300, shared: 46_000 }, ..limits() });
@@ -416,7 +416,7 @@ fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
 
 /// Several machines share a credential, and some of them only publish.
 #[test]
-fn absent_sessions_without_subscriptions_keep_nobody_from_subscribing() {
+fn offline_sessions_without_subscriptions_do_not_block_subscribing() {
     let mut site = Site::with(Limits { max_matches: 1, ..limits() });
     for name in ["publishes", "subscribes"] {
         let (machine, ..) = site.try_connect(lasting(name), client_identity("factory", &[]));
@@ -435,7 +435,7 @@ fn absent_sessions_without_subscriptions_keep_nobody_from_subscribing() {
 
 /// Models Home Assistant with 20,000 entities. A limit of 100 subscriptions silently left most of them without updates.
 #[test]
-fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
+fn subscriptions_per_client_are_limited_only_by_memory() {
     let mut config = tidegate_config::EdgeConfig::default();
     config.identity.max_connections = 1;
     let mut site = Site::with(crate::limits::limits(&config));
@@ -467,7 +467,7 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
 
 /// The cost of a message depends on the number of matching filters, not on the total.
 #[test]
-fn filters_that_match_the_same_messages_are_few_and_others_are_not_counted() {
+fn only_overlapping_filters_count_toward_the_match_limit() {
     for name in ["", "greedy"] {
         let mut site = Site::with(Limits { max_matches: 10, ..limits() });
         let (client, ..) = site.try_connect(connect("a"), client_identity(name, &[]));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_clean_start_finds_nothing_and_a_session_of_zero_seconds_leaves_nothing() {
+fn clean_start_and_zero_expiry_leave_no_session_state() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
@@ -15,7 +15,7 @@ fn a_clean_start_finds_nothing_and_a_session_of_zero_seconds_leaves_nothing() {
 
 /// Paho `test_session_expiry`.
 #[test]
-fn a_session_lasts_as_long_as_was_asked_for_and_disconnect_may_change_it() {
+fn session_expires_as_requested_and_disconnect_can_change_expiry() {
     let mut site = Site::new();
     let expiring = |s| Connect { session_expiry_s: Some(s), ..lasting("a") };
     let a = site.connect(expiring(5));
@@ -37,7 +37,7 @@ fn a_session_lasts_as_long_as_was_asked_for_and_disconnect_may_change_it() {
 }
 
 #[test]
-fn disconnect_may_not_make_a_session_last_that_was_not_to() {
+fn disconnect_cannot_extend_a_zero_session_expiry() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let reaction = site.disconnect(a, ReasonCode::SUCCESS, Some(5));
@@ -45,7 +45,7 @@ fn disconnect_may_not_make_a_session_last_that_was_not_to() {
 }
 
 #[test]
-fn a_second_connection_takes_the_session_over_and_the_first_is_told() {
+fn second_connection_takes_over_session_and_disconnects_the_first() {
     let mut site = Site::new();
     let first = site.connect(lasting("a"));
     site.subscribe(first, vec![filter("t", AtLeastOnce)]);
@@ -63,7 +63,7 @@ fn a_second_connection_takes_the_session_over_and_the_first_is_told() {
 }
 
 #[test]
-fn a_session_of_zero_seconds_ends_when_it_is_taken_over() {
+fn zero_expiry_session_ends_on_takeover() {
     let mut site = Site::new();
     site.connect(connect("a"));
     assert!(!site.resumes(lasting("a")).1);
@@ -71,7 +71,7 @@ fn a_session_of_zero_seconds_ends_when_it_is_taken_over() {
 }
 
 #[test]
-fn another_identity_cannot_take_a_session_nor_end_it() {
+fn other_identity_cannot_take_over_or_end_a_session() {
     let mut site = Site::new();
     let (mine, ..) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
     let connection_of = |site: &Site, owner| site.broker.connection_of("a", owner);
@@ -92,7 +92,7 @@ fn another_identity_cannot_take_a_session_nor_end_it() {
 
 /// This holds regardless of who used the client ID before and what state they left.
 #[test]
-fn nobody_keeps_a_device_from_its_own_session() {
+fn device_can_always_claim_its_own_client_id() {
     let mut site = Site::new();
     let (squatter, ..) = site.try_connect(lasting("press-7"), client_identity("press-8", &[]));
     let (victim, connack, _) = site.try_connect(lasting("press-7"), client_identity("press-7", &[]));
@@ -109,7 +109,7 @@ fn nobody_keeps_a_device_from_its_own_session() {
 }
 
 #[test]
-fn a_device_that_gets_its_first_credential_comes_in_and_its_session_without_one_ends() {
+fn first_credential_of_device_replaces_its_anonymous_session() {
     let mut site = Site::new();
     for connected in [true, false] {
         let nameless = site.connect(with_will(lasting("a"), "w", 60));
@@ -131,7 +131,7 @@ fn a_device_that_gets_its_first_credential_comes_in_and_its_session_without_one_
 }
 
 #[test]
-fn too_long_a_session_is_shortened_and_said() {
+fn excessive_session_expiry_is_capped_and_announced() {
     let mut site = Site::with(Limits { session_expiry_max_s: 100, ..limits() });
     let (a, connack, _) = site.try_connect(lasting("a"), anonymous());
     assert_eq!(connack.session_expiry_s, Some(100));
@@ -148,7 +148,7 @@ fn too_long_a_session_is_shortened_and_said() {
 }
 
 #[test]
-fn a_session_may_last_for_ever() {
+fn mqtt_session_may_never_expire() {
     let mut site = Site::with(Limits { session_expiry_max_s: u32::MAX, ..limits() });
     let a = site.connect(v311("a", false));
     site.bye(a);
@@ -160,7 +160,7 @@ fn a_session_may_last_for_ever() {
 
 /// Paho `test_assigned_clientid`, `test_zero_length_clientid`.
 #[test]
-fn a_client_without_id_gets_one_of_its_own() {
+fn client_without_id_is_assigned_a_unique_one() {
     let mut site = Site::new();
     let (_, first, _) = site.try_connect(connect(""), anonymous());
     let (_, second, _) = site.try_connect(Connect { clean_start: false, ..connect("") }, anonymous());
@@ -174,7 +174,7 @@ fn a_client_without_id_gets_one_of_its_own() {
 
 /// Paho `test_server_keep_alive`.
 #[test]
-fn the_server_keep_alive_is_for_those_who_ask_for_more_or_for_none() {
+fn server_keep_alive_overrides_zero_or_excessive_values() {
     let mut site = Site::new();
     for (asked, told) in [(120, Some(60)), (0, Some(60)), (61, Some(60)), (60, None), (1, None)] {
         let (_, connack, _) = site.try_connect(Connect { keep_alive_s: asked, ..connect("a") }, anonymous());
@@ -187,7 +187,7 @@ fn the_server_keep_alive_is_for_those_who_ask_for_more_or_for_none() {
 }
 
 #[test]
-fn the_limits_are_announced_in_5_0() {
+fn mqtt_5_connack_announces_the_broker_limits() {
     let mut site = Site::new();
     let (_, connack, _) = site.try_connect(connect("a"), anonymous());
     assert_eq!(connack.receive_maximum, Some(10));
@@ -198,7 +198,7 @@ fn the_limits_are_announced_in_5_0() {
 }
 
 #[test]
-fn no_more_sessions_than_there_may_be_and_no_connection_is_ended_for_a_new_one() {
+fn session_limit_rejects_new_client_without_evicting_connected_ones() {
     let mut site = Site::with(Limits { max_sessions: 2, ..limits() });
     site.connect(lasting("a"));
     site.connect(connect("b"));
@@ -234,7 +234,7 @@ fn left(site: &Site) -> Vec<String> {
 
 /// An identity that abandons many sessions does not lock others out until they expire.
 #[test]
-fn the_longest_absent_session_of_who_has_most_goes_for_a_new_one() {
+fn new_session_evicts_longest_offline_session_of_largest_owner() {
     let mut site = full_site();
     let (_, connack, _) = site.try_connect(connect("n1"), client_identity("new", &[]));
     assert_eq!(connack.reason, ReasonCode::SUCCESS);
@@ -261,7 +261,7 @@ fn the_longest_absent_session_of_who_has_most_goes_for_a_new_one() {
 }
 
 #[test]
-fn what_waits_in_a_session_that_goes_for_a_new_one_is_counted_as_dropped() {
+fn messages_of_evicted_session_are_counted_as_dropped() {
     let mut site = Site::with(Limits { max_sessions: 2, ..limits() });
     let absent = site.connect(lasting("absent"));
     site.subscribe(absent, vec![filter("t", AtLeastOnce)]);
@@ -278,7 +278,7 @@ fn what_waits_in_a_session_that_goes_for_a_new_one_is_counted_as_dropped() {
 }
 
 #[test]
-fn who_is_refused_takes_nobodys_place() {
+fn rejected_connect_evicts_no_session() {
     let mut site = full_site();
     assert_eq!(
         site.refused(with_will(connect("x"), "alarm", 0), client_identity("", &["alarm"])),
@@ -297,7 +297,7 @@ fn who_is_refused_takes_nobodys_place() {
 
 /// The order of disconnection is recovered from the expiry times.
 #[test]
-fn the_longest_absent_is_known_after_a_crash() {
+fn session_eviction_order_survives_a_crash() {
     let mut site = full_site();
     site.restart();
     site.try_connect(connect("n1"), client_identity("new", &[]));
@@ -306,7 +306,7 @@ fn the_longest_absent_is_known_after_a_crash() {
 }
 
 #[test]
-fn what_a_connect_may_not_ask_for() {
+fn connect_with_auth_method_or_forbidden_will_is_rejected() {
     let mut site = Site::new();
     let auth = Connect { authentication_method: Some("SCRAM-SHA-1".into()), ..connect("a") };
     assert_eq!(site.refused(auth, anonymous()), ReasonCode::BAD_AUTHENTICATION_METHOD);
@@ -321,7 +321,7 @@ fn what_a_connect_may_not_ask_for() {
 
 /// Paho `test_basic`.
 #[test]
-fn a_second_connect_ends_the_connection() {
+fn second_connect_packet_is_a_protocol_error() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let close = site.packet(a, Packet::Connect(Box::new(connect("a")))).close;
@@ -329,7 +329,7 @@ fn a_second_connect_ends_the_connection() {
 }
 
 #[test]
-fn subscriptions_that_are_no_longer_allowed_go_when_the_session_is_resumed() {
+fn forbidden_subscriptions_are_removed_on_session_resume() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("open", AtLeastOnce), filter("$share/g/secret", AtLeastOnce)]);
@@ -346,7 +346,7 @@ fn subscriptions_that_are_no_longer_allowed_go_when_the_session_is_resumed() {
 
 /// The devices file or a new token removed a permission while the session was stored.
 #[test]
-fn what_has_come_on_topics_that_are_no_longer_allowed_is_not_delivered() {
+fn queued_messages_on_newly_forbidden_topics_are_not_delivered() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("open", AtLeastOnce), filter("secret", ExactlyOnce)]);
@@ -364,7 +364,7 @@ fn what_has_come_on_topics_that_are_no_longer_allowed_is_not_delivered() {
 }
 
 #[test]
-fn a_session_that_comes_back_for_zero_seconds_is_off_the_disk() {
+fn session_resumed_with_zero_expiry_is_removed_from_disk() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", ExactlyOnce)]);
@@ -379,7 +379,7 @@ fn a_session_that_comes_back_for_zero_seconds_is_off_the_disk() {
 }
 
 #[test]
-fn a_will_on_a_topic_with_too_many_levels_is_refused_at_once() {
+fn will_topic_with_too_many_levels_is_rejected_at_connect() {
     let levels = |n: usize| vec!["a"; n].join("/");
     let mut site = Site::new();
     site.connect(with_will(connect("a"), &levels(128), 0));
@@ -390,7 +390,7 @@ fn a_will_on_a_topic_with_too_many_levels_is_refused_at_once() {
 }
 
 #[test]
-fn a_session_that_the_journal_does_not_take_has_never_been() {
+fn new_session_is_rolled_back_when_journal_write_fails() {
     let mut site = Site::new();
     for connect in [lasting("a"), v311("b", false), with_will(lasting("c"), "w", 0)] {
         let a = site.connect(connect);

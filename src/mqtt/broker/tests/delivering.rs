@@ -11,7 +11,7 @@ fn pair(site: &mut Site, subscriber: Connect, qos: QoS) -> (ConnectionId, Connec
 
 /// Paho `test_basic`.
 #[test]
-fn a_message_arrives_with_the_lower_of_both_qos() {
+fn message_is_delivered_with_lower_of_publish_and_subscription_qos() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     for (granted, sent, expected) in [
@@ -30,7 +30,7 @@ fn a_message_arrives_with_the_lower_of_both_qos() {
 
 /// Paho `test_flow_control1`.
 #[test]
-fn no_more_is_under_way_than_the_client_takes() {
+fn in_flight_messages_respect_client_receive_maximum() {
     let mut site = Site::new();
     let narrow = Connect { receive_maximum: NonZeroU16::new(2).unwrap(), ..connect("s") };
     let (s, p) = pair(&mut site, narrow, AtLeastOnce);
@@ -49,7 +49,7 @@ fn no_more_is_under_way_than_the_client_takes() {
 }
 
 #[test]
-fn a_3_1_1_client_has_a_window_too() {
+fn mqtt_3_client_has_an_in_flight_window() {
     let mut site = Site::with(Limits { max_queued: 1_000, ..limits() });
     let (s, p) = pair(&mut site, v311("s", true), AtLeastOnce);
     for _ in 0..150 {
@@ -60,7 +60,7 @@ fn a_3_1_1_client_has_a_window_too() {
 
 /// Paho `test_redelivery_on_reconnect`.
 #[test]
-fn what_was_not_acknowledged_comes_again_first_in_its_order_and_marked() {
+fn unacknowledged_messages_are_resent_first_in_order_with_dup_flag() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, Connect { receive_maximum: NonZeroU16::new(3).unwrap(), ..lasting("s") }, ExactlyOnce);
     for (qos, payload) in [(AtLeastOnce, "1"), (ExactlyOnce, "2"), (ExactlyOnce, "3"), (AtLeastOnce, "4")] {
@@ -92,7 +92,7 @@ fn what_was_not_acknowledged_comes_again_first_in_its_order_and_marked() {
 
 /// Paho `test_offline_message_queueing`.
 #[test]
-fn an_absent_client_gets_its_qos_1_and_2_messages_when_it_is_back() {
+fn offline_client_receives_qos_1_and_2_messages_on_reconnect() {
     for (connect_s, gone) in [(lasting("s"), lasting("s")), (v311("s", false), v311("s", false))] {
         let mut site = Site::new();
         let (s, p) = pair(&mut site, connect_s, ExactlyOnce);
@@ -110,7 +110,7 @@ fn an_absent_client_gets_its_qos_1_and_2_messages_when_it_is_back() {
 }
 
 #[test]
-fn packet_ids_under_way_differ_also_after_all_have_been_used() {
+fn in_flight_packet_ids_stay_unique_after_wraparound() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, connect("s"), ExactlyOnce);
     site.send(p, message("t", ExactlyOnce, "stays"));
@@ -127,7 +127,7 @@ fn packet_ids_under_way_differ_also_after_all_have_been_used() {
 }
 
 #[test]
-fn a_slow_client_loses_the_oldest_qos_0_messages_and_hurts_nobody() {
+fn slow_client_loses_oldest_qos_0_messages_without_affecting_others() {
     let mut site = Site::new();
     let (slow, p) = pair(&mut site, connect("slow"), AtMostOnce);
     let other = site.connect(connect("other"));
@@ -148,7 +148,7 @@ fn a_slow_client_loses_the_oldest_qos_0_messages_and_hurts_nobody() {
 }
 
 #[test]
-fn a_full_queue_takes_no_more_and_counts_it() {
+fn full_session_queue_drops_and_counts_new_messages() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.bye(s);
@@ -169,7 +169,7 @@ fn a_full_queue_takes_no_more_and_counts_it() {
 }
 
 #[test]
-fn all_queues_together_have_a_bound() {
+fn total_size_of_session_queues_is_bounded() {
     let mut site = Site::with(Limits { max_total_bytes: 200_000, ..limits() });
     let p = site.connect(connect("p"));
     for name in ["a", "b", "c"] {
@@ -202,7 +202,7 @@ fn full_pot(names: &[&str]) -> (Site, ConnectionId) {
 }
 
 #[test]
-fn what_waits_for_the_absent_takes_nothing_from_those_who_are_there() {
+fn offline_session_queues_do_not_starve_connected_clients() {
     let (mut site, p) = full_pot(&["a", "b"]);
     let before = site.broker.counts();
     let s = site.connect(connect("s"));
@@ -230,7 +230,7 @@ fn what_waits_for_the_absent_takes_nothing_from_those_who_are_there() {
 }
 
 #[test]
-fn who_has_the_most_loses_the_oldest_and_is_named_once_a_minute() {
+fn largest_queue_loses_oldest_messages_and_is_reported_once_a_minute() {
     let (mut site, p) = full_pot(&["a", "b"]);
     let c = site.connect(lasting("c"));
     site.subscribe(c, vec![filter("c", ExactlyOnce)]);
@@ -261,7 +261,7 @@ fn who_has_the_most_loses_the_oldest_and_is_named_once_a_minute() {
 }
 
 #[test]
-fn a_qos_2_message_that_was_begun_is_not_dropped_for_others() {
+fn in_flight_qos_2_message_is_never_evicted() {
     let mut site = Site::with(Limits { max_total_bytes: 30_000, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), ExactlyOnce);
     site.send(p, message("t", ExactlyOnce, "begun"));
@@ -278,7 +278,7 @@ fn a_qos_2_message_that_was_begun_is_not_dropped_for_others() {
 }
 
 #[test]
-fn who_leaves_takes_no_share_along() {
+fn queue_of_disconnecting_client_is_charged_to_shared_budget() {
     let (mut site, p) = full_pot(&["a"]);
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("t", AtLeastOnce)]);
@@ -298,7 +298,7 @@ fn who_leaves_takes_no_share_along() {
 }
 
 #[test]
-fn an_empty_queue_takes_one_message_of_any_size() {
+fn empty_session_queue_accepts_one_message_of_any_size() {
     let mut site = Site::with(Limits { max_queued_bytes: 1_000, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     for _ in 0..2 {
@@ -308,7 +308,7 @@ fn an_empty_queue_takes_one_message_of_any_size() {
 }
 
 #[test]
-fn a_pot_that_is_nearly_full_is_said_once() {
+fn nearly_full_queue_budget_is_reported_once() {
     let mut site = Site::with(Limits { max_total_bytes: 100_000, max_queued: 1_000, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.lose(s);
@@ -329,7 +329,7 @@ fn a_pot_that_is_nearly_full_is_said_once() {
 }
 
 #[test]
-fn what_expired_makes_room() {
+fn expired_messages_free_queue_capacity() {
     let mut site = Site::with(Limits { max_queued: 2, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.bye(s);
@@ -346,7 +346,7 @@ fn what_expired_makes_room() {
 
 /// Paho `test_publication_expiry`.
 #[test]
-fn a_message_expires_while_it_waits_and_says_what_is_left() {
+fn queued_message_expires_and_carries_its_remaining_expiry() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, lasting("s"), ExactlyOnce);
     site.bye(s);
@@ -365,7 +365,7 @@ fn a_message_expires_while_it_waits_and_says_what_is_left() {
 }
 
 #[test]
-fn a_qos_2_message_that_was_begun_is_ended_although_it_expired() {
+fn started_qos_2_delivery_completes_despite_expiry() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, lasting("s"), ExactlyOnce);
     site.send(p, with(message("t", ExactlyOnce, "x"), |p| p.message_expiry_s = Some(1)));
@@ -378,7 +378,7 @@ fn a_qos_2_message_that_was_begun_is_ended_although_it_expired() {
 
 /// Paho `test_maximum_packet_size`.
 #[test]
-fn what_is_larger_than_the_client_takes_is_as_if_it_had_been_sent() {
+fn message_above_client_maximum_packet_size_is_discarded() {
     let mut site = Site::new();
     let small = Connect { maximum_packet_size: Some(64), ..lasting("s") };
     let (s, p) = pair(&mut site, small, AtLeastOnce);
@@ -394,7 +394,7 @@ fn what_is_larger_than_the_client_takes_is_as_if_it_had_been_sent() {
 
 /// Paho `test_server_topic_alias`.
 #[test]
-fn topics_get_an_alias_where_the_client_takes_them() {
+fn outbound_topic_aliases_are_used_when_client_supports_them() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, Connect { topic_alias_maximum: 1, ..connect("s") }, ExactlyOnce);
     for (qos, topic) in [(AtMostOnce, "t/1"), (AtLeastOnce, "t/1"), (ExactlyOnce, "t/1"), (AtMostOnce, "t/2")] {
@@ -412,7 +412,7 @@ fn topics_get_an_alias_where_the_client_takes_them() {
 }
 
 #[test]
-fn an_alias_that_would_make_the_packet_too_large_is_left_out() {
+fn topic_alias_is_omitted_if_packet_would_be_too_large() {
     let mut site = Site::new();
     let small = Connect { topic_alias_maximum: 1, maximum_packet_size: Some(64), ..connect("s") };
     let (s, p) = pair(&mut site, small, AtMostOnce);
@@ -423,7 +423,7 @@ fn an_alias_that_would_make_the_packet_too_large_is_left_out() {
 
 /// Paho `test_user_properties`, `test_payload_format`, `test_request_response`.
 #[test]
-fn properties_go_through_as_they_came() {
+fn publish_properties_are_forwarded_unchanged() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, connect("s"), ExactlyOnce);
     for qos in [AtMostOnce, AtLeastOnce, ExactlyOnce] {
@@ -444,7 +444,7 @@ fn properties_go_through_as_they_came() {
 }
 
 #[test]
-fn a_client_may_refuse_a_message_and_is_not_asked_again() {
+fn message_rejected_by_client_is_not_resent() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, lasting("s"), ExactlyOnce);
     site.send(p, message("t", AtLeastOnce, "x"));
@@ -459,7 +459,7 @@ fn a_client_may_refuse_a_message_and_is_not_asked_again() {
 }
 
 #[test]
-fn acknowledgements_that_fit_nothing() {
+fn unknown_or_mismatched_mqtt_acknowledgments_are_handled_per_standard() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, connect("s"), ExactlyOnce);
     assert!(site.packet(s, Packet::Puback(ack(pid(7)))).close.is_none());
@@ -477,7 +477,7 @@ fn acknowledgements_that_fit_nothing() {
 }
 
 #[test]
-fn what_is_taken_at_once_is_bounded_and_the_rest_stays() {
+fn delivery_batch_is_bounded_and_remainder_stays_queued() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, connect("s"), AtLeastOnce);
     for _ in 0..50 {

@@ -11,7 +11,7 @@ fn listener(site: &mut Site) -> ConnectionId {
 
 /// Paho `test_will_message`, `test_keepalive`.
 #[test]
-fn a_lost_connection_publishes_its_will_and_disconnect_takes_it_back() {
+fn will_is_published_on_connection_loss_but_not_on_disconnect() {
     for version in [Version::V5, Version::V311] {
         let mut site = Site::new();
         let l = listener(&mut site);
@@ -35,7 +35,7 @@ fn a_lost_connection_publishes_its_will_and_disconnect_takes_it_back() {
 }
 
 #[test]
-fn disconnect_with_will_publishes_it() {
+fn disconnect_with_will_reason_code_publishes_the_will() {
     let mut site = Site::new();
     let l = listener(&mut site);
     let a = site.connect(with_will(connect("a"), "will/a", 0));
@@ -45,7 +45,7 @@ fn disconnect_with_will_publishes_it() {
 
 /// Paho `test_will_delay`: the delay, or the end of the session, whatever comes first.
 #[test]
-fn a_will_waits_for_its_delay_or_the_end_of_the_session() {
+fn will_is_published_after_its_delay_or_at_session_end() {
     for (delay_s, expiry_s, after_s) in [(3, 5, 3), (5, 0, 0), (5, 2, 2), (0, 100, 0)] {
         let mut site = Site::new();
         let l = listener(&mut site);
@@ -65,7 +65,7 @@ fn a_will_waits_for_its_delay_or_the_end_of_the_session() {
 }
 
 #[test]
-fn a_client_that_is_back_in_time_has_no_will_published() {
+fn timely_reconnect_cancels_a_delayed_will() {
     let mut site = Site::new();
     let l = listener(&mut site);
     let a = site.connect(with_will(lasting("a"), "will/a", 10));
@@ -84,7 +84,7 @@ fn a_client_that_is_back_in_time_has_no_will_published() {
 }
 
 #[test]
-fn a_clean_start_ends_the_session_and_so_publishes_the_will_that_waits() {
+fn clean_start_publishes_pending_will_of_the_old_session() {
     let mut site = Site::new();
     let l = listener(&mut site);
     let a = site.connect(with_will(lasting("a"), "will/a", 10));
@@ -94,7 +94,7 @@ fn a_clean_start_ends_the_session_and_so_publishes_the_will_that_waits() {
 }
 
 #[test]
-fn a_will_may_be_retained_and_expire() {
+fn will_can_be_retained_and_expire() {
     let mut site = Site::new();
     let mut connect = with_will(lasting("a"), "will/a", 10);
     let will = connect.will.as_mut().unwrap();
@@ -110,7 +110,7 @@ fn a_will_may_be_retained_and_expire() {
 }
 
 #[test]
-fn after_a_crash_wills_are_published_as_if_the_connections_had_been_lost_then() {
+fn wills_are_published_after_crash_as_if_connections_were_lost() {
     let mut site = Site::new();
     for (name, delay) in [("now", 0), ("soon", 10), ("back", 10)] {
         site.connect(with_will(lasting(name), &format!("will/{name}"), delay));
@@ -135,7 +135,7 @@ fn after_a_crash_wills_are_published_as_if_the_connections_had_been_lost_then() 
 }
 
 #[test]
-fn after_a_crash_sessions_expire_as_if_the_connections_had_been_lost_then() {
+fn session_expiry_starts_at_crash_for_connected_clients() {
     let mut site = Site::new();
     let expiring = |name, s| Connect { session_expiry_s: Some(s), ..lasting(name) };
     site.connect(expiring("a", 10));
@@ -156,7 +156,7 @@ fn after_a_crash_sessions_expire_as_if_the_connections_had_been_lost_then() {
 }
 
 #[test]
-fn nothing_is_left_of_a_session_that_has_ended() {
+fn ended_session_leaves_no_broker_state() {
     let mut site = Site::new();
     let p = site.connect(connect("p"));
     for round in 0..3 {

@@ -7,7 +7,7 @@ fn storing(published: &PublishOutcome) -> bool {
 }
 
 #[test]
-fn nothing_is_acknowledged_before_it_is_stored() {
+fn mqtt_publish_is_acknowledged_only_after_storage() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     for qos in [AtLeastOnce, ExactlyOnce] {
@@ -22,7 +22,7 @@ fn nothing_is_acknowledged_before_it_is_stored() {
 }
 
 #[test]
-fn answers_come_in_the_order_of_arrival() {
+fn mqtt_publishes_are_acknowledged_in_arrival_order() {
     let mut site = Site::new();
     let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     let publish = |id, qos, topic| Publish { packet_id: Some(pid(id)), ..message(topic, qos, "x") };
@@ -45,7 +45,7 @@ fn answers_come_in_the_order_of_arrival() {
 }
 
 #[test]
-fn what_may_not_be_published_is_refused_and_reaches_nobody() {
+fn unauthorized_publish_is_denied_and_not_delivered() {
     let mut site = Site::new();
     let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     assert_eq!(site.send(a, message("no", AtLeastOnce, "x")), Some(ReasonCode::NOT_AUTHORIZED));
@@ -60,7 +60,7 @@ fn what_may_not_be_published_is_refused_and_reaches_nobody() {
 }
 
 #[test]
-fn a_connection_whose_records_were_not_taken_is_answered_nothing_more() {
+fn connection_gets_no_more_acknowledgments_after_journal_failure() {
     let mut site = Site::new();
     for connect in [lasting("a"), v311("b", false)] {
         let (a, _) = site.resumes(connect);
@@ -77,7 +77,7 @@ fn a_connection_whose_records_were_not_taken_is_answered_nothing_more() {
 
 /// For example, a message that exceeds the sender's quota.
 #[test]
-fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
+fn publish_rejected_by_quota_is_answered_in_order_and_not_delivered() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
@@ -124,7 +124,7 @@ fn no_client_may_publish_to_a_reserved_topic() {
 
 /// Paho `test_dollar_topics`.
 #[test]
-fn a_dollar_topic_reaches_only_filters_that_name_its_first_level() {
+fn dollar_topic_matches_only_filters_naming_its_first_level() {
     let mut site = Site::new();
     let (named, all) = (site.connect(connect("named")), site.connect(connect("all")));
     site.subscribe(named, vec![filter("$aws/#", AtLeastOnce)]);
@@ -138,7 +138,7 @@ fn a_dollar_topic_reaches_only_filters_that_name_its_first_level() {
 }
 
 #[test]
-fn what_cannot_be_stored_is_refused_with_the_reason_and_its_packet_id_is_free() {
+fn unstorable_publish_is_rejected_with_reason_and_frees_packet_id() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     for qos in [AtLeastOnce, ExactlyOnce] {
@@ -154,7 +154,7 @@ fn what_cannot_be_stored_is_refused_with_the_reason_and_its_packet_id_is_free() 
 }
 
 #[test]
-fn a_3_1_1_client_whose_message_cannot_be_stored_is_cut_off_and_sends_it_again() {
+fn mqtt_3_client_is_disconnected_to_resend_unstored_message() {
     let mut site = Site::new();
     let a = site.connect(v311("a", false));
     for id in 1..=3 {
@@ -172,7 +172,7 @@ fn a_3_1_1_client_whose_message_cannot_be_stored_is_cut_off_and_sends_it_again()
 }
 
 #[test]
-fn what_can_never_be_stored_does_not_hold_up_a_3_1_1_client() {
+fn permanently_unstorable_message_does_not_block_mqtt_3_client() {
     let mut site = Site::new();
     let s = site.connect(connect("s"));
     site.subscribe(s, vec![filter("t", ExactlyOnce)]);
@@ -199,7 +199,7 @@ fn what_can_never_be_stored_does_not_hold_up_a_3_1_1_client() {
 }
 
 #[test]
-fn what_comes_again_because_the_outbox_was_full_is_not_handed_out_again() {
+fn message_resent_after_full_outbox_is_not_delivered_twice() {
     for clean in [true, false] {
         let mut site = Site::new();
         let s = site.connect(lasting("s"));
@@ -240,7 +240,7 @@ fn what_comes_again_because_the_outbox_was_full_is_not_handed_out_again() {
 
 /// With Paho's defaults or `mosquitto_pub -c`, the broker keeps the session but the client loses its own state.
 #[test]
-fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_use() {
+fn new_message_reusing_an_unreleased_packet_id_is_not_lost() {
     for (connect, crash) in [(lasting("a"), false), (lasting("a"), true), (v311("a", false), false)] {
         let mut site = Site::new();
         let new = |site: &mut Site, a, payload: &str| match site.publish(a, message("t", ExactlyOnce, payload)).0 {
@@ -272,7 +272,7 @@ fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_us
 
 /// The outbox remembers a message ID only for its deduplication window, and a client may be offline for longer.
 #[test]
-fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
+fn message_stored_after_disconnect_is_not_stored_again_on_resend() {
     for crash in [false, true] {
         for how in ["taken over", "disconnected", "cut off", "waiting for its turn"] {
             let mut site = Site::new();
@@ -311,7 +311,7 @@ fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
 
 /// A late store result belongs to the earlier message.
 #[test]
-fn a_late_result_does_not_count_for_another_message_under_the_same_packet_id() {
+fn late_storage_result_is_ignored_for_reused_packet_id() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.publish(a, message("t", ExactlyOnce, "1"));
@@ -323,7 +323,7 @@ fn a_late_result_does_not_count_for_another_message_under_the_same_packet_id() {
 }
 
 #[test]
-fn a_client_that_counts_from_one_again_gets_its_window_back() {
+fn client_restarting_packet_ids_regains_its_receive_window() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     for n in 0..30 {
@@ -336,7 +336,7 @@ fn a_client_that_counts_from_one_again_gets_its_window_back() {
 }
 
 #[test]
-fn a_qos_2_message_is_stored_once_however_often_it_comes() {
+fn repeated_qos_2_message_is_stored_once() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     let s = site.connect(connect("s"));
@@ -375,7 +375,7 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
 }
 
 #[test]
-fn pubrel_for_a_packet_id_that_nobody_knows() {
+fn pubrel_with_unknown_packet_id_is_answered_with_pubcomp() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let replies = site.packet(a, Packet::Pubrel(ack(pid(5)))).replies;
@@ -386,7 +386,7 @@ fn pubrel_for_a_packet_id_that_nobody_knows() {
 
 /// Paho `test_flow_control2`.
 #[test]
-fn more_under_way_than_allowed_ends_the_connection() {
+fn exceeding_receive_maximum_closes_the_connection() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let publish = |id| Publish { packet_id: Some(pid(id)), ..message("t", ExactlyOnce, "x") };
@@ -401,7 +401,7 @@ fn more_under_way_than_allowed_ends_the_connection() {
 
 /// MQTT.js sends a burst of any length at once, and again after each reconnect.
 #[test]
-fn qos_1_beyond_the_window_is_taken_and_leaves_that_of_qos_2_alone() {
+fn qos_1_burst_beyond_receive_maximum_is_accepted() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let publish = |id, qos| Publish { packet_id: Some(pid(id)), ..message("t", qos, "x") };
@@ -418,7 +418,7 @@ fn qos_1_beyond_the_window_is_taken_and_leaves_that_of_qos_2_alone() {
 }
 
 #[test]
-fn each_end_of_an_exchange_makes_room_for_the_next_and_3_1_1_has_no_such_limit() {
+fn completed_exchange_frees_receive_window_and_mqtt_3_has_none() {
     let mut site = Site::new();
     let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     for _ in 0..30 {
@@ -433,7 +433,7 @@ fn each_end_of_an_exchange_makes_room_for_the_next_and_3_1_1_has_no_such_limit()
 }
 
 #[test]
-fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
+fn publish_topic_with_too_many_levels_is_rejected() {
     let levels = |n: usize| vec!["a"; n].join("/");
     let (deep, wrong) = (levels(128), levels(129));
     let mut site = Site::new();
@@ -477,7 +477,7 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
 
 /// The payload is never buffered. If disconnected, the client would resend this message before all others.
 #[test]
-fn a_message_that_is_too_large_is_answered_in_its_turn_and_reaches_nobody() {
+fn oversized_publish_is_answered_in_order_and_not_delivered() {
     for (version, reason) in [(Version::V5, ReasonCode::QUOTA_EXCEEDED), (Version::V311, ReasonCode::SUCCESS)] {
         let mut site = Site::new();
         let a = site.connect(Connect { version, ..lasting("a") });
@@ -507,7 +507,7 @@ fn a_message_that_is_too_large_is_answered_in_its_turn_and_reaches_nobody() {
 
 /// Later messages carry only the alias.
 #[test]
-fn the_topic_alias_of_a_message_that_is_too_large_counts() {
+fn oversized_publish_still_registers_its_topic_alias() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtMostOnce)]);
@@ -522,7 +522,7 @@ fn the_topic_alias_of_a_message_that_is_too_large_counts() {
 
 /// Paho `test_client_topic_alias`.
 #[test]
-fn topic_aliases_of_a_client_last_as_long_as_its_connection() {
+fn inbound_topic_aliases_last_as_long_as_the_connection() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
@@ -544,7 +544,7 @@ fn topic_aliases_of_a_client_last_as_long_as_its_connection() {
 }
 
 #[test]
-fn a_client_that_forgot_its_exchange_may_use_the_packet_id_for_qos_1() {
+fn abandoned_qos_2_packet_id_can_be_reused_for_qos_1() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.publish(a, message("t", ExactlyOnce, "x"));
@@ -560,7 +560,7 @@ fn a_client_that_forgot_its_exchange_may_use_the_packet_id_for_qos_1() {
 }
 
 #[test]
-fn retained_messages_have_bounds_and_beyond_them_live_subscribers_get_the_message_all_the_same() {
+fn message_beyond_retained_limits_still_reaches_live_subscribers() {
     let retain = |topic: &str, payload: &str| Publish { retain: true, ..message(topic, AtLeastOnce, payload) };
     let mut site = Site::with(Limits { max_retained: 2, ..limits() });
     let a = site.connect(connect("a"));

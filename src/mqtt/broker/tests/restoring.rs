@@ -14,7 +14,7 @@ fn waiting(site: &mut Site) -> ConnectionId {
 }
 
 #[test]
-fn a_session_that_ends_with_its_connection_makes_no_records() {
+fn non_persistent_session_writes_no_journal_records() {
     let mut site = Site::new();
     let a = site.connect(with_will(connect("a"), "w", 5));
     site.subscribe(a, vec![filter("t", ExactlyOnce)]);
@@ -26,7 +26,7 @@ fn a_session_that_ends_with_its_connection_makes_no_records() {
 }
 
 #[test]
-fn each_promise_comes_with_its_record() {
+fn persistent_session_changes_are_journaled_with_their_acknowledgments() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     assert!(matches!(site.records[..], [BrokerRecord::Session(_)]));
@@ -65,7 +65,7 @@ fn each_promise_comes_with_its_record() {
 }
 
 #[test]
-fn after_a_crash_everything_is_there_again() {
+fn sessions_queues_and_retained_messages_survive_a_crash() {
     let mut site = Site::new();
     waiting(&mut site);
     let p = site.resumes(lasting("p")).0;
@@ -92,7 +92,7 @@ fn dup_flags(site: &mut Site) -> Vec<bool> {
 }
 
 #[test]
-fn after_a_restart_only_messages_that_were_sent_have_the_dup_flag() {
+fn only_sent_messages_have_dup_flag_after_restart() {
     for is_compacted in [false, true] {
         let mut site = Site::new();
         let (s, p) = (site.connect(lasting("s")), site.connect(connect("p")));
@@ -112,7 +112,7 @@ fn after_a_restart_only_messages_that_were_sent_have_the_dup_flag() {
 }
 
 #[test]
-fn after_a_crash_the_messages_that_a_connected_client_may_have_seen_have_the_dup_flag() {
+fn possibly_delivered_messages_have_dup_flag_after_crash() {
     let mut site = Site::new();
     let (s, p) = (site.connect(lasting("s")), site.connect(connect("p")));
     site.subscribe(s, vec![filter("t", ExactlyOnce)]);
@@ -125,7 +125,7 @@ fn after_a_crash_the_messages_that_a_connected_client_may_have_seen_have_the_dup
 }
 
 #[test]
-fn a_session_that_expires_with_queued_messages_is_reported() {
+fn session_expiring_with_queued_messages_is_reported() {
     let mut site = Site::new();
     waiting(&mut site);
     site.pass(3600);
@@ -134,7 +134,7 @@ fn a_session_that_expires_with_queued_messages_is_reported() {
 }
 
 #[test]
-fn a_qos_2_message_keeps_its_packet_id_through_a_crash_and_is_released_not_repeated() {
+fn outbound_qos_2_exchange_resumes_with_pubrel_after_crash() {
     let mut site = Site::new();
     waiting(&mut site);
     let (s, _) = site.resumes(lasting("s"));
@@ -152,7 +152,7 @@ fn a_qos_2_message_keeps_its_packet_id_through_a_crash_and_is_released_not_repea
 }
 
 #[test]
-fn ids_of_a_later_run_are_new() {
+fn session_and_message_ids_are_not_reused_after_restart() {
     let mut site = Site::new();
     let p = waiting(&mut site);
     let (PublishOutcome::New { name: Some(first), .. }, _) = site.publish(p, message("t", ExactlyOnce, "3")) else {
@@ -170,7 +170,7 @@ fn ids_of_a_later_run_are_new() {
 }
 
 #[test]
-fn records_of_sessions_that_are_gone_change_nothing() {
+fn journal_records_of_ended_sessions_are_ignored() {
     let mut site = Site::new();
     waiting(&mut site);
     let records = site.records.clone();
@@ -182,7 +182,7 @@ fn records_of_sessions_that_are_gone_change_nothing() {
 }
 
 #[test]
-fn what_the_gateway_publishes_itself_is_kept_only_where_it_says_so() {
+fn gateway_retained_messages_survive_restart_only_when_marked_persistent() {
     let mut site = Site::new();
     let own = |topic: &str, payload: &'static str| AppMessage {
         topic: topic.into(),
@@ -221,7 +221,7 @@ fn tidied(site: &Site, max_bytes: usize) -> Vec<Vec<BrokerRecord>> {
 }
 
 #[test]
-fn tidying_goes_in_pieces_that_give_the_same_state() {
+fn incremental_session_compaction_restores_the_same_state() {
     let mut site = Site::new();
     let p = waiting(&mut site);
     for n in 0..30 {
@@ -250,7 +250,7 @@ fn tidying_goes_in_pieces_that_give_the_same_state() {
 
 /// Otherwise devices that do not return after a power failure would stay "online" forever.
 #[test]
-fn a_retained_will_is_published_after_a_crash_also_where_its_session_was_not_to_last() {
+fn retained_will_of_non_persistent_session_is_published_after_crash() {
     for tidy in [false, true] {
         let mut site = Site::new();
         for name in ["stays", "leaves"] {
@@ -275,7 +275,7 @@ fn a_retained_will_is_published_after_a_crash_also_where_its_session_was_not_to_
 /// Messages that arrive together with a failed journal write are not stored, and a departing client does not resend
 /// them.
 #[test]
-fn who_leaves_a_session_that_ends_with_its_connection_needs_no_journal() {
+fn ending_non_persistent_session_writes_no_journal_records() {
     let mut site = Site::new();
     let mut connect = with_will(connect("a"), "state", 0);
     connect.will.as_mut().unwrap().message.retain = true;
@@ -288,7 +288,7 @@ fn who_leaves_a_session_that_ends_with_its_connection_needs_no_journal() {
 /// A clock without a battery reads 2099 for one start and is then correct. That must not expire all sessions and their
 /// queues.
 #[test]
-fn one_start_with_a_clock_far_ahead_ends_no_session() {
+fn one_start_with_future_clock_expires_no_session() {
     let mut site = Site::new();
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("t", AtLeastOnce)]);

@@ -36,7 +36,7 @@ fn topics(site: &Site) -> Vec<&str> {
 }
 
 #[test]
-fn a_will_whose_identity_was_shut_out_is_not_published_and_that_is_said() {
+fn will_of_revoked_identity_is_withheld_and_reported() {
     for (delay_s, restarts) in [(0, false), (12, false), (0, true), (12, true)] {
         let mut site = Site::new();
         let l = site.connect(connect("l"));
@@ -67,7 +67,7 @@ fn a_will_whose_identity_was_shut_out_is_not_published_and_that_is_said() {
 }
 
 #[test]
-fn a_will_on_a_topic_that_its_identity_has_lost_is_not_published() {
+fn will_on_newly_forbidden_topic_is_not_published() {
     let mut site = Site::new();
     let a = client(&mut site, with_will(lasting("a"), "cmd/stop", 12), "a");
     site.lose(a);
@@ -79,7 +79,7 @@ fn a_will_on_a_topic_that_its_identity_has_lost_is_not_published() {
 
 /// The retained "online" is stale, and the will that would replace it is withheld.
 #[test]
-fn what_a_withheld_will_would_have_replaced_is_gone() {
+fn withheld_will_clears_the_stale_retained_message() {
     let mut site = Site::new();
     let mut connect = with_will(lasting("a"), "state/a", 0);
     connect.will.as_mut().unwrap().message.retain = true;
@@ -91,7 +91,7 @@ fn what_a_withheld_will_would_have_replaced_is_gone() {
 }
 
 #[test]
-fn retained_messages_of_an_identity_that_is_shut_out_are_handed_to_nobody() {
+fn retained_messages_of_revoked_identity_are_not_delivered() {
     let mut site = Site::new();
     for (owner, topic) in [("boss", "cmd/open"), ("thief", "site/x"), ("thief", "devices/thief/x"), ("press", "site/y")]
     {
@@ -118,7 +118,7 @@ fn retained_messages_of_an_identity_that_is_shut_out_are_handed_to_nobody() {
 }
 
 #[test]
-fn commands_that_wait_go_with_the_operator_who_sent_them() {
+fn queued_commands_of_revoked_operator_are_dropped() {
     let mut site = Site::new();
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("#", ExactlyOnce)]);
@@ -139,7 +139,7 @@ fn commands_that_wait_go_with_the_operator_who_sent_them() {
 
 /// The operator is blocked while a slow disk write is in progress.
 #[test]
-fn a_qos_2_command_that_is_stored_too_late_is_no_command() {
+fn qos_2_command_stored_after_revocation_is_not_delivered() {
     let mut site = Site::new();
     let l = site.connect(connect("l"));
     site.subscribe(l, vec![filter("#", AtLeastOnce)]);
@@ -151,7 +151,7 @@ fn a_qos_2_command_that_is_stored_too_late_is_no_command() {
 }
 
 #[test]
-fn what_nobody_may_read_any_more_is_not_delivered_from_a_queue() {
+fn queued_message_is_withheld_after_read_permission_is_revoked() {
     let mut site = Site::new();
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("site/#", AtLeastOnce)]);

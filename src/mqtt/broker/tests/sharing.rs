@@ -26,7 +26,7 @@ fn send_all(site: &mut Site, qos: QoS, payloads: &[&str]) {
 
 /// A stalled member gets only what fits in its queue, and the other members get the rest.
 #[test]
-fn a_member_that_does_not_read_swallows_nothing() {
+fn stalled_shared_subscriber_does_not_cause_message_loss() {
     for qos in [AtLeastOnce, ExactlyOnce, AtMostOnce] {
         let mut site = Site::with(Limits { max_queued: 10, ..limits() });
         let [_hung, good] = ["hung", "good"].map(|name| member(&mut site, lasting(name), qos));
@@ -44,7 +44,7 @@ fn a_member_that_does_not_read_swallows_nothing() {
 
 /// Even an offline member with queue space is preferred over a member with a full queue.
 #[test]
-fn a_member_without_room_comes_last() {
+fn shared_subscriber_with_full_queue_is_chosen_last() {
     let mut site = Site::with(Limits { max_queued: 2, ..limits() });
     let absent = member(&mut site, lasting("absent"), AtLeastOnce);
     site.bye(absent);
@@ -74,7 +74,7 @@ fn inherited(published: QoS, subscribed: QoS, end: impl FnOnce(&mut Site, Connec
 }
 
 #[test]
-fn a_member_whose_session_ends_leaves_its_messages_to_the_others() {
+fn messages_of_ended_shared_subscriber_are_reassigned_to_others() {
     let ended = |site: &mut Site, leaver| drop(site.disconnect(leaver, ReasonCode::SUCCESS, Some(0)));
     assert_eq!(inherited(AtLeastOnce, AtLeastOnce, ended), ["1", "2", "3"], "SHOULD, also what was sent");
     assert_eq!(inherited(ExactlyOnce, ExactlyOnce, ended), ["2", "3"], "[MQTT-4.8.2-5]: what was sent MUST NOT");
@@ -86,7 +86,7 @@ fn a_member_whose_session_ends_leaves_its_messages_to_the_others() {
 }
 
 #[test]
-fn a_session_ends_by_time_or_a_clean_start_as_well() {
+fn shared_messages_are_reassigned_on_session_expiry_or_clean_start() {
     let expires = |site: &mut Site, leaver| {
         site.broker.stop(); // prevents earlier reassignment
         site.lose(leaver);
@@ -102,7 +102,7 @@ fn a_session_ends_by_time_or_a_clean_start_as_well() {
 
 /// A clean session ends with its connection.
 #[test]
-fn a_clean_session_leaves_its_messages_too() {
+fn shared_messages_of_non_persistent_session_are_reassigned() {
     let mut site = Site::new();
     let clean = member(&mut site, Connect { receive_maximum: NonZeroU16::MIN, ..connect("clean") }, AtLeastOnce);
     send_all(&mut site, AtLeastOnce, &["1", "2"]);
@@ -117,7 +117,7 @@ fn a_clean_session_leaves_its_messages_too() {
 
 /// [MQTT-4.8.2-4]: messages already sent stay with the member, and unsent ones are reassigned.
 #[test]
-fn a_member_that_is_away_gives_what_it_was_not_sent_to_those_that_are_there() {
+fn unsent_messages_of_offline_shared_subscriber_move_to_connected_ones() {
     for qos in [AtLeastOnce, ExactlyOnce] {
         let mut site = Site::new();
         let leaver = member(&mut site, slow("leaver"), qos);
@@ -141,7 +141,7 @@ fn a_member_that_is_away_gives_what_it_was_not_sent_to_those_that_are_there() {
 
 /// MQTT 5.0 §4.8.2: one copy is for the client's own subscription and one is for the group.
 #[test]
-fn who_subscribes_for_itself_and_for_a_group_has_two_copies_and_ends_each_alone() {
+fn own_and_shared_subscription_copies_are_tracked_separately() {
     for qos in [AtLeastOnce, ExactlyOnce] {
         let mut site = Site::new();
         let both = member(&mut site, slow("both"), qos);
@@ -161,7 +161,7 @@ fn who_subscribes_for_itself_and_for_a_group_has_two_copies_and_ends_each_alone(
 }
 
 #[test]
-fn who_is_taken_over_keeps_its_messages() {
+fn shared_subscriber_keeps_its_messages_on_session_takeover() {
     let mut site = Site::new();
     let leaver = member(&mut site, slow("leaver"), AtLeastOnce);
     send_all(&mut site, AtLeastOnce, &["1", "2"]);
@@ -179,7 +179,7 @@ fn who_is_taken_over_keeps_its_messages() {
 
 /// Otherwise the last member closed during shutdown would get all messages.
 #[test]
-fn nothing_moves_when_the_gateway_stops() {
+fn shared_messages_are_not_reassigned_during_shutdown() {
     let mut site = Site::new();
     let members: Vec<_> = ["a", "b", "c"].iter().map(|name| member(&mut site, lasting(name), AtLeastOnce)).collect();
     send_all(&mut site, AtLeastOnce, &["1", "2", "3", "4", "5", "6"]);
@@ -194,7 +194,7 @@ fn nothing_moves_when_the_gateway_stops() {
 
 /// The messages belong to one group. Members of another group with the same name get none.
 #[test]
-fn only_members_of_the_same_group_inherit() {
+fn shared_messages_are_reassigned_only_within_the_same_group() {
     let mut site = Site::new();
     let leaver = site.connect(connect("leaver"));
     site.subscribe(leaver, vec![filter("$share/g/+", AtLeastOnce), filter("own", AtLeastOnce)]);
@@ -213,7 +213,7 @@ fn only_members_of_the_same_group_inherit() {
 
 /// Members with full queues inherit nothing, and the dropped messages are counted.
 #[test]
-fn what_no_other_member_has_room_for_is_counted() {
+fn shared_messages_that_cannot_be_reassigned_are_counted_as_dropped() {
     let mut site = Site::with(Limits { max_queued: 3, ..limits() });
     let leaver = member(&mut site, connect("leaver"), AtLeastOnce);
     send_all(&mut site, AtLeastOnce, &["1", "2", "3"]);
@@ -235,7 +235,7 @@ fn what_no_other_member_has_room_for_is_counted() {
 }
 
 #[test]
-fn a_member_that_has_lost_its_right_leaves_its_messages_to_the_others() {
+fn shared_messages_of_revoked_subscriber_are_reassigned() {
     let mut site = Site::new();
     let a = member(&mut site, lasting("a"), AtLeastOnce);
     site.bye(a);

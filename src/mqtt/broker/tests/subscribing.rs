@@ -12,7 +12,7 @@ fn handling(filter: FilterOptions, retain_handling: RetainHandling) -> FilterOpt
 
 /// Paho `test_subscribe_failure`.
 #[test]
-fn each_filter_gets_its_own_answer() {
+fn suback_has_a_reason_code_for_each_filter() {
     let mut site = Site::new();
     let (a, ..) = site.try_connect(connect("a"), client_identity("", &["test/nosubscribe"]));
     let filters = vec![
@@ -32,7 +32,7 @@ fn each_filter_gets_its_own_answer() {
 
 /// Paho's `test_subscribe_failure` needs one topic denied, while its other tests need `#` and `+/+` allowed.
 #[test]
-fn what_is_denied_to_all_comes_through_no_wider_filter() {
+fn denied_topic_is_not_delivered_through_wider_filter() {
     let deny_subscribe = ["test/secret".to_owned(), "devices/{device}/key".to_owned()].into();
     let mut site = Site::with(Limits { deny_subscribe, ..limits() });
     let (a, ..) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
@@ -72,7 +72,7 @@ fn what_is_denied_to_all_comes_through_no_wider_filter() {
 
 /// Paho `test_unsubscribe`.
 #[test]
-fn after_unsubscribe_nothing_new_comes() {
+fn unsubscribe_stops_delivery_of_new_messages() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     site.subscribe(a, vec![filter("1", AtLeastOnce), filter("2", AtLeastOnce), filter("$share/g/3", AtLeastOnce)]);
@@ -89,7 +89,7 @@ fn after_unsubscribe_nothing_new_comes() {
 
 /// Paho `test_retained_message(s)`.
 #[test]
-fn retained_messages_come_at_subscribe_marked_and_an_empty_one_clears() {
+fn retained_messages_are_sent_on_subscribe_and_cleared_by_empty_payload() {
     for version in [Version::V5, Version::V311] {
         let mut site = Site::new();
         let a = site.connect(Connect { version, ..connect("a") });
@@ -114,7 +114,7 @@ fn retained_messages_come_at_subscribe_marked_and_an_empty_one_clears() {
 }
 
 #[test]
-fn a_retained_qos_2_message_is_retained_when_it_is_stored() {
+fn qos_2_message_is_retained_only_after_storage() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     site.publish(a, retain("t", ExactlyOnce, "x"));
@@ -125,7 +125,7 @@ fn a_retained_qos_2_message_is_retained_when_it_is_stored() {
 
 /// Paho `test_subscribe_options`.
 #[test]
-fn retain_handling_says_when_retained_messages_come() {
+fn retain_handling_option_controls_retained_delivery() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.send(a, retain("t", AtLeastOnce, "x"));
@@ -150,7 +150,7 @@ fn retain_handling_says_when_retained_messages_come() {
 
 /// Paho `test_subscribe_options`, `test_request_response`.
 #[test]
-fn no_local_and_retain_as_published() {
+fn no_local_and_retain_as_published_options_are_honored() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let b = site.connect(connect("b"));
@@ -176,7 +176,7 @@ fn no_local_and_retain_as_published() {
 
 /// Paho `test_overlapping_subscriptions`, `test_subscribe_identifiers`.
 #[test]
-fn overlapping_subscriptions_give_one_message_with_the_highest_qos_and_all_identifiers() {
+fn overlapping_subscriptions_deliver_once_with_highest_qos_and_all_identifiers() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let ids = |publish: &Publish| publish.properties.as_ref().map(|p| p.subscription_ids.clone()).unwrap_or_default();
@@ -201,7 +201,7 @@ fn overlapping_subscriptions_give_one_message_with_the_highest_qos_and_all_ident
 
 /// Node-RED drops a message that has several subscription identifiers.
 #[test]
-fn node_red_gets_a_copy_for_each_identifier() {
+fn node_red_gets_one_copy_per_subscription_identifier() {
     let mut site = Site::new();
     let id = "nodered0f1e2d3c4b5a6978";
     let a = site.connect(lasting(id));
@@ -231,7 +231,7 @@ fn node_red_gets_a_copy_for_each_identifier() {
 
 /// Paho `test_shared_subscriptions`.
 #[test]
-fn a_shared_subscription_gives_each_message_to_one_member_in_turn() {
+fn shared_subscription_distributes_messages_evenly_among_members() {
     let mut site = Site::new();
     let members: Vec<_> = ["a", "b", "c"].iter().map(|name| site.connect(connect(name))).collect();
     site.send(members[0], retain("t", AtLeastOnce, "retained"));
@@ -252,7 +252,7 @@ fn a_shared_subscription_gives_each_message_to_one_member_in_turn() {
 }
 
 #[test]
-fn a_shared_message_goes_to_whom_can_take_it_now() {
+fn shared_message_prefers_subscriber_that_can_receive_now() {
     let mut site = Site::new();
     let shared = || vec![filter("$share/g/t", AtLeastOnce)];
     let p = site.connect(connect("p"));
@@ -283,7 +283,7 @@ fn a_shared_message_goes_to_whom_can_take_it_now() {
 }
 
 #[test]
-fn a_client_can_get_all_retained_messages_although_its_queue_is_short() {
+fn all_retained_messages_are_delivered_despite_short_queue() {
     let mut site = Site::with(Limits { max_queued: 3, max_retained: 50, ..limits() });
     let p = site.connect(connect("p"));
     for n in 0..50 {
@@ -307,7 +307,7 @@ fn a_client_can_get_all_retained_messages_although_its_queue_is_short() {
 
 /// Otherwise a dashboard would show the stale value until the next update.
 #[test]
-fn a_retained_value_does_not_come_after_a_newer_one_of_its_topic() {
+fn retained_value_never_follows_newer_message_on_its_topic() {
     for qos in [AtMostOnce, AtLeastOnce, ExactlyOnce] {
         let mut site = Site::new();
         let p = site.connect(connect("p"));
@@ -329,7 +329,7 @@ fn a_retained_value_does_not_come_after_a_newer_one_of_its_topic() {
 
 /// This holds at any QoS, even if the total or a single message exceeds the queue's byte limit.
 #[test]
-fn all_retained_messages_arrive_however_many_bytes_they_are() {
+fn all_retained_messages_are_delivered_despite_queue_byte_limit() {
     for qos in [AtMostOnce, AtLeastOnce, ExactlyOnce] {
         let small = Limits { max_queued_bytes: 10_000, max_total_bytes: 20_000, ..limits() };
         let mut site = Site::with(Limits { max_retained: 200, ..small });
@@ -345,7 +345,7 @@ fn all_retained_messages_arrive_however_many_bytes_they_are() {
 }
 
 #[test]
-fn ten_thousand_retained_messages_for_a_thousand_filters_come_in_small_turns() {
+fn large_retained_delivery_is_split_into_bounded_steps() {
     let many = Limits { max_retained: 10_000, ..limits() };
     let mut site = Site::with(Limits { max_retained_bytes: 8 << 20, ..many });
     let p = site.connect(connect("p"));
@@ -515,7 +515,7 @@ mod pulls {
 }
 
 #[test]
-fn a_retained_message_expires() {
+fn retained_message_expires() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let expiring = |payload, s| with(retain("t", AtLeastOnce, payload), |p| p.message_expiry_s = Some(s));
@@ -537,7 +537,7 @@ fn a_retained_message_expires() {
 }
 
 #[test]
-fn what_came_by_a_bridge_expires_as_its_publisher_said() {
+fn bridged_message_keeps_its_publisher_expiry() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
@@ -558,7 +558,7 @@ fn what_came_by_a_bridge_expires_as_its_publisher_said() {
 /// Found in a flood test: 5,000 `#` filters in one packet, with 5,000 retained messages, stalled the gateway for over
 /// 20 seconds.
 #[test]
-fn a_filter_that_comes_again_and_again_is_searched_for_once_and_only_while_there_is_room() {
+fn repeated_filter_scans_retained_messages_once_within_queue_limit() {
     let mut site = Site::with(Limits { max_queued_bytes: 100_000, ..limits() });
     let b = site.connect(connect("b"));
     for n in 0..20 {
@@ -579,7 +579,7 @@ fn a_filter_that_comes_again_and_again_is_searched_for_once_and_only_while_there
 /// With mosquitto bridging to us (`topic # both`) and our bridge reading from it (`local = true`), every message would
 /// loop forever.
 #[test]
-fn what_came_by_a_bridge_does_not_go_to_a_bridge() {
+fn bridged_message_is_not_forwarded_to_a_bridge_client() {
     let mut site = Site::new();
     let bridge = Connect { bridge: true, ..v311("their-bridge", false) };
     let theirs = site.connect(bridge.clone());

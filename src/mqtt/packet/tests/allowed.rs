@@ -18,7 +18,7 @@ fn connect(body: &[u8]) -> Connect {
 }
 
 #[test]
-fn a_bridge_of_3_1_1_says_so() {
+fn bridge_flag_is_decoded_from_connect_protocol_level() {
     let connect = |level: u8| {
         let connect = connect(&[b"\0\x04MQTT", &[level][..], b"\x02\0\0\0\x01c"].concat());
         (connect.version, connect.bridge)
@@ -27,7 +27,7 @@ fn a_bridge_of_3_1_1_says_so() {
 }
 
 #[test]
-fn mqtt_3_1_may_set_unused_flags_and_leave_out_announced_credentials() {
+fn mqtt_3_1_connect_may_set_unused_flags_and_omit_credentials() {
     let of = |level: u8, flags: u8| connect(&[b"\0\x06MQIsdp", &[level, flags][..], b"\0\0\0\x01c"].concat());
     let plain = connect(b"\0\x04MQTT\x04\x02\0\0\0\x01c");
     for flags in [0x02, 0x03, 0x2A, 0x82, 0xC2] {
@@ -37,7 +37,7 @@ fn mqtt_3_1_may_set_unused_flags_and_leave_out_announced_credentials() {
 }
 
 #[test]
-fn mqtt_3_1_repeats_pubrel_and_subscribe_with_the_dup_flag() {
+fn mqtt_3_1_allows_dup_flag_on_pubrel_and_subscribe() {
     let connect = packet(0x10, b"\0\x06MQIsdp\x03\x02\0\0\0\x01c");
     let bytes = [connect, packet(0x6A, b"\0\x01"), packet(0x8A, b"\0\x02\0\x01t\x01")].concat();
     let (mut decoder, mut buffer) = (Decoder::new(100), BytesMut::from(&bytes[..]));
@@ -46,25 +46,25 @@ fn mqtt_3_1_repeats_pubrel_and_subscribe_with_the_dup_flag() {
 }
 
 #[test]
-fn a_password_needs_no_user_name_in_5_0() {
+fn mqtt_5_allows_password_without_user_name() {
     let connect = connect(b"\0\x04MQTT\x05\x42\0\0\0\0\0\0\x01p");
     assert_eq!((connect.user_name, connect.password.as_deref()), (None, Some(&b"p"[..])));
 }
 
 #[test]
-fn a_client_without_a_name_may_have_a_session_in_5_0() {
+fn mqtt_5_allows_persistent_session_with_empty_client_id() {
     let connect = connect(b"\0\x04MQTT\x05\0\0\0\x05\x11\0\0\0\x3C\0\0");
     assert_eq!((connect.client_id.as_str(), connect.clean_start, connect.session_expiry_s), ("", false, Some(60)));
 }
 
 #[test]
-fn a_3_1_1_session_lasts_unless_it_is_clean() {
+fn mqtt_3_session_persists_unless_clean_session_is_set() {
     assert_eq!(connect(b"\0\x04MQTT\x04\0\0\0\0\x01c").session_expiry_s, Some(u32::MAX));
     assert_eq!(connect(b"\0\x04MQTT\x04\x02\0\0\0\x01c").session_expiry_s, None);
 }
 
 #[test]
-fn empty_user_name_password_and_will_are_values() {
+fn connect_preserves_empty_user_name_password_and_will() {
     let connect = connect(b"\0\x04MQTT\x04\xC6\0\0\0\0\0\x01w\0\0\0\0\0\0");
     assert_eq!(connect.user_name.as_deref(), Some(""));
     assert_eq!(connect.password, Some(Bytes::new()));
@@ -72,13 +72,13 @@ fn empty_user_name_password_and_will_are_values() {
 }
 
 #[test]
-fn a_3_1_1_length_may_take_more_bytes_than_it_needs() {
+fn mqtt_3_allows_non_minimal_remaining_length_encoding() {
     assert_eq!(decode(V311, &[0xC0, 0x80, 0]), Ok(Packet::Pingreq));
     assert_eq!(&publish(V311, b"\x30\x84\x80\x80\0\0\x01ax").payload[..], b"x");
 }
 
 #[test]
-fn topics_hold_any_character_but_three() {
+fn topic_names_accept_unusual_unicode_characters() {
     let odd = "/a b//\u{FEFF}\u{FFFF}\u{1}\u{1F600}$/";
     let mut body = (odd.len() as u16).to_be_bytes().to_vec();
     body.extend_from_slice(odd.as_bytes());
@@ -90,21 +90,21 @@ fn topics_hold_any_character_but_three() {
 }
 
 #[test]
-fn an_empty_topic_with_an_alias_and_a_topic_with_one_are_both_fine() {
+fn topic_alias_is_accepted_with_or_without_topic_name() {
     let alias = |p: Publish| p.properties.and_then(|p| p.topic_alias).map(NonZeroU16::get);
     assert_eq!(alias(publish(V5, &packet(0x30, b"\0\0\x03\x23\0\x07x"))), Some(7));
     assert_eq!(alias(publish(V5, &packet(0x30, b"\0\x01a\x03\x23\xFF\xFFx"))), Some(65_535));
 }
 
 #[test]
-fn a_payload_may_be_empty_and_anything() {
+fn publish_payload_may_be_empty_or_arbitrary_bytes() {
     assert_eq!(publish(V311, &packet(0x31, b"\0\x01a")).payload, Bytes::new());
     assert_eq!(publish(V5, &packet(0x30, b"\0\x01a\0")).payload, Bytes::new());
     assert_eq!(&publish(V5, &packet(0x30, b"\0\x01a\0\0\xFF+#")).payload[..], b"\0\xFF+#");
 }
 
 #[test]
-fn user_properties_repeat_and_keep_their_order() {
+fn user_properties_may_repeat_and_keep_their_order() {
     let publish = publish(V5, &packet(0x30, b"\0\x01a\x15\x26\0\x01k\0\x011\x26\0\x01k\0\x012\x26\0\x01a\0\x013"));
     let found = publish.properties.unwrap().user;
     let wanted = [("k", "1"), ("k", "2"), ("a", "3")].map(|(k, v)| (k.to_owned(), v.to_owned()));
@@ -112,7 +112,7 @@ fn user_properties_repeat_and_keep_their_order() {
 }
 
 #[test]
-fn acknowledgements_come_short_and_long() {
+fn mqtt_acknowledgments_decode_in_short_and_long_form() {
     let ack = |bytes: &[u8]| match decode(V5, bytes) {
         Ok(Packet::Puback(ack)) => (ack.packet_id.get(), ack.reason.0, ack.reason_string),
         other => panic!("{bytes:02x?} gave {other:?}"),
@@ -124,7 +124,7 @@ fn acknowledgements_come_short_and_long() {
 }
 
 #[test]
-fn disconnect_comes_short_and_long() {
+fn disconnect_packet_decodes_in_short_and_long_form() {
     let disconnect = |bytes: &[u8]| match decode(V5, bytes) {
         Ok(Packet::Disconnect(d)) => (d.reason.0, d.session_expiry_s, d.reason_string),
         other => panic!("{bytes:02x?} gave {other:?}"),
@@ -136,7 +136,7 @@ fn disconnect_comes_short_and_long() {
 }
 
 #[test]
-fn filters_of_a_wrong_form_are_left_to_suback() {
+fn malformed_topic_filters_pass_the_packet_decoder() {
     for filter in ["a/#/b", "a+", "#a", "$share", "$share/", "$share//a", "$share/g", "$share/g+/a", "$share/g/"] {
         let mut body = b"\0\x01\0\0".to_vec();
         body.push(filter.len() as u8);
@@ -149,14 +149,14 @@ fn filters_of_a_wrong_form_are_left_to_suback() {
 }
 
 #[test]
-fn authentication_is_decoded_and_left_to_be_refused() {
+fn auth_packet_and_authentication_method_are_decoded() {
     assert_eq!(decode(V5, b"\xF0\x06\x19\x04\x15\0\x01m"), Ok(Packet::Auth(ReasonCode(0x19))));
     let connect = connect(b"\0\x04MQTT\x05\x02\0\0\x07\x16\0\0\x15\0\x01m\0\0");
     assert_eq!(connect.authentication_method.as_deref(), Some("m"));
 }
 
 #[test]
-fn the_packet_after_next_waits_in_the_buffer() {
+fn mqtt_decoder_leaves_partial_next_packet_in_buffer() {
     let mut decoder = connected(V5);
     let mut buffer = BytesMut::from(&b"\xC0\0\xE0\0\x30"[..]);
     assert_eq!(decoder.next(&mut buffer), Ok(Some(Packet::Pingreq)));
@@ -167,7 +167,7 @@ fn the_packet_after_next_waits_in_the_buffer() {
 
 /// A payload split off the read buffer would keep all 64 KiB of it allocated.
 #[test]
-fn a_payload_does_not_hold_on_to_the_read_buffer() {
+fn decoded_payload_does_not_retain_the_read_buffer() {
     let mut decoder = connected(V311);
     let mut buffer = BytesMut::with_capacity(65_536);
     buffer.extend_from_slice(&packet(0x30, b"\0\x01apayload"));

@@ -20,7 +20,7 @@ fn sent(version: Version, packet: &Packet, bytes: &[u8]) {
 
 /// 3.1.1 §3.1.2, figure 3.6: user name, password, will with QoS 1, clean session, keep alive 10.
 #[test]
-fn connect_3_1_1() {
+fn mqtt_3_connect_matches_specification_example() {
     let bytes = packet(0x10, b"\0\x04MQTT\x04\xCE\0\x0A\0\x01c\0\x01w\0\x03off\0\x01u\0\x01p");
     let message =
         Publish { qos: QoS::AtLeastOnce, topic: "w".into(), payload: Bytes::from("off"), ..Publish::default() };
@@ -47,7 +47,7 @@ fn connect_3_1_1() {
 
 /// MQTT 5.0 §3.1.2.12: the example CONNECT with a session expiry of 10 s, plus all other properties.
 #[test]
-fn connect_5_0() {
+fn mqtt_5_connect_matches_specification_example() {
     let properties = b"\x11\0\0\0\x0A\x21\0\x14\x27\0\0\x40\0\x22\0\x0A\x19\x01\x17\0\x15\0\x01m\x26\0\x01k\0\x01v";
     let will = b"\x18\0\0\0\x05\x01\x01\x02\0\0\0\x3C\x08\0\x01r\x09\0\x01i\x26\0\x01k\0\x01v\x03\0\x01t";
     let mut body = b"\0\x04MQTT\x05\xEE\0\x0A".to_vec();
@@ -98,7 +98,7 @@ fn connect_5_0() {
 
 /// 3.1.1 §3.3.2.3, figure 3.11, and MQTT 5.0 §3.3.2.4: topic a/b, packet identifier 10.
 #[test]
-fn publish() {
+fn publish_packet_matches_specification_examples() {
     let mut publish = Publish {
         qos: QoS::AtLeastOnce,
         topic: "a/b".into(),
@@ -120,7 +120,7 @@ fn publish() {
 
 /// MQTT 5.0 §3.3.4: all subscription identifiers that matched.
 #[test]
-fn a_delivery_carries_subscription_identifiers() {
+fn outbound_publish_encodes_subscription_identifiers() {
     let properties = Properties { subscription_ids: vec![1, 268_435_455], ..Properties::default() };
     let publish = Publish { topic: "a".into(), properties: Some(Box::new(properties)), ..Publish::default() };
     sent(V5, &Packet::Publish(Box::new(publish)), b"\x30\x0B\0\x01a\x07\x0B\x01\x0B\xFF\xFF\xFF\x7F");
@@ -128,7 +128,7 @@ fn a_delivery_carries_subscription_identifiers() {
 
 /// The shortest form (MQTT 5.0 §3.4.2.1), and nothing but the identifier in 3.1.1.
 #[test]
-fn acknowledgements() {
+fn mqtt_acknowledgment_packets_use_the_shortest_encoding() {
     type AckConstructor = fn(Ack) -> Packet;
     let kinds: [AckConstructor; 4] = [Packet::Puback, Packet::Pubrec, Packet::Pubrel, Packet::Pubcomp];
     for (first, kind) in [0x40, 0x50, 0x62, 0x70].into_iter().zip(kinds) {
@@ -145,7 +145,7 @@ fn acknowledgements() {
 
 /// 3.1.1 §3.8.3.1, figure 3.23, and MQTT 5.0 §3.8.4, figure 3-21: a/b with QoS 1, c/d with QoS 2.
 #[test]
-fn subscribe() {
+fn subscribe_packet_matches_specification_examples() {
     let options = |filter: &str, qos| FilterOptions {
         filter: filter.into(),
         qos,
@@ -170,7 +170,7 @@ fn subscribe() {
 
 /// 3.1.1 §3.10.3.1, figure 3.30.
 #[test]
-fn unsubscribe() {
+fn unsubscribe_packet_matches_specification_example() {
     let filters = vec!["a/b".to_owned(), "c/d".to_owned()];
     let unsubscribe = Packet::Unsubscribe(Box::new(Unsubscribe { packet_id: id(10), filters }));
     both(V311, b"\xA2\x0C\0\x0A\0\x03a/b\0\x03c/d", &unsubscribe);
@@ -178,7 +178,7 @@ fn unsubscribe() {
 }
 
 #[test]
-fn pings() {
+fn mqtt_ping_packets_have_expected_bytes() {
     for version in [V311, V5] {
         both(version, b"\xC0\0", &Packet::Pingreq);
         sent(version, &Packet::Pingresp, b"\xD0\0");
@@ -186,7 +186,7 @@ fn pings() {
 }
 
 #[test]
-fn disconnect() {
+fn disconnect_packet_has_expected_bytes() {
     let mut disconnect = Disconnect { reason: ReasonCode::SUCCESS, session_expiry_s: None, reason_string: None };
     both(V311, b"\xE0\0", &Packet::Disconnect(Box::new(disconnect.clone())));
     both(V5, b"\xE0\0", &Packet::Disconnect(Box::new(disconnect.clone())));
@@ -201,7 +201,7 @@ fn disconnect() {
 
 /// 3.1.1 §3.2.2.3, table 3.1.
 #[test]
-fn connack_has_return_codes_in_3_1_1() {
+fn mqtt_3_connack_uses_legacy_return_codes() {
     for (reason, code) in [
         (0x00, 0),
         (0x84, 1),
@@ -227,7 +227,7 @@ fn connack_has_return_codes_in_3_1_1() {
 }
 
 #[test]
-fn connack_5_0() {
+fn mqtt_5_connack_encodes_its_properties() {
     sent(V5, &Packet::Connack(Box::new(Connack::with_reason(ReasonCode::SUCCESS))), b"\x20\x03\0\0\0");
     let refusal = Connack { session_present: true, ..Connack::with_reason(ReasonCode::NOT_AUTHORIZED) };
     sent(V5, &Packet::Connack(Box::new(refusal)), b"\x20\x03\0\x87\0"); // MQTT-3.2.2-6
@@ -249,7 +249,7 @@ fn connack_5_0() {
 
 /// MQTT 3.1.1 §3.9.3.1, figure 3.26. In 3.1.1 every failure is 0x80, and UNSUBACK has no reason codes.
 #[test]
-fn suback_and_unsuback() {
+fn suback_and_unsuback_match_specification_examples() {
     let reasons = vec![ReasonCode(0), ReasonCode(2), ReasonCode::TOPIC_FILTER_INVALID, ReasonCode(1)];
     let answers = SubscriptionAck { packet_id: id(10), reasons };
     sent(V311, &Packet::Suback(answers.clone()), b"\x90\x06\0\x0A\0\x02\x80\x01");
@@ -262,7 +262,7 @@ fn suback_and_unsuback() {
 
 /// MQTT 5.0 §1.5.5, table 1-1: the values at which the length field grows by a byte.
 #[test]
-fn lengths_at_their_borders() {
+fn remaining_length_round_trips_at_encoding_boundaries() {
     for (payload, header) in [
         (127 - 3, &[0x30, 0x7F][..]),
         (128 - 3, &[0x30, 0x80, 0x01]),
@@ -281,7 +281,7 @@ fn lengths_at_their_borders() {
 }
 
 #[test]
-fn what_no_bytes_can_say_is_an_error_and_writes_nothing() {
+fn unencodable_mqtt_packet_fails_without_writing() {
     let long = "x".repeat(65_536);
     let mut to = BytesMut::from(&b"before"[..]);
     let answer = Packet::Puback(ack(ReasonCode::QUOTA_EXCEEDED, Some(&long)));
@@ -299,7 +299,7 @@ fn what_no_bytes_can_say_is_an_error_and_writes_nothing() {
 
 /// Both CONNACK and DISCONNECT name the violated rule.
 #[test]
-fn a_refusal_says_why() {
+fn mqtt_protocol_error_reply_names_the_violated_rule() {
     let error = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err();
     assert_eq!(error.to_string(), format!("PUBLISH rejected with reason code 0x82: {}", error.what));
     let (answer, version) = error.reply_packet().unwrap();
@@ -312,7 +312,7 @@ fn a_refusal_says_why() {
 /// MQTT-3.1.2-24, MQTT-3.4.2-2: the reason string is omitted if the packet would be too large, and an oversized message
 /// is not sent.
 #[test]
-fn a_client_gets_no_larger_packet_than_it_takes() {
+fn encoder_respects_client_maximum_packet_size() {
     let up_to = |packet: &Packet, max| {
         let mut to = BytesMut::new();
         encode_up_to(&mut packet.clone(), V5, max, &mut to).map(|()| to.to_vec())

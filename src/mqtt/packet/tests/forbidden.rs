@@ -128,7 +128,7 @@ pub(super) const OTHERS: &[Row] = &[
 ];
 
 #[test]
-fn forbidden_packets_are_refused() {
+fn forbidden_mqtt_packets_are_rejected() {
     for (what, version, first, body, reason, words) in [STRINGS, PUBLISH, OTHERS].concat() {
         let answer = if version == V5 { ErrorReply::Disconnect } else { ErrorReply::NoReply };
         refused(what, connected(version), &packet(first, body), reason, words, answer);
@@ -204,7 +204,7 @@ pub(super) const CONNECTS: &[Connects] = &[
 ];
 
 #[test]
-fn forbidden_connects_are_refused() {
+fn forbidden_connect_packets_are_rejected() {
     for (what, body, reason, words, answer) in CONNECTS {
         refused(what, Decoder::new(1 << 20), &packet(0x10, body), *reason, words, *answer);
     }
@@ -212,7 +212,7 @@ fn forbidden_connects_are_refused() {
 }
 
 #[test]
-fn connect_comes_first_and_once() {
+fn connect_must_be_the_first_packet_and_sent_once() {
     for other in [&b"\xC0\0"[..], b"\x30\x03\0\x01a", b"\xF0\0", b"\xE0\0"] {
         refused("not CONNECT", Decoder::new(1 << 20), other, 0x82, "must be CONNECT", ErrorReply::NoReply);
     }
@@ -222,7 +222,7 @@ fn connect_comes_first_and_once() {
 }
 
 #[test]
-fn strangers_are_refused_by_their_first_byte() {
+fn non_mqtt_traffic_is_rejected_at_first_byte() {
     for (stranger, reason) in [(&b"G"[..], 0x82), (b"\x16", 0x81), (b"\0", 0x81), (b"S", 0x82), (b"\xFF", 0x82)] {
         let error = Decoder::new(1 << 20).next(&mut BytesMut::from(stranger)).unwrap_err();
         assert_eq!((error.reason.0, error.reply), (reason, ErrorReply::NoReply), "{error}");
@@ -230,7 +230,7 @@ fn strangers_are_refused_by_their_first_byte() {
 }
 
 #[test]
-fn too_large_is_refused_from_the_fixed_header_alone() {
+fn oversized_packet_is_rejected_from_fixed_header_alone() {
     for (version, answer) in [(V311, ErrorReply::NoReply), (V5, ErrorReply::Disconnect)] {
         let mut decoder = connected_with(version, 100);
         // 98 and a header of 2 bytes are 100; 99 are one too many.
@@ -242,7 +242,7 @@ fn too_large_is_refused_from_the_fixed_header_alone() {
 }
 
 #[test]
-fn a_length_is_no_longer_than_four_bytes_and_in_5_0_no_longer_than_it_must() {
+fn overlong_remaining_length_encoding_is_rejected() {
     for (version, answer) in [(V311, ErrorReply::NoReply), (V5, ErrorReply::Disconnect)] {
         let endless = [0xC0, 0x80, 0x80, 0x80, 0x80];
         refused("endless", connected(version), &endless, 0x81, "more than four bytes", answer);
@@ -254,7 +254,7 @@ fn a_length_is_no_longer_than_four_bytes_and_in_5_0_no_longer_than_it_must() {
 }
 
 #[test]
-fn counts_that_a_size_does_not_bound_are_bounded() {
+fn filter_and_user_property_counts_are_limited_per_packet() {
     let filters = |count: usize| {
         let mut body = b"\0\x01".to_vec();
         body.extend(b"\0\x01a\0".iter().copied().cycle().take(4 * count));

@@ -15,7 +15,7 @@ proptest! {
 
     /// This holds for any fragmentation and any following packet.
     #[test]
-    fn only_the_payload_of_a_message_that_is_too_large_is_lost(
+    fn oversized_publish_discards_only_its_payload(
         (version, message) in prop::sample::select(VERSIONS.to_vec()).prop_flat_map(|v| (Just(v), any::publish(v))),
         cuts in vec(any_index(), 0..6),
     ) {
@@ -48,7 +48,7 @@ fn any_index() -> impl Strategy<Value = Index> {
 }
 
 #[test]
-fn what_is_too_large_and_no_message_ends_the_connection() {
+fn oversized_non_publish_packet_closes_the_connection() {
     for version in VERSIONS {
         let mut decoder = connected_with(version, 100);
         let error = decoder.next_or_discard(&mut BytesMut::from(&[0x82, 99][..])).unwrap_err();
@@ -58,7 +58,7 @@ fn what_is_too_large_and_no_message_ends_the_connection() {
 
 /// Otherwise any client could make the gateway buffer megabytes of properties.
 #[test]
-fn properties_that_do_not_end_end_the_connection() {
+fn oversized_publish_properties_close_the_connection() {
     let mut decoder = connected_with(Version::V5, 100);
     // QoS 1, topic "t", packet id 1, 1 MiB of properties.
     let bytes = packet(0x32, &[&b"\0\x01t\0\x01\x80\x80\x40"[..], &[0; 1 << 20]].concat());

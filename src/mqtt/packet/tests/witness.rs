@@ -50,14 +50,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn what_is_encoded_is_decoded((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn mqtt_packets_round_trip_through_the_codec((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(decode(version, &bytes), Ok(packet));
     }
 
     /// The crate reads our bytes and writes the same ones: properties in our order, nothing left over.
     #[test]
-    fn the_crate_reads_a_clients_packets((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn reference_mqtt_codec_reads_our_client_packets((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let password_alone = matches!(&packet, Packet::Connect(c) if c.password.is_some() && c.user_name.is_none());
         prop_assume!(!password_alone);
         let bytes = encoded(&packet, version);
@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn the_crate_reads_a_servers_packets((version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))) {
+    fn reference_mqtt_codec_reads_our_server_packets((version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(crate_says(&bytes, version), Ok(bytes));
     }
@@ -73,7 +73,7 @@ proptest! {
     /// Compares values as well as bytes, because a decoder and an encoder that swap the same two fields still
     /// round-trip.
     #[test]
-    fn the_crate_sees_the_same_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn reference_mqtt_codec_decodes_the_same_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let bytes = encoded(&packet, version);
         let body = &bytes[2 + bytes[1..].iter().take_while(|b| **b & 0x80 != 0).count()..];
         match (&packet, version) {
@@ -111,7 +111,7 @@ proptest! {
     }
 
     #[test]
-    fn pieces_give_what_the_whole_gives(
+    fn fragmented_mqtt_stream_decodes_like_unfragmented_stream(
         (version, packets) in version().prop_flat_map(|v| (Just(v), vec(client_packet(v), 1..6))),
         cuts in vec(1usize..40, 1..60),
     ) {
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_or_taken(bytes in vec(any::<u8>(), 0..200), connected in proptest::option::of(version())) {
+    fn mqtt_decoder_never_panics_on_random_bytes(bytes in vec(any::<u8>(), 0..200), connected in proptest::option::of(version())) {
         let mut decoder = connected.map_or_else(|| Decoder::new(100), super::connected);
         let mut buffer = BytesMut::from(&bytes[..]);
         while let Ok(Some(_)) = decoder.next(&mut buffer) {}
@@ -143,7 +143,7 @@ proptest! {
 
 /// Shows why Tidegate has its own parser. Recheck this with each new version of mqtt-protocol-core.
 #[test]
-fn the_crates_parser_is_no_base_for_a_strict_one() {
+fn reference_mqtt_codec_accepts_many_forbidden_packets() {
     let rows = [STRINGS, PUBLISH, OTHERS].concat();
     // The crate leaves the fixed header and the direction for its caller to check.
     let rows =

@@ -7,7 +7,7 @@ use crate::journal::frame::{FRAME_LEN, HEADER_LEN};
 use crate::journal::segment::faults;
 
 #[tokio::test]
-async fn what_was_appended_comes_back_in_order() {
+async fn journal_returns_appended_records_in_order() {
     let dir = tempfile::tempdir().unwrap();
     for start in 0..4u8 {
         let (journal, records) = open(dir.path(), small());
@@ -23,7 +23,7 @@ async fn what_was_appended_comes_back_in_order() {
 }
 
 #[tokio::test]
-async fn a_tidying_leaves_what_is_alive_and_what_came_meanwhile() {
+async fn journal_compaction_keeps_live_and_concurrent_records() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let record = vec![b'x'; 1000];
@@ -51,7 +51,7 @@ async fn a_tidying_leaves_what_is_alive_and_what_came_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_directory_has_one_owner_until_the_thread_has_ended() {
+async fn journal_directory_stays_locked_until_writer_thread_ends() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let again = Journal::open(dir.path(), small(), meter(), |_| {});
@@ -61,7 +61,7 @@ async fn a_directory_has_one_owner_until_the_thread_has_ended() {
 }
 
 #[tokio::test]
-async fn what_nobody_waits_for_is_synced_within_seconds() {
+async fn journal_syncs_unawaited_records_within_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let position = journal.append(&[b"record"]).unwrap();
@@ -86,7 +86,7 @@ async fn wait_asleep(journal: &Journal, bytes: usize) {
 }
 
 #[tokio::test]
-async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
+async fn idle_journal_writer_sleeps_even_during_slow_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let looks = |journal: &Journal| journal.0.shared.lock().polls;
@@ -112,7 +112,7 @@ async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
 }
 
 #[tokio::test]
-async fn waiting_can_be_given_up_and_taken_up_again() {
+async fn waiting_for_journal_durability_is_cancel_safe() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     for _ in 0..100 {
@@ -124,7 +124,7 @@ async fn waiting_can_be_given_up_and_taken_up_again() {
 }
 
 #[tokio::test]
-async fn its_numbers_are_in_the_metrics() {
+async fn journal_exports_its_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Metrics::default();
     let journal = Journal::open(dir.path(), small(), JournalMetricsFamily::new(&metrics).of("mqtt"), |_| {}).unwrap();

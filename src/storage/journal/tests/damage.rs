@@ -90,7 +90,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn harm_to_one_segment_costs_at_most_its_records(
+    fn damaged_journal_segment_loses_only_its_own_records(
         harm in harm(), which in any::<prop::sample::Index>(), place in any::<prop::sample::Index>(),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -133,7 +133,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn damaged_segments_are_set_aside_and_bounded() {
+async fn damaged_journal_segments_are_quarantined_up_to_a_limit() {
     let dir = tempfile::tempdir().unwrap();
     for round in 0..4 {
         let (journal, _) = open(dir.path(), roomy());
@@ -156,7 +156,7 @@ async fn damaged_segments_are_set_aside_and_bounded() {
 }
 
 #[tokio::test]
-async fn a_newer_format_is_refused_and_left_alone() {
+async fn journal_of_newer_format_is_rejected_and_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     fill(dir.path()).await;
     let path = dir.path().join(segment::name(2));

@@ -48,7 +48,7 @@ fn vast() -> Settings {
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_needs() {
+async fn journal_on_small_disk_reserves_space_for_compaction() {
     let mount = Mount::tmpfs(1 << 20);
     let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
@@ -64,7 +64,7 @@ async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_n
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_disk_that_others_filled_loses_nothing_and_is_used_again_once_they_leave() {
+async fn journal_loses_nothing_on_externally_filled_disk_and_recovers() {
     let mount = Mount::tmpfs(2 << 20);
     let dir = mount.path().join("journal");
     let (journal, _) = open(&dir, vast());
@@ -103,7 +103,7 @@ async fn a_disk_that_others_filled_loses_nothing_and_is_used_again_once_they_lea
 }
 
 #[tokio::test]
-async fn a_refused_sync_is_told_to_all_who_wait_and_never_taken_back() {
+async fn failed_journal_sync_is_permanently_reported_to_all_waiters() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let good = journal.append(&[b"good"]).unwrap();
@@ -127,7 +127,7 @@ async fn a_refused_sync_is_told_to_all_who_wait_and_never_taken_back() {
 }
 
 #[tokio::test]
-async fn more_than_the_disk_share_is_refused_until_everything_alive_is_written_anew() {
+async fn journal_rejects_appends_over_its_disk_limit_until_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let record = vec![1; 10_000];
@@ -148,7 +148,7 @@ async fn more_than_the_disk_share_is_refused_until_everything_alive_is_written_a
 }
 
 #[tokio::test]
-async fn the_queue_is_bounded_and_a_record_too() {
+async fn journal_limits_queue_and_record_size() {
     let dir = tempfile::tempdir().unwrap();
     let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: 1 << 30 };
     let (journal, _) = open(dir.path(), settings);
@@ -178,7 +178,7 @@ async fn the_queue_is_bounded_and_a_record_too() {
 }
 
 #[tokio::test]
-async fn a_tidying_that_was_overtaken_by_a_failure_is_refused() {
+async fn journal_compaction_is_superseded_by_a_write_failure() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     journal.0.shared.lock().damaged = true; // makes compaction due
@@ -196,7 +196,7 @@ async fn a_tidying_that_was_overtaken_by_a_failure_is_refused() {
 }
 
 #[tokio::test]
-async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
+async fn journal_backpressure_reserves_capacity_for_writers_that_cannot_wait() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let record = vec![1; 1000];
@@ -226,7 +226,7 @@ async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
 /// Mirrors the broker's usage: live data fills half of the share, writers wait for capacity, and compaction runs
 /// concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn under_back_pressure_no_append_is_ever_refused() {
+async fn journal_with_backpressure_never_rejects_an_append() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let alive = (journal.disk_limit() / 2 / 1016) as usize;
@@ -272,7 +272,7 @@ async fn under_back_pressure_no_append_is_ever_refused() {
 }
 
 #[tokio::test]
-async fn trouble_lasts_until_everything_alive_is_written_anew() {
+async fn journal_failure_persists_until_compaction_completes() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     faults::refuse(dir.path(), 0, 1);

@@ -279,13 +279,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(400), max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_crash_leaves_a_state_that_was_and_holds_all_that_was_answered(steps in steps()) {
+    fn journal_crash_recovery_keeps_all_acknowledged_records(steps in steps()) {
         play(&steps, small())?;
     }
 
     /// Only compaction syncs in this mode, so confirmed records may be in the page cache only.
     #[test]
-    fn without_syncs_every_kill_does_too(steps in steps()) {
+    fn journal_without_syncs_keeps_acknowledged_records_after_kill(steps in steps()) {
         let without_power_cuts: Vec<Step> =
             steps.into_iter().map(|s| if matches!(s, Step::Kill(..)) { Step::Kill(ALL, None) } else { s }).collect();
         play(&without_power_cuts, Settings { durable: false, ..small() })?;

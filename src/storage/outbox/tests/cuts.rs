@@ -58,7 +58,7 @@ fn settings(dir: &Path, seed: u64) -> EdgeConfig {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the power cuts"]
-async fn child() {
+async fn child_process_writes_outbox_for_power_cut_simulation() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let [dir, seed, without] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
     faults::skip_syncs(without);
@@ -101,7 +101,13 @@ async fn child() {
 fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
     Recording::of(seed, |Disk(dir)| {
         let run = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "outbox::tests::cuts::child", "--ignored", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "outbox::tests::cuts::child_process_writes_outbox_for_power_cut_simulation",
+                "--ignored",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(CHILD, format!("{} {seed} {without}", dir.display()))
             .output()
             .unwrap();
@@ -151,7 +157,7 @@ async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
-async fn a_power_cut_at_any_moment_costs_nothing_that_was_acknowledged() {
+async fn outbox_keeps_acknowledged_events_after_power_cut_at_any_moment() {
     for (seed, cuts) in power_cuts::plan(80) {
         let (recording, account) = record(seed, "nothing");
         println!("seed {seed}: {} events acknowledged", account.acknowledged.len());
@@ -163,7 +169,7 @@ async fn a_power_cut_at_any_moment_costs_nothing_that_was_acknowledged() {
 /// undetected, because ext4 commits a file's name when the file is synced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
-async fn a_sync_that_is_left_out_is_found_by_power_cuts() {
+async fn power_cut_simulation_detects_a_skipped_sync() {
     for without in ["events", "notes"] {
         let (recording, account) = record(2, without);
         let found = cut(&recording, &account, 60).await;

@@ -70,7 +70,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn any_flipped_byte_costs_at_most_the_block_it_hits() {
+async fn flipped_outbox_byte_loses_at_most_one_block() {
     let mut hit = 0;
     for step in 0..32_u64 {
         // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
@@ -109,7 +109,7 @@ fn files_below(dir: &Path, out: &mut Vec<PathBuf>) {
 /// Damages any file, including metadata, by flipping a byte, truncating it or zeroing 512 bytes.
 /// `TIDEGATE_TEST_DAMAGE=20000` sets the number of cases, and `TIDEGATE_TEST_SEED` repeats an earlier run.
 #[tokio::test]
-async fn whatever_is_damaged_it_starts_and_has_the_rest() {
+async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
     let cases = setting("TIDEGATE_TEST_DAMAGE").unwrap_or(100);
     let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(tidegate_common::sys::random::bits);
     let mut random = Seeded(seed);
@@ -149,7 +149,7 @@ async fn whatever_is_damaged_it_starts_and_has_the_rest() {
 }
 
 #[tokio::test]
-async fn a_flipped_digit_in_the_ledger_hides_no_event() {
+async fn corrupted_loss_log_digit_hides_no_event() {
     let (_dir, config) = with_ledger(stopped(true).await).await;
     let path = config.node.data_dir.join("outbox/a/ledger");
     let text = fs::read_to_string(&path).unwrap();
@@ -160,7 +160,7 @@ async fn a_flipped_digit_in_the_ledger_hides_no_event() {
 
 /// Earlier versions wrote no checksums.
 #[tokio::test]
-async fn an_entry_without_a_checksum_counts_unless_it_says_more_than_can_be() {
+async fn loss_log_entry_without_checksum_is_accepted_if_plausible() {
     for (first, last, lost) in [(5, 6, 2), (EVENTS + 1, EVENTS + 100, 0)] {
         let (_dir, config) = stopped(true).await;
         let entry = format!("\n{{\"first\":{first},\"last\":{last},\"events\":0,\"reason\":\"full\",\"at_ms\":5}}\n");
@@ -170,7 +170,7 @@ async fn an_entry_without_a_checksum_counts_unless_it_says_more_than_can_be() {
 }
 
 #[tokio::test]
-async fn a_cut_a_zeroed_and_a_missing_store_are_survived_and_their_numbers_never_used_again() {
+async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
     for clean in [true, false] {
         for part in 0..5 {
             let (_dir, config) = stopped(clean).await;
@@ -196,7 +196,7 @@ async fn a_cut_a_zeroed_and_a_missing_store_are_survived_and_their_numbers_never
 /// After a power failure the checkpoint may be stale, so only the reserved sequence range bounds what a damaged segment
 /// held.
 #[tokio::test]
-async fn without_a_mark_the_reserve_keeps_numbers_from_being_used_again() {
+async fn reserved_range_prevents_sequence_reuse_without_a_checkpoint() {
     for damage in ["cut", "missing", "emptied"] {
         let (_dir, config) = stopped(false).await;
         let store = &stores(&config, "a")[0];
@@ -211,7 +211,7 @@ async fn without_a_mark_the_reserve_keeps_numbers_from_being_used_again() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_damaged_while_it_is_read_is_passed_over_and_entered() {
+async fn segment_damaged_during_reading_is_skipped_and_logged_as_lost() {
     let (_dir, config) = stopped(true).await;
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
@@ -230,7 +230,7 @@ async fn a_store_that_is_damaged_while_it_is_read_is_passed_over_and_entered() {
 
 /// An offline export gets every event except those on an unreadable page, and reports which ones are missing.
 #[tokio::test]
-async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
+async fn export_reads_around_unreadable_page_and_lists_missing_events() {
     for clean in [true, false] {
         let (_dir, config) = stopped(clean).await;
         let db = fs::metadata(stores(&config, "a")[0].join(block_index::FILE)).unwrap();
@@ -255,7 +255,7 @@ async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
 /// Shows why segments are read without sled: sled treats the first unreadable message as the end of its log and
 /// overwrites the rest.
 #[tokio::test]
-async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
+async fn sled_recovery_destroys_data_after_a_flipped_byte() {
     let (_dir, config) = stopped(true).await;
     let store = stores(&config, "a")[0].clone();
     let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
@@ -270,7 +270,7 @@ async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
 }
 
 #[tokio::test]
-async fn what_is_needed_no_more_and_cannot_be_removed_keeps_no_gateway_from_starting() {
+async fn undeletable_leftover_files_do_not_prevent_outbox_startup() {
     let (_dir, config) = stopped(true).await;
     let lane = config.node.data_dir.join("outbox/a");
     // Plain files simulate corrupted directories, because removing them as directories fails.
@@ -280,7 +280,7 @@ async fn what_is_needed_no_more_and_cannot_be_removed_keeps_no_gateway_from_star
 }
 
 #[tokio::test]
-async fn a_store_that_cannot_be_opened_for_now_is_no_damage() {
+async fn temporarily_unopenable_segment_is_not_treated_as_damaged() {
     let (_dir, config) = stopped(false).await;
     let db = stores(&config, "a")[0].join("db");
     // A symlink loop simulates "permission denied" and "too many open files", which the test's user may be unable to

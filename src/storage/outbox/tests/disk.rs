@@ -44,7 +44,7 @@ async fn append_until_taken(writer: &OutboxWriter, within: Duration, events: imp
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_nearly_full_disk_refuses_before_it_is_full_and_drains() {
+async fn outbox_rejects_appends_before_disk_is_full_and_drains() {
     let (mount, mut config) = small_disk(24 << 20);
     config.outbox.max_bytes = 64 << 20; // a sixteenth, 4 MiB, is kept free
     let outbox = open(&config);
@@ -59,7 +59,7 @@ async fn a_nearly_full_disk_refuses_before_it_is_full_and_drains() {
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itself() {
+async fn outbox_loses_nothing_on_externally_filled_disk_and_recovers() {
     let (mount, mut config) = small_disk(32 << 20);
     config.outbox.max_bytes = 1 << 30;
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
@@ -90,7 +90,7 @@ async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itse
 /// `TIDEGATE_TEST_FULL_ROUNDS=100` sets the number of rounds.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost() {
+async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
     let mount = Mount::tmpfs(64 << 20);
     let (image, place) = (mount.path().join("image"), mount.path().join("fs"));
     fs::File::create(&image).unwrap().set_len(40 << 20).unwrap();
@@ -135,7 +135,7 @@ async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost(
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_start_on_a_full_disk_delivers_what_it_holds() {
+async fn outbox_started_on_full_disk_delivers_its_backlog() {
     let (mount, mut config) = small_disk(24 << 20);
     config.outbox.durability = Durability::Disk;
     let outbox = open(&config);
@@ -156,7 +156,7 @@ async fn a_start_on_a_full_disk_delivers_what_it_holds() {
 /// A snapshot keeps the space of what is removed, and so does a hard link.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn old_events_stay_where_giving_them_up_makes_no_room() {
+async fn eviction_pauses_when_it_frees_no_disk_space() {
     let (mount, mut config) = small_disk(14 << 20);
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
@@ -183,7 +183,7 @@ async fn old_events_stay_where_giving_them_up_makes_no_room() {
 /// Another program once writes as much as was evicted. A hard link that keeps one segment's space has the same effect.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_later() {
+async fn lane_accepts_events_again_soon_after_one_futile_eviction() {
     let (mount, mut config) = small_disk(14 << 20);
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
@@ -204,7 +204,7 @@ fn in_the_way(store: PathBuf) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_drained_store_that_cannot_be_removed_holds_up_no_others() {
+async fn undeletable_drained_segment_does_not_block_deleting_others() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
@@ -217,7 +217,7 @@ async fn a_drained_store_that_cannot_be_removed_holds_up_no_others() {
 }
 
 #[tokio::test]
-async fn space_of_drained_stores_comes_back_also_if_they_could_not_be_removed_for_a_while() {
+async fn drained_segments_are_deleted_after_temporary_removal_failure() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
@@ -233,7 +233,7 @@ async fn space_of_drained_stores_comes_back_also_if_they_could_not_be_removed_fo
 }
 
 #[tokio::test]
-async fn a_refused_sync_is_never_acknowledged_and_its_store_never_written_again() {
+async fn failed_sync_is_never_acknowledged_and_retires_its_segment() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.durability = Durability::Disk;
     let outbox = open(&config);
@@ -262,7 +262,7 @@ async fn a_refused_sync_is_never_acknowledged_and_its_store_never_written_again(
 }
 
 #[tokio::test]
-async fn a_commit_syncs_once_if_the_outbox_is_durable_and_small_ones_grow_the_file_by_whole_pages() {
+async fn durable_commit_syncs_once_and_grows_file_by_whole_pages() {
     for (durability, syncs) in [(Durability::Disk, 20), (Durability::Os, 0)] {
         let (_dir, mut config) = config(&["a"]);
         config.outbox.durability = durability;

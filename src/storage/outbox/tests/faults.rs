@@ -50,7 +50,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of whichever_file_call_fails"]
-async fn child() {
+async fn child_process_runs_outbox_with_injected_file_errors() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let (from, step) = text.split_once('+').unwrap();
     let (from, step): (u64, u64) = (from.parse().unwrap(), step.parse().unwrap());
@@ -87,11 +87,17 @@ async fn child() {
 }
 
 #[test]
-fn whichever_file_call_fails_nothing_that_was_acknowledged_is_lost() {
+fn no_failing_file_call_loses_acknowledged_events() {
     let step = std::env::var("TIDEGATE_TEST_FAULTS").map_or(STEP, |step| step.parse().unwrap());
     let from = 1 + tidegate_common::sys::random::bits() % step;
     let run = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "outbox::tests::faults::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "outbox::tests::faults::child_process_runs_outbox_with_injected_file_errors",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(CHILD, format!("{from}+{step}"))
         .output()
         .unwrap();

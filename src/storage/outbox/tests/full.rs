@@ -57,7 +57,7 @@ fn lost(outbox: &Outbox) -> u64 {
 }
 
 #[tokio::test]
-async fn the_oldest_events_go_and_the_newest_are_always_taken() {
+async fn drop_oldest_policy_evicts_old_events_and_accepts_new_ones() {
     let (_dir, config) = small(OnFull::DropOldest);
     let mut outbox = open(&config);
     let next = fill(&outbox.writer("a").unwrap(), 1, 15_000).await;
@@ -80,7 +80,7 @@ async fn open_again(outbox: Outbox, config: &EdgeConfig) -> Outbox {
 }
 
 #[tokio::test]
-async fn thinning_costs_detail_before_it_costs_days_and_every_device_alike() {
+async fn thin_policy_thins_old_events_evenly_across_devices() {
     let (_dir, config) = small(OnFull::Thin);
     let outbox = open(&config);
     let next = fill(&outbox.writer("a").unwrap(), 1, 12_000).await;
@@ -106,7 +106,7 @@ async fn thinning_costs_detail_before_it_costs_days_and_every_device_alike() {
 
 /// Events removed by thinning do not count as damage.
 #[tokio::test]
-async fn a_damaged_seal_of_a_thinned_store_changes_nothing() {
+async fn damaged_seal_of_thinned_segment_adds_no_losses() {
     let (_dir, config) = small(OnFull::Thin);
     let outbox = open(&config);
     fill(&outbox.writer("a").unwrap(), 1, 12_000).await;
@@ -123,7 +123,7 @@ async fn a_damaged_seal_of_a_thinned_store_changes_nothing() {
 
 /// Unread segments are corrupted and then evicted.
 #[tokio::test]
-async fn what_was_damaged_before_it_had_to_go_is_in_the_ledger_as_well() {
+async fn evicted_damaged_events_are_recorded_in_the_loss_log() {
     for on_full in [OnFull::Thin, OnFull::DropOldest] {
         let (_dir, config) = small(on_full);
         let outbox = open(&config);
@@ -144,7 +144,7 @@ async fn what_was_damaged_before_it_had_to_go_is_in_the_ledger_as_well() {
 }
 
 #[tokio::test]
-async fn lanes_that_matter_less_give_way_and_a_lane_that_refuses_loses_nothing() {
+async fn low_priority_lanes_are_evicted_and_rejecting_lane_loses_nothing() {
     let (_dir, mut config) = config(&["alarms", "bulk", "log"]);
     config.outbox.max_bytes = 12 << 20;
     let lane = |name: &str, on_full, priority| Lanes { name: name.into(), on_full, priority, ..Lanes::default() };
@@ -170,7 +170,7 @@ async fn lanes_that_matter_less_give_way_and_a_lane_that_refuses_loses_nothing()
 
 /// The second append would fit, but the sender retries the first one, which would reorder the events on the topic.
 #[tokio::test]
-async fn what_is_behind_a_refused_append_of_its_sender_is_refused_as_well() {
+async fn appends_behind_a_rejected_append_of_same_sender_are_rejected() {
     let (_dir, config) = small(OnFull::Refuse);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -209,7 +209,7 @@ async fn flood(writer: &OutboxWriter, device: &str) -> AppendError {
 }
 
 #[tokio::test]
-async fn whoever_sends_without_end_leaves_room_for_others() {
+async fn flooding_sender_leaves_outbox_capacity_for_others() {
     let (_dir, config) = small(OnFull::Refuse);
     let mut outbox = open(&config);
     for restart in ["", "after a restart", "after a crash"] {
@@ -237,7 +237,7 @@ async fn whoever_sends_without_end_leaves_room_for_others() {
 
 /// Senders get a fair share of a lane's limit, as they do of the disk.
 #[tokio::test]
-async fn a_limit_of_the_lane_is_shared_like_the_disk() {
+async fn senders_get_a_fair_share_of_a_lane_limit() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 64 << 20;
     config.lanes[0].max_bytes = Some(8 << 20);
@@ -250,7 +250,7 @@ async fn a_limit_of_the_lane_is_shared_like_the_disk() {
 
 /// A lane that accepts every event by evicting old ones also fills the disk.
 #[tokio::test]
-async fn a_sender_in_a_lane_that_evicts_leaves_room_for_a_lane_that_refuses() {
+async fn evicting_lane_leaves_capacity_for_a_rejecting_lane() {
     let (_dir, mut config) = config(&["alarms", "bulk"]);
     config.outbox.max_bytes = 12 << 20;
     config.lanes[1].on_full = OnFull::DropOldest;
@@ -265,7 +265,7 @@ async fn a_sender_in_a_lane_that_evicts_leaves_room_for_a_lane_that_refuses() {
 }
 
 #[tokio::test]
-async fn old_events_of_a_device_that_sends_little_stay_and_those_of_a_loud_one_go() {
+async fn eviction_removes_events_of_busy_device_and_spares_quiet_one() {
     for on_full in [OnFull::DropOldest, OnFull::Thin] {
         let (_dir, config) = small(on_full);
         let mut outbox = open(&config);
@@ -299,7 +299,7 @@ async fn old_events_of_a_device_that_sends_little_stay_and_those_of_a_loud_one_g
 
 /// A deleted file occupies space until its last descriptor is closed.
 #[tokio::test]
-async fn nothing_is_held_open_of_what_was_given_up() {
+async fn evicted_segments_leave_no_open_file_descriptors() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 16 << 20;
     config.lanes[0].on_full = OnFull::DropOldest;
@@ -332,7 +332,7 @@ async fn nothing_is_held_open_of_what_was_given_up() {
 /// duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and mounts"]
-async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
+async fn smallest_disk_budget_holds_under_overload() {
     const BUDGET: u64 = 16 << 20;
     const EVENTS: u64 = 30_000;
     let mount = Mount::tmpfs(8 * BUDGET);
@@ -397,7 +397,7 @@ fn pages(dir: &Path) -> u64 {
 }
 
 #[tokio::test]
-async fn directories_and_small_files_are_within_the_budget_too() {
+async fn disk_budget_includes_directories_and_small_files() {
     for on_full in [OnFull::Refuse, OnFull::DropOldest] {
         let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let (_dir, mut config) = config(&names);
@@ -417,7 +417,7 @@ async fn directories_and_small_files_are_within_the_budget_too() {
 }
 
 #[tokio::test]
-async fn a_lane_with_a_limit_of_its_own_pays_for_itself() {
+async fn lane_with_own_limit_evicts_only_its_own_events() {
     let (_dir, mut config) = config(&["a", "b"]);
     config.outbox.max_bytes = 24 << 20;
     (config.lanes[0].on_full, config.lanes[0].max_bytes) = (OnFull::DropOldest, Some(4 << 20));
@@ -431,7 +431,7 @@ async fn a_lane_with_a_limit_of_its_own_pays_for_itself() {
 }
 
 #[tokio::test]
-async fn an_event_that_was_given_up_is_passed_over_and_counted_once() {
+async fn dead_lettered_event_is_skipped_and_counted_once() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     fill(&outbox.writer("a").unwrap(), 1, 100).await;
@@ -451,7 +451,7 @@ async fn an_event_that_was_given_up_is_passed_over_and_counted_once() {
 
 /// Under random appends, deliveries, outages and restarts, acknowledged = delivered + lost + stored.
 #[tokio::test]
-async fn every_event_is_there_or_delivered_or_in_the_ledger() {
+async fn every_acknowledged_event_is_stored_delivered_or_logged_as_lost() {
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
     let mut dice = Dice(seed);
     let (_dir, mut config) = small(OnFull::Thin);
@@ -506,8 +506,8 @@ fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
 
 /// Entry point of the child process; not a test itself. Appends and prints its progress until it is killed.
 #[tokio::test]
-#[ignore = "the child process of kill_9_finds_every_event_in_its_store_or_in_the_ledger"]
-async fn child() {
+#[ignore = "the child process of kill_during_eviction_leaves_every_event_stored_or_logged_as_lost"]
+async fn child_process_overfills_outbox_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let (dir, thins) = dir.rsplit_once('#').unwrap();
     let on_full = if thins == "1" { OnFull::Thin } else { OnFull::DropOldest };
@@ -521,7 +521,7 @@ async fn child() {
 }
 
 #[tokio::test]
-async fn kill_9_finds_every_event_in_its_store_or_in_the_ledger() {
+async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
     let dir = tempfile::tempdir().unwrap();
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
     let mut dice = Dice(seed);
@@ -533,7 +533,13 @@ async fn kill_9_finds_every_event_in_its_store_or_in_the_ledger() {
         assert!(round < 200, "seed {seed}: only {acknowledged} events; nothing was evicted");
         let thins = dice.roll(2);
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "outbox::tests::full::child", "--ignored", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "outbox::tests::full::child_process_overfills_outbox_until_killed",
+                "--ignored",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(CHILD_DIR, format!("{}#{thins}", dir.path().display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

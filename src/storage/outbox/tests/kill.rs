@@ -1,4 +1,4 @@
-//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS=1000 cargo test --lib kill_9`
+//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS=1000 cargo test --lib killed_outbox`
 //! sets the number of rounds.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
 /// Entry point of the child process; not a test itself. Appends and reports to standard output until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of kill_9_loses_nothing"]
-async fn child() {
+async fn child_process_appends_to_outbox_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     if let Ok(without) = std::env::var(CHILD_WITHOUT) {
         faults::skip_syncs(&without);
@@ -92,7 +92,13 @@ async fn child() {
 /// Runs the child for about `life`, kills it and returns its output.
 fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "outbox::tests::kill::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "outbox::tests::kill::child_process_appends_to_outbox_until_killed",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(CHILD_DIR, format!("{}#{round}", dir.display()))
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -184,7 +190,7 @@ impl AckHistory {
 }
 
 #[tokio::test]
-async fn kill_9_loses_nothing_and_leaves_no_gap() {
+async fn killed_outbox_loses_no_events_and_leaves_no_gap() {
     let dir = tempfile::tempdir().unwrap();
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
     let (mut dice, mut account) = (Dice(seed), AckHistory::new(seed));

@@ -12,7 +12,7 @@ fn sequences(events: &[(Seq, Bytes)]) -> Vec<Seq> {
 }
 
 #[tokio::test]
-async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
+async fn dead_lettered_event_is_not_read_again_after_crash() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append((0..6).map(|_| ours("x")).collect()).await.unwrap();
@@ -44,7 +44,7 @@ async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
 }
 
 #[tokio::test]
-async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
+async fn resent_dead_letter_becomes_new_event_at_end_of_lane() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     // The sender chose the ID, so a plain resend would be deduplicated instead of stored.
@@ -77,7 +77,7 @@ async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
 
 /// This is the redelivery to a standby cluster after a failover.
 #[tokio::test]
-async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
+async fn redelivery_rereads_confirmed_events_but_not_dead_letters() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append((0..6).map(|_| ours("x")).collect()).await.unwrap();
@@ -102,7 +102,7 @@ async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
 
 /// A failed cluster may lose its last confirmed events, and the gateway may restart before the failover.
 #[tokio::test]
-async fn what_was_confirmed_last_survives_restarts_if_there_is_a_further_cluster() {
+async fn recently_confirmed_events_survive_restart_when_standby_is_configured() {
     let (_dir, mut config) = config(&["a"]);
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: "pulsar://west".to_owned() }];
     // Each start begins a segment, and the newest is kept in any case.

@@ -4,7 +4,7 @@
 //! switched off at a random moment, losing whatever its kernel had not written. Every event that the child reported on
 //! the serial line must be on the disk. `cuts` tests how a disk treats unflushed writes.
 //!
-//! `TIDEGATE_TEST_MACHINE_CUTS=200 cargo test --lib switched_off` sets the number of rounds. Each takes about ten
+//! `TIDEGATE_TEST_MACHINE_CUTS=200 cargo test --lib virtual_machine` sets the number of rounds. Each takes about ten
 //! seconds on one core.
 
 use std::fs::File;
@@ -27,7 +27,7 @@ const INIT: &str = "#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 until [ -b /dev/nvme1n1 ]; do /bin/busybox usleep 10000; done
 /bin/busybox mount -t ext4 /dev/nvme1n1 /data
-exec /child --exact outbox::tests::kill::child --ignored --nocapture --test-threads=1 >/dev/ttyS1
+exec /child --exact outbox::tests::kill::child_process_appends_to_outbox_until_killed --ignored --nocapture --test-threads=1 >/dev/ttyS1
 ";
 
 fn done(command: &mut Command) -> String {
@@ -159,7 +159,7 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
 
 #[tokio::test]
 #[ignore = "needs root, mounts and QEMU"]
-async fn a_machine_that_is_switched_off_has_everything_it_acknowledged() {
+async fn virtual_machine_keeps_acknowledged_events_after_power_off() {
     let cuts = setting("TIDEGATE_TEST_MACHINE_CUTS").unwrap_or(4);
     let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(|| tidegate_common::sys::random::bits() >> 32);
     cut(cuts, seed, "nothing").await.unwrap();
@@ -168,7 +168,7 @@ async fn a_machine_that_is_switched_off_has_everything_it_acknowledged() {
 /// Verifies that the simulated power failures detect a missing sync.
 #[tokio::test]
 #[ignore = "needs root, mounts and QEMU"]
-async fn a_machine_that_does_not_sync_is_found_out_when_it_is_switched_off() {
+async fn virtual_machine_power_off_detects_missing_syncs() {
     let result = cut(3, 1, "events").await;
     println!("{result:?}");
     assert!(result.is_err(), "nobody misses the syncs");

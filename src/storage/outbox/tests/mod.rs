@@ -55,7 +55,7 @@ fn stores(config: &EdgeConfig, lane: &str) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn events_of_all_sizes_come_back_in_order_live_and_after_a_restart() {
+async fn outbox_returns_events_of_all_sizes_in_order_across_restart() {
     let (_dir, config) = config(&["a", "b"]);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -84,7 +84,7 @@ async fn events_of_all_sizes_come_back_in_order_live_and_after_a_restart() {
 }
 
 #[tokio::test]
-async fn an_append_waits_for_nothing_and_a_reader_for_the_next_event() {
+async fn outbox_reader_waits_for_next_event_and_can_rewind() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
@@ -98,7 +98,7 @@ async fn an_append_waits_for_nothing_and_a_reader_for_the_next_event() {
 }
 
 #[tokio::test]
-async fn a_repeated_event_gets_the_first_answer_also_after_a_restart() {
+async fn repeated_event_gets_original_receipt_even_after_restart() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -125,7 +125,7 @@ async fn a_repeated_event_gets_the_first_answer_also_after_a_restart() {
 
 /// A device counts its ids from 1 again after a restart, or sends every reading with one fixed id.
 #[tokio::test]
-async fn a_reused_id_with_other_content_is_another_event() {
+async fn reused_id_with_different_content_is_a_new_event() {
     let (_dir, config) = config(&["a"]);
     let reading = |value: u8| Event { data: vec![value].into(), ..sample("1") };
     let later = |event: Event| Event { time: Timestamp::from_unix_ms(event.time.unix_ms() + 1), ..event };
@@ -150,7 +150,7 @@ async fn a_reused_id_with_other_content_is_another_event() {
 
 /// The gateway adds scores and traces to the stored event. The sender repeats it without them, or with another trace.
 #[tokio::test]
-async fn what_the_gateway_adds_does_not_hide_a_repetition() {
+async fn repeated_event_is_recognized_despite_attributes_added_by_gateway() {
     let (_dir, config) = config(&["a"]);
     let with = |name: &str, value: &str| {
         let mut event = sample("1");
@@ -168,7 +168,7 @@ async fn what_the_gateway_adds_does_not_hide_a_repetition() {
 }
 
 #[tokio::test]
-async fn a_device_that_uses_the_ids_of_another_keeps_none_of_its_events_out() {
+async fn device_cannot_suppress_events_of_another_by_reusing_ids() {
     let (_dir, config) = config(&["a"]);
     let events = || [vec![Event { subject: Some("press-7".to_owned()), ..sample("1") }], vec![sample("1")]];
     for repeated in [0, 1] {
@@ -180,7 +180,7 @@ async fn a_device_that_uses_the_ids_of_another_keeps_none_of_its_events_out() {
 }
 
 #[tokio::test]
-async fn the_confirmed_position_survives_and_never_passes_the_last_event() {
+async fn confirmed_position_survives_restart_and_never_passes_last_event() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append((0..10).map(|_| ours("x")).collect()).await.unwrap();
@@ -199,7 +199,7 @@ async fn the_confirmed_position_survives_and_never_passes_the_last_event() {
 }
 
 #[tokio::test]
-async fn too_large_an_event_is_refused_and_names_itself() {
+async fn oversized_event_is_rejected_with_its_index() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_event = 1000;
     let outbox = open(&config);
@@ -209,7 +209,7 @@ async fn too_large_an_event_is_refused_and_names_itself() {
 }
 
 #[test]
-fn what_may_not_be_looked_at_is_not_taken_for_nothing() {
+fn inaccessible_outbox_is_an_error_rather_than_empty() {
     let (_dir, config) = config(&["a"]);
     let data = &config.node.data_dir;
     // A symlink loop makes the access fail even for root.
@@ -221,7 +221,7 @@ fn what_may_not_be_looked_at_is_not_taken_for_nothing() {
 }
 
 #[tokio::test]
-async fn a_directory_has_one_process_and_can_be_looked_at_when_it_stopped() {
+async fn outbox_is_locked_while_open_and_inspectable_when_stopped() {
     let (_dir, config) = config(&["a"]);
     let data = &config.node.data_dir;
     assert_eq!(inspect(data).unwrap().incarnation, None);
@@ -245,7 +245,7 @@ async fn a_directory_has_one_process_and_can_be_looked_at_when_it_stopped() {
 }
 
 #[tokio::test]
-async fn a_data_directory_that_it_makes_is_closed_to_others() {
+async fn outbox_creates_a_private_data_directory() {
     use std::os::unix::fs::PermissionsExt as _;
     let (_dir, mut config) = config(&["a"]);
     config.node.data_dir.push("new");
@@ -254,7 +254,7 @@ async fn a_data_directory_that_it_makes_is_closed_to_others() {
 }
 
 #[tokio::test]
-async fn who_may_not_take_the_lock_sees_that_a_process_has_it() {
+async fn outbox_inspection_detects_running_process_without_write_access() {
     let (_dir, config) = config(&["a"]);
     let data = &config.node.data_dir;
     drop(open(&config));
@@ -282,7 +282,7 @@ fn listing(dir: &std::path::Path) -> Vec<(PathBuf, u64)> {
 }
 
 #[tokio::test]
-async fn drained_stores_go_and_a_churning_lane_stays_small() {
+async fn drained_segments_are_deleted_so_busy_lane_stays_small() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
@@ -302,7 +302,7 @@ async fn drained_stores_go_and_a_churning_lane_stays_small() {
 }
 
 #[tokio::test]
-async fn a_full_budget_refuses_and_draining_opens_it_again() {
+async fn full_outbox_rejects_appends_until_drained() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
@@ -328,7 +328,7 @@ async fn a_full_budget_refuses_and_draining_opens_it_again() {
 }
 
 #[tokio::test]
-async fn the_counters_say_what_happened() {
+async fn outbox_metrics_count_its_activity() {
     let (_dir, config) = config(&["a"]);
     let metrics = Metrics::default();
     let outbox = Outbox::open(&config, &Clock::system(), &metrics).unwrap();
@@ -354,7 +354,7 @@ async fn the_counters_say_what_happened() {
 }
 
 #[tokio::test]
-async fn a_panic_of_the_committer_is_an_answer_and_not_the_end() {
+async fn committer_panic_fails_one_append_and_outbox_continues() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -384,7 +384,7 @@ async fn a_panic_of_the_committer_is_an_answer_and_not_the_end() {
 }
 
 #[tokio::test]
-async fn damage_behind_which_the_store_has_grown_costs_only_the_block_it_hits() {
+async fn damage_in_middle_of_open_segment_loses_only_one_block() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -405,7 +405,7 @@ async fn damage_behind_which_the_store_has_grown_costs_only_the_block_it_hits() 
 }
 
 #[tokio::test]
-async fn a_lane_is_added_beside_the_others_and_one_that_is_configured_no_more_is_still_read() {
+async fn lane_can_be_added_live_and_removed_lane_still_drains() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     assert!(outbox.writer("b").is_none());
@@ -432,7 +432,7 @@ async fn a_lane_is_added_beside_the_others_and_one_that_is_configured_no_more_is
 }
 
 #[tokio::test]
-async fn a_lane_that_was_taken_out_and_is_delivered_takes_no_space_and_can_come_back() {
+async fn removed_drained_lane_frees_its_space_and_can_be_added_again() {
     let (_dir, config) = config(&["a", "b"]);
     let outbox = open(&config);
     outbox.writer("b").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();

@@ -11,7 +11,7 @@ fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
 }
 
 #[tokio::test]
-async fn a_commit_that_went_over_the_end_of_a_store_is_still_there() {
+async fn commit_spanning_two_segments_survives_power_loss() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.durability = Durability::Disk;
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
@@ -32,7 +32,7 @@ async fn a_commit_that_went_over_the_end_of_a_store_is_still_there() {
 }
 
 #[tokio::test]
-async fn without_a_mark_and_without_a_store_no_sequence_is_used_again() {
+async fn sequence_numbers_are_not_reused_without_checkpoint_and_segments() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let last = outbox.writer("a").unwrap().append(vec![ours("x"); 10]).await.unwrap().last;
@@ -49,7 +49,7 @@ async fn without_a_mark_and_without_a_store_no_sequence_is_used_again() {
 }
 
 #[tokio::test]
-async fn events_that_pulsar_has_and_the_disk_never_got_do_not_stop_the_lane() {
+async fn lane_continues_when_delivered_events_never_reached_the_disk() {
     let (_dir, config) = config(&["a"]); // durability = "os"
     open(&config).writer("a").unwrap().append(vec![ours("kept")]).await.unwrap();
     let delivered = open(&config).writer("a").unwrap().append(vec![ours("x"); 10]).await.unwrap().last;
@@ -82,7 +82,7 @@ async fn run_until_power_cut(config: &EdgeConfig, events: usize) {
 }
 
 #[tokio::test]
-async fn only_a_lane_that_took_events_may_have_lost_some() {
+async fn power_loss_reports_possible_losses_only_for_lanes_with_events() {
     for (events, may_have) in [(0, false), (1, true)] {
         let (_dir, config) = config(&["a"]); // durability = "os"
         run_until_power_cut(&config, events).await;
@@ -92,7 +92,7 @@ async fn only_a_lane_that_took_events_may_have_lost_some() {
 }
 
 #[tokio::test]
-async fn events_that_did_not_wait_for_the_disk_are_in_doubt_also_when_the_next_ones_do() {
+async fn unsynced_events_count_as_possibly_lost_after_switch_to_durable_mode() {
     let (_dir, mut config) = config(&["a"]); // durability = "os"
     run_until_power_cut(&config, 1).await;
     config.outbox.durability = Durability::Disk;

@@ -36,7 +36,7 @@ fn files_below(dir: &Path) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn sealed_events_come_back_and_their_text_is_nowhere_on_disk() {
+async fn encrypted_events_round_trip_with_no_plaintext_on_disk() {
     for (compress, encrypt) in [(true, false), (false, true), (true, true)] {
         let (dir, config) = sealed(compress, encrypt);
         let outbox = open(&config);
@@ -79,7 +79,7 @@ async fn stored(outbox: &Outbox, seq: Seq) -> StoredEvent {
 
 /// Data written with earlier settings stays readable. A key can be removed once no undelivered event needs it.
 #[tokio::test]
-async fn settings_and_keys_change_and_everything_is_still_read() {
+async fn outbox_stays_readable_across_codec_and_key_changes() {
     let (dir, plain) = config(&["a"]);
     let file = dir.path().join("outbox.key");
     let mut encrypted = plain.clone();
@@ -125,7 +125,7 @@ fn replace_key(config: &EdgeConfig) {
 }
 
 #[tokio::test]
-async fn the_key_of_a_dead_letter_is_asked_for_until_the_letter_is_gone() {
+async fn outbox_key_is_required_while_a_dead_letter_uses_it() {
     let (_dir, config) = sealed(false, true);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![ours("x")]).await.unwrap();
@@ -142,7 +142,7 @@ async fn the_key_of_a_dead_letter_is_asked_for_until_the_letter_is_gone() {
 
 /// Delivered events are kept for a failover, but cannot be resent without their key.
 #[tokio::test]
-async fn delivered_events_whose_key_is_gone_stop_no_lane_that_goes_back() {
+async fn redelivery_skips_delivered_events_whose_key_is_gone() {
     let (_dir, config) = sealed(false, true);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();
@@ -162,7 +162,7 @@ async fn delivered_events_whose_key_is_gone_stop_no_lane_that_goes_back() {
 
 /// An attacker who can write to the disk and fix the checksum still cannot alter an event. Only that block is lost.
 #[tokio::test]
-async fn a_forged_block_is_lost_alone() {
+async fn forged_encrypted_block_loses_only_its_own_events() {
     let (_dir, config) = sealed(false, true);
     let outbox = open(&config);
     for n in 0..3_000 {
@@ -192,7 +192,7 @@ async fn a_forged_block_is_lost_alone() {
 }
 
 #[tokio::test]
-async fn a_full_lane_is_thinned_out_also_where_events_share_compressed_blocks() {
+async fn thinning_works_on_compressed_blocks() {
     let (_dir, mut config) = sealed(true, true);
     config.outbox.max_bytes = 6 << 20;
     config.lanes[0].on_full = OnFull::Thin;

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_come_in_order_or_not_at_all() {
+    fn model_update_parts_must_arrive_in_order() {
         let mut desk = UpdateAssembler::default();
         assert_eq!(desk.handle(&part("a", 0, 3), at(0), 0), Step::Start(None));
         assert_eq!(desk.handle(&part("a", 1, 3), at(1), 0), Step::Data(false));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_gives_way() {
+    fn idle_model_update_yields_its_slot_to_a_new_one() {
         let mut desk = UpdateAssembler::default();
         for n in 0..OPEN_MAX as u64 {
             assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Start(None));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_message_says_is_bounded() {
+    fn model_update_part_properties_are_validated() {
         let read = |update: &'static str, part: &'static str, parts: &'static str| {
             UpdatePart::of(|name| match name {
                 super::super::UPDATE => Some(update),
@@ -221,7 +221,7 @@ mod tests {
         /// For any input, unfinished updates are never acknowledged, and everything is acknowledged once all have
         /// finished.
         #[test]
-        fn only_what_is_over_is_acknowledged(
+        fn only_finished_model_updates_are_acknowledged(
             steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),
         ) {
             let (mut desk, mut acknowledged, mut now) = (UpdateAssembler::default(), None, 0);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_in_an_allowed_place_is_read() {
+    fn model_source_is_read_only_from_allowed_locations() {
         let dir = tempfile::tempdir().unwrap();
         let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
         for place in [&inside, &outside] {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_an_authority_of_ours_knows_is_asked_and_no_redirect_followed() {
+    fn model_download_uses_configured_ca_and_follows_no_redirects() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

@@ -65,7 +65,7 @@ fn report(state: &mut Rollouts, now: u64, most: usize, verdict: Verdict) {
 }
 
 #[test]
-fn waves_follow_one_another_when_enough_have_succeeded_for_long_enough() {
+fn rollout_advances_after_enough_successes_and_soak_time() {
     let mut state = draft(200, RolloutPlan::default());
     let mut sizes = vec![start(&mut state)];
     for wave in 1..4 {
@@ -84,7 +84,7 @@ fn waves_follow_one_another_when_enough_have_succeeded_for_long_enough() {
 }
 
 #[test]
-fn the_line_is_the_same_for_ever_and_another_one_for_every_roll_out() {
+fn gateway_order_is_deterministic_and_differs_per_rollout() {
     let first = |n: u8| {
         let mut state = Rollouts::default();
         operator(
@@ -113,7 +113,7 @@ fn the_line_is_the_same_for_ever_and_another_one_for_every_roll_out() {
 const LINES: [&str; 3] = ["gateway-42", "gateway-72", "gateway-28"];
 
 #[test]
-fn a_failure_past_the_threshold_puts_the_exposed_nodes_back_under_a_higher_number() {
+fn failures_past_threshold_revert_exposed_nodes_with_higher_assignment_number() {
     let mut state = draft(200, RolloutPlan::default());
     assert_eq!(start(&mut state), 2);
     let exposed: Vec<_> = state.outstanding().cloned().collect();
@@ -130,7 +130,7 @@ fn a_failure_past_the_threshold_puts_the_exposed_nodes_back_under_a_higher_numbe
 }
 
 #[test]
-fn a_plan_may_pause_at_failures_and_an_operator_may_accept_them() {
+fn rollout_can_pause_on_failures_until_operator_accepts_them() {
     let all = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
     let plan = RolloutPlan {
         waves: vec![all],
@@ -151,7 +151,7 @@ fn a_plan_may_pause_at_failures_and_an_operator_may_accept_them() {
 }
 
 #[test]
-fn a_wave_that_needs_approval_waits_for_it() {
+fn rollout_wave_waits_for_required_approval() {
     let mut plan = RolloutPlan::default();
     plan.waves[1].approval = true;
     let mut state = draft(100, plan);
@@ -163,7 +163,7 @@ fn a_wave_that_needs_approval_waits_for_it() {
 }
 
 #[test]
-fn nodes_that_are_away_hold_nobody_up_once_they_are_known_to_be_and_count_when_they_return() {
+fn absent_nodes_do_not_block_rollout_and_count_on_return() {
     let all = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
     let mut state = draft(10, RolloutPlan { waves: vec![all], ..RolloutPlan::default() });
     start(&mut state);
@@ -183,7 +183,7 @@ fn nodes_that_are_away_hold_nobody_up_once_they_are_known_to_be_and_count_when_t
 }
 
 #[test]
-fn a_late_joiner_joins_the_wave_and_what_is_completed_stands() {
+fn late_node_joins_current_wave_or_completed_rollout() {
     let half = |share_ppm| Wave { share_ppm, soak_ms: 0, approval: false };
     let mut state = draft(10, RolloutPlan { waves: vec![half(500_000), half(1_000_000)], ..RolloutPlan::default() });
     assert_eq!(start(&mut state), 5);
@@ -202,7 +202,7 @@ fn a_late_joiner_joins_the_wave_and_what_is_completed_stands() {
 }
 
 #[test]
-fn a_node_is_in_one_roll_out_at_a_time() {
+fn node_belongs_to_one_rollout_at_a_time() {
     let mut state = draft(10, RolloutPlan::default());
     let second = EventKind::Created {
         rollout: rollout(1),
@@ -225,7 +225,7 @@ fn a_node_is_in_one_roll_out_at_a_time() {
 }
 
 #[test]
-fn of_two_controllers_with_the_same_epoch_one_has_the_lead() {
+fn only_one_of_two_controllers_with_same_epoch_becomes_leader() {
     let mut state = draft(10, RolloutPlan::default());
     start(&mut state);
     let claim =
@@ -241,7 +241,7 @@ fn of_two_controllers_with_the_same_epoch_one_has_the_lead() {
 }
 
 #[test]
-fn limits_are_kept() {
+fn rollout_state_enforces_its_size_limits() {
     let mut state = Rollouts::default();
     let create = |n: u8| EventKind::Created {
         rollout: rollout(n),
@@ -297,7 +297,7 @@ fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventReject
 }
 
 #[test]
-fn a_rollback_has_a_place_whatever_runs_and_however_many_drafts_were_left() {
+fn rollback_is_admitted_despite_active_rollout_and_draft_limits() {
     let mut state = Rollouts::default();
     for n in 0..ACTIVE_MAX as u8 {
         assert_eq!(run(&mut state, n, false), Ok(1));
@@ -314,7 +314,7 @@ fn a_rollback_has_a_place_whatever_runs_and_however_many_drafts_were_left() {
 }
 
 #[test]
-fn a_draft_that_nobody_starts_is_ended_after_a_day_and_nobody_joins_it() {
+fn unstarted_rollout_draft_admits_no_nodes_and_expires_after_a_day() {
     let mut state = Rollouts::default();
     lead(&mut state, MINUTE, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
@@ -331,7 +331,7 @@ fn a_draft_that_nobody_starts_is_ended_after_a_day_and_nobody_joins_it() {
 
 /// The leader logged nothing for a week, or there has been no leader yet.
 #[test]
-fn a_draft_has_its_day_however_long_the_lead_has_said_nothing() {
+fn rollout_draft_lasts_a_full_day_after_long_leader_silence() {
     let week = 7 * DRAFT_MS_MAX;
     let created = |state: &mut Rollouts, at_ms| {
         let (audience, plan) = (Audience { all: true, groups: Vec::new() }, RolloutPlan::default());
@@ -358,7 +358,7 @@ fn a_draft_has_its_day_however_long_the_lead_has_said_nothing() {
 }
 
 #[test]
-fn what_stands_for_those_that_come_later_is_remembered_longest() {
+fn rollout_that_applies_to_future_nodes_is_retained_longest() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
@@ -389,7 +389,7 @@ fn says(state: &mut Rollouts, number: u64, verdict: Verdict) {
 }
 
 #[test]
-fn an_abort_puts_back_what_the_node_ran_well_and_not_what_failed_there() {
+fn rollout_abort_restores_last_good_target_not_a_failed_one() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let assign = |state: &mut Rollouts, n: u8| {
@@ -432,7 +432,7 @@ fn an_abort_puts_back_what_the_node_ran_well_and_not_what_failed_there() {
 }
 
 #[test]
-fn numbers_go_on_above_what_nodes_remember_of_a_log_that_was_lost() {
+fn assignment_numbers_continue_above_those_of_a_lost_control_log() {
     let mut state = Rollouts::default();
     operator(&mut state, EventKind::Begun { id: "after the fire".into() }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "again".into() }), Err(EventRejection::AlreadyStarted));
@@ -458,7 +458,7 @@ fn numbers_go_on_above_what_nodes_remember_of_a_log_that_was_lost() {
 
 /// A trimmed log has no start marker.
 #[test]
-fn a_log_that_does_not_begin_with_its_beginning_is_taken_and_says_so() {
+fn control_log_without_start_marker_is_accepted() {
     let mut state = Rollouts::default();
     operator(&mut state, EventKind::Assigned { nodes: vec![node(1)], target: None }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "late".into() }), Err(EventRejection::AlreadyStarted));
@@ -466,7 +466,7 @@ fn a_log_that_does_not_begin_with_its_beginning_is_taken_and_says_so() {
 }
 
 #[test]
-fn a_plan_that_cannot_be_followed_is_refused() {
+fn invalid_rollout_plan_is_rejected() {
     let with = |change: fn(&mut RolloutPlan)| {
         let mut plan = RolloutPlan::default();
         change(&mut plan);
@@ -482,7 +482,7 @@ fn a_plan_that_cannot_be_followed_is_refused() {
 
 /// These events were written by the first release, and every later release must read them.
 #[test]
-fn the_golden_events_are_read() {
+fn golden_rollout_events_round_trip() {
     let golden = [
         r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":"claimed"}"#,
         r#"{"at_ms":2,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":"0101010101010101010101010101010101010101010101010101010101010101","plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort"}}}}"#,
@@ -503,7 +503,7 @@ fn the_golden_events_are_read() {
 }
 
 #[test]
-fn a_failure_outweighs_a_success_in_any_order_and_other_numbers_do_not_count() {
+fn rollout_failure_overrides_success_and_other_assignment_numbers_are_ignored() {
     for order in [[Verdict::Success, Verdict::Failure], [Verdict::Failure, Verdict::Success]] {
         let mut state = draft(10, RolloutPlan::default());
         assert_eq!(start(&mut state), 1);

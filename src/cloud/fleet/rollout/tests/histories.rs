@@ -214,22 +214,22 @@ fn all_is_where_it_should_be(world: &World) {
 const CASES: u32 = 1500;
 
 #[test]
-fn whatever_happens_waves_hold_numbers_grow_and_it_ends() {
+fn random_rollouts_keep_wave_invariants_and_terminate() {
     count("rollout, whatever happens", cases(CASES), whatever_happens);
 }
 
 #[test]
-fn a_roll_out_ends_although_every_decision_is_the_last_of_its_controller() {
+fn rollout_terminates_although_controller_dies_after_every_decision() {
     count("rollout, controllers die", cases(CASES), controllers_die);
 }
 
 #[test]
-fn a_wave_ends_when_it_has_soaked_whatever_the_clocks_show() {
+fn wave_ends_after_its_soak_despite_wrong_clocks() {
     count("rollout, clocks are wrong", cases(CASES), clocks_are_wrong);
 }
 
 #[test]
-fn a_bad_push_stops_in_its_first_wave() {
+fn bad_rollout_stops_in_its_first_wave() {
     count("rollout, a bad push", cases(CASES), a_bad_push);
 }
 

@@ -76,7 +76,7 @@ fn press(version: u64, mode: Mode) -> (String, u64, Mode) {
 }
 
 #[test]
-fn what_a_node_says_of_its_document_is_no_success_of_the_model() {
+fn document_report_does_not_count_as_model_success() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -101,7 +101,7 @@ fn what_a_node_says_of_its_document_is_no_success_of_the_model() {
 }
 
 #[test]
-fn an_abort_takes_the_model_back_and_leaves_the_rest() {
+fn model_rollout_abort_reverts_only_that_model() {
     let (mut state, one, two) = (begun(), node(1), node(2));
     operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)) }).unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
@@ -126,7 +126,7 @@ fn an_abort_takes_the_model_back_and_leaves_the_rest() {
 }
 
 #[test]
-fn one_that_is_put_back_has_the_shadow_again_that_it_had() {
+fn reverted_node_regains_its_previous_shadow_model() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
@@ -138,7 +138,7 @@ fn one_that_is_put_back_has_the_shadow_again_that_it_had() {
 }
 
 #[test]
-fn what_has_failed_is_not_tried_again_because_of_something_else() {
+fn failed_model_is_dropped_from_later_assignments() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -155,7 +155,7 @@ fn what_has_failed_is_not_tried_again_because_of_something_else() {
 }
 
 #[test]
-fn late_joiners_get_what_stands_of_every_kind() {
+fn late_nodes_join_newest_rollout_of_every_kind() {
     let (mut state, one, two) = (begun(), node(1), node(2));
     let all = [
         (0, None),
@@ -196,7 +196,7 @@ fn late_joiners_get_what_stands_of_every_kind() {
 }
 
 #[test]
-fn who_came_with_a_roll_out_that_is_aborted_gets_what_stands_of_its_kind() {
+fn node_enrolled_by_aborted_rollout_gets_the_standing_rollout() {
     let (one, two) = (node(1), node(2));
     for mode in [None, Some(ACTIVE), Some(SHADOW)] {
         let mut state = begun();
@@ -219,7 +219,7 @@ fn who_came_with_a_roll_out_that_is_aborted_gets_what_stands_of_its_kind() {
 }
 
 #[test]
-fn a_node_with_as_many_models_as_there_may_be_is_passed_over() {
+fn model_rollout_skips_node_at_its_model_limit() {
     let (mut state, one) = (begun(), node(1));
     let named = |n: usize| ModelAssignment { name: ModelName::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
     (0..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
@@ -234,7 +234,7 @@ fn a_node_with_as_many_models_as_there_may_be_is_passed_over() {
 
 /// The revert target used two slots, and other models were added since.
 #[test]
-fn one_that_is_put_back_has_no_more_models_than_there_may_be() {
+fn reverted_node_stays_within_its_model_limit() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
@@ -257,7 +257,7 @@ fn one_that_is_put_back_has_no_more_models_than_there_may_be() {
 }
 
 #[test]
-fn a_roll_out_brings_one_thing_and_has_gates_where_something_is_measured() {
+fn rollout_has_one_target_and_gates_require_a_model() {
     let mut state = begun();
     let mut create = |target, model, gates| {
         let (rollout, reason, audience, plan) =
@@ -284,7 +284,7 @@ fn a_roll_out_brings_one_thing_and_has_gates_where_something_is_measured() {
 
 /// These events were written by the first release with models, and every later release must read them.
 #[test]
-fn the_golden_events_of_models_are_read() {
+fn golden_model_rollout_events_round_trip() {
     let golden = [
         r#"{"at_ms":1,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":null,"model":{"name":"press","version":7,"digest":"0101010101010101010101010101010101010101010101010101010101010101","mode":"shadow"},"plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort","gates":{"events_min":50,"disagreed_share_max_ppm":20000}}}}}"#,
         r#"{"at_ms":2,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"node":"press-7","number":3,"model":{"name":"press","version":7,"mode":"shadow"},"verdict":"success"},{"node":"press-8","number":3,"model":{"name":"press","version":7},"verdict":"failure","reason":"alarms"}]}}}"#,

@@ -26,7 +26,7 @@ fn resident() -> u64 {
 }
 
 #[test]
-fn a_hundred_thousand_nodes_are_rolled_out_report_by_report() {
+fn rollout_scales_to_a_hundred_thousand_nodes() {
     let before = resident();
     let (mut state, id) = (Rollouts::default(), RolloutId::from("autumn"));
     apply(&mut state, 0, EventKind::Claimed);

@@ -115,7 +115,7 @@ fn file_of_an_unsupported_format_stops_the_sink() {
 }
 
 #[test]
-fn committed_events_are_read_back_with_their_checkpoint() {
+fn file_sink_reads_back_committed_events_with_their_checkpoint() {
     let lane = LaneFixture::new();
     assert_eq!(lane.open().1, Checkpoint::default());
     lane.store(1);
@@ -125,7 +125,7 @@ fn committed_events_are_read_back_with_their_checkpoint() {
 }
 
 #[test]
-fn crash_anywhere_in_a_commit_keeps_all_or_nothing() {
+fn file_sink_commit_is_atomic_across_crashes() {
     let lane = LaneFixture::new();
     lane.store(1);
     let (path, before, old) = (lane.newest(), lane.backup(), lane.open().1);
@@ -144,7 +144,7 @@ fn crash_anywhere_in_a_commit_keeps_all_or_nothing() {
 }
 
 #[test]
-fn old_state_deletes_nothing_and_counts_the_newer_events() {
+fn file_sink_with_outdated_state_keeps_and_counts_newer_events() {
     let mut lane = LaneFixture::new();
     lane.store(1);
     let old = fs::read(lane.path("state")).unwrap();
@@ -162,7 +162,7 @@ fn old_state_deletes_nothing_and_counts_the_newer_events() {
 }
 
 #[test]
-fn backup_laid_over_the_directory_stores_each_event_once() {
+fn file_sink_stores_each_event_once_after_backup_is_overlaid() {
     let mut lane = LaneFixture::new();
     lane.store(2);
     let backup = lane.backup();
@@ -176,7 +176,7 @@ fn backup_laid_over_the_directory_stores_each_event_once() {
 }
 
 #[test]
-fn files_from_before_a_restore_leave_no_gap_in_the_audit() {
+fn sink_files_from_before_a_restore_leave_no_audit_gap() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     let first = lane.backup();
@@ -193,7 +193,7 @@ fn files_from_before_a_restore_leave_no_gap_in_the_audit() {
 }
 
 #[test]
-fn file_without_a_commit_is_removed() {
+fn file_sink_removes_file_without_any_commit() {
     let lane = LaneFixture::new();
     let (mut files, mut checkpoint) = lane.open();
     write(&mut files, &mut checkpoint, 10_000);
@@ -203,7 +203,7 @@ fn file_without_a_commit_is_removed() {
 }
 
 #[test]
-fn a_full_file_gets_its_name_and_the_next_one_its_number() {
+fn full_sink_file_is_renamed_and_next_file_is_numbered() {
     let mut lane = LaneFixture::new();
     lane.complete(1);
     assert_eq!(lane.names(), ["2026-11-23T06-00-00Z-000001.ndjson.zst"]);
@@ -214,7 +214,7 @@ fn a_full_file_gets_its_name_and_the_next_one_its_number() {
 }
 
 #[test]
-fn an_old_file_is_completed_also_when_the_process_was_away() {
+fn old_sink_file_is_rotated_after_downtime() {
     let mut lane = LaneFixture::new();
     lane.config.rotate_after = Duration::from_secs(60);
     lane.store(1);
@@ -227,7 +227,7 @@ fn an_old_file_is_completed_also_when_the_process_was_away() {
 }
 
 #[test]
-fn crash_before_a_full_file_is_renamed_is_repaired() {
+fn file_sink_repairs_crash_before_rename_of_full_file() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     fs::rename(lane.newest(), lane.path(&(lane.names().remove(0) + PARTIAL))).unwrap();
@@ -236,7 +236,7 @@ fn crash_before_a_full_file_is_renamed_is_repaired() {
 }
 
 #[test]
-fn completed_file_that_was_moved_away_still_counts() {
+fn completed_sink_file_still_counts_after_being_moved_away() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     fs::remove_file(lane.newest()).unwrap();
@@ -245,7 +245,7 @@ fn completed_file_that_was_moved_away_still_counts() {
 }
 
 #[test]
-fn missing_or_damaged_state_is_rebuilt_from_the_files() {
+fn missing_or_damaged_sink_state_is_rebuilt_from_the_files() {
     for names in [&["state"][..], &["state.base"], &["state", "state.base"]] {
         for is_missing in [true, false] {
             let mut lane = LaneFixture::new();
@@ -262,7 +262,7 @@ fn missing_or_damaged_state_is_rebuilt_from_the_files() {
 }
 
 #[test]
-fn state_of_another_version_stops_the_lane_with_a_remedy() {
+fn sink_state_of_another_version_stops_the_lane_with_remedy() {
     let lane = LaneFixture::new();
     lane.store(1);
     let checked = b"\x02\0\0\0{}";
@@ -273,7 +273,7 @@ fn state_of_another_version_stops_the_lane_with_a_remedy() {
 }
 
 #[test]
-fn damaged_open_file_is_kept_and_its_events_stored_again() {
+fn damaged_open_sink_file_is_kept_and_events_are_stored_again() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     lane.store(4);
@@ -294,7 +294,7 @@ fn damaged_open_file_is_kept_and_its_events_stored_again() {
 }
 
 #[test]
-fn damage_in_use_is_found_before_the_file_is_completed() {
+fn damage_to_open_sink_file_is_detected_before_rotation() {
     let lane = LaneFixture::new();
     lane.store(2);
     let (mut files, checkpoint) = lane.open();
@@ -305,7 +305,7 @@ fn damage_in_use_is_found_before_the_file_is_completed() {
 }
 
 #[test]
-fn file_that_is_removed_in_use_is_noticed() {
+fn file_sink_detects_removal_of_its_open_file() {
     let lane = LaneFixture::new();
     for name in ["2026-11-23T06-00-00Z-000001.ndjson.zst.partial", "state"] {
         lane.store(2);
@@ -317,7 +317,7 @@ fn file_that_is_removed_in_use_is_noticed() {
 }
 
 #[test]
-fn failed_write_or_sync_leaves_the_previous_commit() {
+fn failed_sink_write_or_sync_keeps_the_previous_commit() {
     let lane = LaneFixture::new();
     lane.store(1);
     // A file opened for reading refuses writes, as a full disk does. `/dev/null` accepts them but cannot be synced.
@@ -336,7 +336,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_sequence_of_restores_and_damage_loses_an_event(steps in prop::collection::vec((0..9u8, 0..400usize), 0..14)) {
+    fn file_sink_loses_no_event_across_restores_and_damage(steps in prop::collection::vec((0..9u8, 0..400usize), 0..14)) {
         let (mut lane, mut last) = (LaneFixture::new(), 1);
         lane.store(last);
         let (mut backup, mut may_repeat) = (lane.backup(), false);

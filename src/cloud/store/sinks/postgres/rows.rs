@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateways_event_is_found_by_its_stream_and_its_json_stays_as_it_was() {
+    fn postgres_row_of_gateway_event_keeps_stream_and_verbatim_json() {
         let properties = [
             ("tg_stream", "press-7.00ff.alarms"),
             ("tg_seq", "42"),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_another_producer_is_found_by_its_place_in_pulsar() {
+    fn postgres_row_of_third_party_event_is_keyed_by_pulsar_position() {
         let columns = row(&[("content-type", "text/plain"), ("colour", "red")], "21 °C\n".as_bytes());
         let more = r#"{"datacontenttype":"text/plain","properties":{"colour":"red"}}"#;
         let time = "2023-11-14T22:13:20Z";
@@ -244,7 +244,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_in_a_field_stays_in_it(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
+        fn postgres_row_escapes_arbitrary_field_content(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
             let columns = row(&[("ce_id", &id), ("ce_type", &text), ("content-type", "text/x")], text.as_bytes());
             prop_assert_eq!(columns[7].as_deref(), Some(&*id));
             prop_assert_eq!(columns[5].as_deref(), Some(&*text));

@@ -217,14 +217,14 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_that_two_metrics_share_names_neither() {
+    fn ambiguous_sparkplug_alias_resolves_to_no_metric() {
         let birth = Birth::new(vec![defined("b", 1), defined("a", 1), defined("c", 2), defined("c", 2)]);
         assert_eq!((birth.by_alias(1), birth.by_alias(2)), (None, Some(&defined("c", 2))));
         assert_eq!(birth.by_path("b"), Some(&defined("b", 1)));
     }
 
     #[test]
-    fn a_flood_of_births_evicts_only_the_silent_nodes_of_its_sender() {
+    fn sparkplug_birth_flood_evicts_only_idle_nodes_of_its_sender() {
         let (mut births, birth) = (Births::default(), Arc::new(Birth::new(vec![defined("a", 1)])));
         let add = |births: &mut Births, key: &str, owner: &str| {
             births.change(key, |node| {

@@ -52,7 +52,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_everything_comes_through_afterwards(
+    fn control_link_delivers_everything_after_random_faults(
         steps in prop::collection::vec(step(), 0..120),
         seed in any::<u64>(),
     ) {
@@ -112,7 +112,7 @@ fn message(
 }
 
 #[test]
-fn what_is_at_one_address_says_where_it_was_found_and_the_other_one_is_next() {
+fn control_link_tags_inbox_with_address_and_rotates_addresses() {
     let mut world = connected();
     let here = world.core.slot(LinkChannel::Inbox).service.clone().unwrap();
     let (_, reader) = open(&world, LinkChannel::Inbox);
@@ -133,7 +133,7 @@ fn what_is_at_one_address_says_where_it_was_found_and_the_other_one_is_next() {
 }
 
 #[test]
-fn pings_and_challenges_are_answered_and_a_silent_broker_is_left() {
+fn control_link_answers_pings_and_challenges_and_drops_silent_broker() {
     let mut world = connected();
     let (wire, _) = open(&world, LinkChannel::Inbox);
     let challenge = BaseCommand { auth_challenge: Some(CommandAuthChallenge::default()), ..BaseCommand::default() };
@@ -153,7 +153,7 @@ fn pings_and_challenges_are_answered_and_a_silent_broker_is_left() {
 }
 
 #[test]
-fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
+fn unreachable_advertised_broker_address_is_reported_with_remedy() {
     let mut world = connected();
     let lost = |host: &str| LinkError::Dns { host: host.to_owned(), reason: "no such name".to_owned() };
     for (address, is_configured) in [
@@ -175,7 +175,7 @@ fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
 
 /// Retries must back off, because every gateway with topics on a failed broker sends lookups to the remaining brokers.
 #[test]
-fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_often() {
+fn control_link_backs_off_from_unreachable_lookup_target() {
     let mut world = World::new(7);
     world.core.settings.addresses.truncate(1);
     LinkChannel::ALL.into_iter().for_each(|part| world.unload(part, 1));
@@ -190,7 +190,7 @@ fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_oft
 }
 
 #[test]
-fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
+fn report_sender_is_notified_of_receipt_rejection_loss_or_timeout() {
     let mut world = connected();
     let sent = world.report();
     assert_eq!(world.report_result(sent), None);
@@ -235,7 +235,7 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
 }
 
 #[test]
-fn no_more_reports_wait_than_there_is_room_for() {
+fn control_link_limits_pending_reports() {
     let mut world = connected();
     for number in 0..REPORTS_MAX as u64 {
         assert!(matches!(effects(&mut world, Input::Report(1000 + number, Vec::new()))[..], [Effect::Publish(..)]));
@@ -245,7 +245,7 @@ fn no_more_reports_wait_than_there_is_room_for() {
 }
 
 #[test]
-fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
+fn unreadable_inbox_message_is_skipped_and_not_refetched() {
     let mut world = connected();
     world.append_inbox();
     let (wire, consumer) = open(&world, LinkChannel::Inbox);
@@ -273,7 +273,7 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
 /// Checks that the link finds the newest readable message when the topic ends with one that brokers cannot parse. Any
 /// producer can publish such a message.
 #[test]
-fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_not_name_it() {
+fn control_link_finds_newest_readable_inbox_message_behind_unparsable_one() {
     for (how, long_ago) in [
         (UnreadableLast::Refused, false),
         (UnreadableLast::Refused, true),
@@ -292,7 +292,7 @@ fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_no
 }
 
 #[test]
-fn a_command_that_can_never_be_taken_is_acknowledged() {
+fn permanently_unreadable_command_is_acknowledged() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     for (content, permits) in [
@@ -316,7 +316,7 @@ fn a_command_that_can_never_be_taken_is_acknowledged() {
 /// Checks that a bogus batch size does not stall the consumer. A producer can declare any size, and brokers count
 /// permits with it, which can overflow their counters.
 #[test]
-fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
+fn false_batch_size_does_not_stall_control_link_consumer() {
     for part in [LinkChannel::Inbox, LinkChannel::Commands] {
         for count in [0, 1, 1000, i32::MAX, -1, -1000, i32::MIN, i32::MIN + 1] {
             let mut world = connected();
@@ -337,7 +337,7 @@ fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
 }
 
 #[test]
-fn a_batch_of_commands_is_acknowledged_when_all_of_it_is_taken() {
+fn command_batch_is_acknowledged_only_when_fully_accepted() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     let batch = || Ok(vec![Bytes::from("a"), Bytes::from("b")]);
@@ -359,7 +359,7 @@ fn a_batch_of_commands_is_acknowledged_when_all_of_it_is_taken() {
 }
 
 #[test]
-fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_comes_again() {
+fn late_command_acknowledgment_is_sent_on_redelivery() {
     let mut world = connected();
     world.append_command();
     world.deliver(10);
@@ -377,7 +377,7 @@ fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_com
 }
 
 #[test]
-fn a_broker_that_sends_more_than_it_was_asked_for_is_left() {
+fn control_link_drops_broker_that_exceeds_its_permits() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     for entry in 0..COMMANDS_MAX as u64 {
@@ -389,7 +389,7 @@ fn a_broker_that_sends_more_than_it_was_asked_for_is_left() {
 }
 
 #[test]
-fn the_end_closes_what_is_open_and_answers_who_waits() {
+fn control_link_shutdown_closes_consumers_and_answers_pending_reports() {
     let mut world = connected();
     world.report();
     let mut out = Vec::new();

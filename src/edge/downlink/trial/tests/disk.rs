@@ -23,7 +23,7 @@ fn document(number: u64) -> (DocumentDigest, Vec<u8>) {
 }
 
 #[test]
-fn an_empty_directory_is_a_gateway_without_documents() {
+fn empty_trial_directory_has_no_record_or_documents() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(&dir.path().join("config")).unwrap();
     assert_eq!(slots.scan().unwrap(), SlotContents { record: Ok(None), slots: [None, None] });
@@ -31,7 +31,7 @@ fn an_empty_directory_is_a_gateway_without_documents() {
 }
 
 #[test]
-fn what_is_written_is_read_until_it_is_replaced() {
+fn trial_slots_and_record_persist_until_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let ((one, text), (two, other)) = (document(3), document(4));
@@ -51,7 +51,7 @@ fn what_is_written_is_read_until_it_is_replaced() {
 }
 
 #[test]
-fn a_document_over_the_limit_is_neither_written_nor_read() {
+fn oversized_document_is_neither_written_to_nor_read_from_slot() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let largest = vec![b'#'; DOCUMENT_BYTES_MAX];
@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn a_slot_with_any_byte_altered_or_missing_is_damaged(at in any::<prop::sample::Index>(), flip in 1..=255u8, noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn trial_slot_detects_any_altered_or_missing_byte(at in any::<prop::sample::Index>(), flip in 1..=255u8, noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let dir = tempfile::tempdir().unwrap();
         let slots = Slots::open(dir.path()).unwrap();
         let (digest, text) = document(12);
@@ -96,8 +96,8 @@ fn say(line: &str) {
 
 /// Child process of the kill test. Runs one trial after another on real files until it is killed.
 #[test]
-#[ignore = "the child process of kill_9_at_any_moment_leaves_what_can_be_loaded"]
-fn child() {
+#[ignore = "the child process of trial_state_is_loadable_after_kill_at_any_moment"]
+fn child_process_runs_config_trials_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let slots = Slots::open(Path::new(&dir)).unwrap();
     let (mut machine, mut actions) = Machine::start(TrialPolicy::default(), &slots.scan().unwrap(), 0);
@@ -153,7 +153,13 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
 /// inside the next trial at any disk speed.
 fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "trial::tests::disk::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "trial::tests::disk::child_process_runs_config_trials_until_killed",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -175,7 +181,7 @@ fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn kill_9_at_any_moment_leaves_what_can_be_loaded() {
+fn trial_state_is_loadable_after_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let (mut committed, mut settled, mut trials) = (0, 0, 0);

@@ -29,7 +29,7 @@ fn world() -> World {
 }
 
 #[test]
-fn a_gateway_that_a_push_cut_off_is_reachable_again_within_120_seconds() {
+fn gateway_cut_off_by_push_reconnects_within_120_seconds() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::NotConnected, 0));
     world.run(120_000);
@@ -38,7 +38,7 @@ fn a_gateway_that_a_push_cut_off_is_reachable_again_within_120_seconds() {
 }
 
 #[test]
-fn a_link_that_dies_in_the_trial_and_comes_back_an_hour_later_costs_the_good_document_nothing() {
+fn good_document_is_committed_despite_hour_long_outage_during_trial() {
     let mut world = world();
     world.offer(1, good());
     world.link = false;
@@ -50,7 +50,7 @@ fn a_link_that_dies_in_the_trial_and_comes_back_an_hour_later_costs_the_good_doc
 }
 
 #[test]
-fn a_bad_document_that_was_first_tried_without_a_link_is_reverted_after_one_trial_with_it() {
+fn bad_document_tried_offline_is_reverted_after_one_online_trial() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, document(DocumentBehavior::NotConnected, 0));
@@ -61,7 +61,7 @@ fn a_bad_document_that_was_first_tried_without_a_link_is_reverted_after_one_tria
 }
 
 #[test]
-fn when_the_committed_broker_is_gone_the_new_one_is_found_although_the_link_was_down_in_the_trial() {
+fn new_broker_is_committed_when_old_one_is_gone_despite_outage() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::Good, 1));
     world.link = false;
@@ -72,7 +72,7 @@ fn when_the_committed_broker_is_gone_the_new_one_is_found_although_the_link_was_
 }
 
 #[test]
-fn a_link_that_dies_in_every_trial_ends_in_link_unsteady_after_three() {
+fn document_is_reverted_after_link_fails_in_three_trials() {
     let mut world = world();
     world.offer(1, good());
     for _ in 0..3 {
@@ -98,7 +98,7 @@ fn a_link_that_dies_in_every_trial_ends_in_link_unsteady_after_three() {
 }
 
 #[test]
-fn a_document_that_ends_the_process_is_loaded_by_three_starts() {
+fn crashing_document_is_reverted_after_three_starts() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::Crashes, 0));
     world.run(MINUTE);
@@ -110,7 +110,7 @@ fn a_document_that_ends_the_process_is_loaded_by_three_starts() {
 }
 
 #[test]
-fn a_process_that_was_stopped_for_an_hour_has_not_used_its_time() {
+fn suspended_process_does_not_use_up_its_trial_time() {
     let mut world = world();
     world.offer(1, good());
     while world.machine.running() == ConfigSource::Local {
@@ -123,7 +123,7 @@ fn a_process_that_was_stopped_for_an_hour_has_not_used_its_time() {
 }
 
 #[test]
-fn a_disk_that_cannot_be_written_keeps_the_committed_one_and_says_so_later() {
+fn unwritable_disk_keeps_committed_document_and_reports_rejection_later() {
     let mut world = world();
     world.fault = DiskFault::Refuses;
     world.offer(1, good());
@@ -135,7 +135,7 @@ fn a_disk_that_cannot_be_written_keeps_the_committed_one_and_says_so_later() {
 }
 
 #[test]
-fn the_local_file_can_be_assigned_and_is_tried_like_a_document() {
+fn assigned_local_configuration_goes_through_a_trial() {
     let mut world = world();
     world.offer(1, good());
     world.run(MINUTE);
@@ -146,7 +146,7 @@ fn the_local_file_can_be_assigned_and_is_tried_like_a_document() {
 }
 
 #[test]
-fn a_newer_document_ends_the_wait_of_one_whose_trial_nobody_could_judge() {
+fn newer_document_supersedes_inconclusive_trial() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, good());
@@ -159,7 +159,7 @@ fn a_newer_document_ends_the_wait_of_one_whose_trial_nobody_could_judge() {
 }
 
 #[test]
-fn the_cloud_that_lost_a_report_gets_it_again_by_assigning_the_same_again() {
+fn repeated_assignment_resends_the_lost_report() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::NotConnected, 0));
     world.run(3 * MINUTE);
@@ -170,7 +170,7 @@ fn the_cloud_that_lost_a_report_gets_it_again_by_assigning_the_same_again() {
 }
 
 #[test]
-fn a_link_that_comes_back_in_the_control_time_of_a_trial_without_one_blames_nobody() {
+fn link_recovery_during_control_probe_does_not_fail_the_document() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, good());
@@ -181,7 +181,7 @@ fn a_link_that_comes_back_in_the_control_time_of_a_trial_without_one_blames_nobo
 }
 
 #[test]
-fn a_modem_that_takes_longer_than_the_confirm_time_after_a_power_cut_blames_nobody() {
+fn slow_modem_after_power_cut_does_not_fail_the_document() {
     let mut world = world();
     world.offer(1, good());
     while world.machine.running() == ConfigSource::Local {
@@ -197,7 +197,7 @@ fn a_modem_that_takes_longer_than_the_confirm_time_after_a_power_cut_blames_nobo
 }
 
 #[test]
-fn a_restart_gives_a_trial_no_new_time() {
+fn restart_does_not_extend_the_trial_deadline() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::NotConnected, 0));
     world.run(60_000);
@@ -211,7 +211,7 @@ fn a_restart_gives_a_trial_no_new_time() {
 }
 
 #[test]
-fn an_answer_to_a_probe_of_the_configuration_before_proves_nothing() {
+fn probe_receipt_of_previous_configuration_does_not_confirm_trial() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, document(DocumentBehavior::NotAcknowledged, 0));
@@ -237,7 +237,7 @@ fn an_answer_to_a_probe_of_the_configuration_before_proves_nothing() {
 }
 
 #[test]
-fn a_committed_document_that_cannot_be_applied_leaves_the_local_file_until_it_can() {
+fn inapplicable_committed_document_falls_back_to_local_configuration_temporarily() {
     let digest = [5; 32];
     let source = ConfigSource::Slot { slot: Slot::A, digest };
     let record =
@@ -273,7 +273,7 @@ fn committed_at_broker_1() -> World {
 }
 
 #[test]
-fn a_document_whose_address_dies_is_taken_back_for_the_one_before_it() {
+fn document_with_dead_broker_address_falls_back_to_its_predecessor() {
     let mut world = committed_at_broker_1();
     world.broker = 0;
     world.run(30 * MINUTE);
@@ -296,7 +296,7 @@ fn a_document_whose_address_dies_is_taken_back_for_the_one_before_it() {
 }
 
 #[test]
-fn the_time_without_a_link_is_remembered_and_looks_that_find_nothing_are_ever_rarer() {
+fn offline_time_is_persisted_and_fallback_probes_back_off() {
     let mut world = committed_at_broker_1();
     world.link = false;
     for _ in 0..5 {
@@ -315,7 +315,7 @@ fn the_time_without_a_link_is_remembered_and_looks_that_find_nothing_are_ever_ra
 }
 
 #[test]
-fn a_new_assignment_that_is_found_elsewhere_is_tried_from_there() {
+fn assignment_found_at_fallback_address_is_tried_and_committed() {
     let mut world = committed_at_broker_1();
     world.broker = 0;
     world.run(65 * MINUTE);

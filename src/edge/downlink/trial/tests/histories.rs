@@ -170,27 +170,27 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
 const CASES: u32 = 3000;
 
 #[test]
-fn whatever_happens_a_proven_configuration_is_committed_and_runs() {
+fn random_trial_histories_end_with_proven_configuration_running() {
     count("trial, whatever happens", cases(CASES), whatever_happens);
 }
 
 #[test]
-fn a_good_document_is_not_blamed_for_a_link_that_was_down_before() {
+fn good_document_is_not_reverted_for_earlier_link_outage() {
     count("trial, links fail", cases(CASES), links_fail);
 }
 
 #[test]
-fn every_crash_of_every_history_ends_well() {
+fn config_trial_recovers_from_crash_at_every_step() {
     count("trial, every crash", cases(CASES / 10), every_crash);
 }
 
 #[test]
-fn in_calm_each_good_document_is_committed_and_each_bad_one_reverted_for_its_reason() {
+fn faultless_trials_commit_good_documents_and_revert_bad_ones() {
     count("trial, in calm", cases(CASES / 10), in_calm);
 }
 
 #[test]
-fn damage_leaves_a_configuration_that_runs_and_a_report() {
+fn damaged_trial_state_leaves_running_configuration_and_report() {
     count("trial, damage", cases(CASES / 10), damage);
 }
 

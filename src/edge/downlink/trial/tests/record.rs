@@ -55,7 +55,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn a_record_comes_back_and_any_damage_is_found(record in any_record(), at in any::<prop::sample::Index>(), flip in 1..=255u8) {
+    fn trial_record_round_trips_and_detects_any_damage(record in any_record(), at in any::<prop::sample::Index>(), flip in 1..=255u8) {
         let bytes = record.encode();
         prop_assert!(bytes.len() <= RECORD_BYTES_MAX);
         prop_assert_eq!(TrialRecord::decode(&bytes), Ok(record));
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_never_panics(noise in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn trial_record_decoder_never_panics_on_random_bytes(noise in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(TrialRecord::decode(&noise).is_err());
         // Garbage with a valid checksum, as a buggy program might write.
         let mut bytes = [&MAGIC[..], &[VERSION], &noise].concat();
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn a_newer_version_is_named() {
+fn trial_record_of_newer_version_fails_with_version_error() {
     for version in [1, 2, VERSION + 1] {
         let mut bytes = TrialRecord::default().encode();
         bytes.truncate(bytes.len() - 4);
@@ -90,7 +90,7 @@ fn a_newer_version_is_named() {
 }
 
 #[test]
-fn too_many_reports_drop_the_oldest_success_and_count_it() {
+fn trial_report_overflow_drops_oldest_success_and_counts_it() {
     let mut record = TrialRecord::default();
     let failure = || Some(Failure::new(ConfigFailureReason::NotConnected, ""));
     record.report(1.into(), Outcome::Reverted, failure());
@@ -101,14 +101,14 @@ fn too_many_reports_drop_the_oldest_success_and_count_it() {
 }
 
 #[test]
-fn a_detail_is_cut_between_characters() {
+fn failure_detail_is_truncated_at_character_boundary() {
     let failure = Failure::new(ConfigFailureReason::Invalid, "€".repeat(100));
     assert_eq!(failure.detail, "€".repeat(85));
 }
 
 /// Every later release must read this record.
 #[test]
-fn the_golden_record_is_read() {
+fn golden_trial_record_round_trips() {
     let mut record = TrialRecord {
         committed: Config { number: 7.into(), source: ConfigSource::Slot { slot: Slot::B, digest: [0xab; 32] } },
         settled: 9.into(),

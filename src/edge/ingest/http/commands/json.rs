@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_kept_byte_by_byte() {
+    fn command_data_is_preserved_byte_for_byte() {
         let json = read(r#"{"name":"open","data":{"valve": 3.0}}"#).unwrap();
         assert_eq!(
             (json.payload.as_ref(), json.content_type.as_deref()),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_command_json_is_rejected_with_reason() {
         for (body, word) in [
             ("{", "not {\"name\""),
             ("{}", "name"),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_is_shown_as_what_it_is() {
+    fn command_payload_is_rendered_as_json_text_or_base64() {
         assert_eq!(shown(Some("application/json"), b"{\"a\":1}")["data"]["a"], 1);
         assert_eq!(shown(Some("text/plain"), b"hello")["data"], "hello");
         assert_eq!(shown(Some("application/json"), b"{")["data_base64"], "ew==");

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line_of_data() {
+    fn command_sse_event_has_a_single_data_line() {
         assert_eq!(event("a", b"{\"x\":\r\n1}"), "id: a\nevent: command\ndata: {\"x\":  1}\n\n");
     }
 }

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_read_as_dapr_reads_them() {
+    fn dapr_paths_are_parsed_like_dapr_does() {
         let publish =
             |pubsub: &str, topic: &str| Some(Target::Publish { pubsub: pubsub.to_owned(), topic: topic.to_owned() });
         let many = |pubsub: &str, topic: &str| {

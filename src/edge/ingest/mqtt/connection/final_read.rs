@@ -51,7 +51,7 @@ mod tests {
         /// Each step is: bytes that arrive, bytes read (0 under backpressure), whether the outbox accepts them
         /// immediately, and elapsed milliseconds.
         #[test]
-        fn all_that_had_come_is_taken_in_unless_time_is_up_and_what_comes_later_is_not_waited_for(
+        fn final_read_drains_already_received_bytes_until_its_deadline(
             received in 0..5_000_usize,
             steps in prop::collection::vec((0..3_000_usize, 0..2_000_usize, any::<bool>(), 0..300_u64), 1..60),
         ) {

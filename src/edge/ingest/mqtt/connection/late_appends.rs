@@ -87,7 +87,7 @@ mod tests {
 
     /// The client may reconnect after the deduplication window, when the outbox would store the message again.
     #[tokio::test]
-    async fn a_qos_2_message_that_is_stored_after_the_end_of_its_connection_is_known() {
+    async fn qos_2_message_stored_after_disconnect_is_not_stored_again() {
         let (_dir, config) = testing::config(&["telemetry"]);
         let hub = SharedBroker::open(
             &config,
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gateway_that_stops_does_not_wait_for_a_disk_that_hangs() {
+    async fn mqtt_shutdown_does_not_wait_for_hanging_disk() {
         let (_dir, config) = testing::config(&["telemetry"]);
         let hub = SharedBroker::open(
             &config,

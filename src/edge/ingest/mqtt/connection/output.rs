@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_wait_for_the_disk_in_order_and_a_ping_for_nobody() {
+    async fn mqtt_acks_wait_for_disk_in_order_but_pings_do_not() {
         let ([first, second], counters) = (positions(), counters());
         let mut output = Output::new(Version::V311, u32::MAX, &going());
         let mut answer = |id, after| output.push_ordered(&mut [puback(id)], after).unwrap();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leaves_before_connack() {
+    fn no_mqtt_packet_is_sent_before_connack() {
         let [first, _] = positions();
         let greet = || {
             let mut output = Output::new(Version::V5, u32::MAX, &going());
@@ -421,7 +421,7 @@ mod tests {
 
     /// An acknowledgment for data that is not on disk is neither sent nor counted as sent.
     #[tokio::test]
-    async fn what_is_given_up_is_not_counted() {
+    async fn discarded_mqtt_output_is_not_counted_as_sent() {
         let ([first, second], counters) = (positions(), counters());
         let mut output = Output::new(Version::V311, u32::MAX, &going());
         output.push_ordered(&mut [puback(1), puback(2)], Some(first)).unwrap();
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_also_behind_the_disk() {
+    fn mqtt_output_waiting_for_the_disk_is_bounded() {
         let [first, _] = positions();
         let mut output = Output::new(Version::V311, u32::MAX, &going());
         while output.has_capacity() {
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_read_has_little_when_others_have_the_rest() {
+    async fn mqtt_output_buffer_shrinks_when_memory_budget_is_exhausted() {
         let (budget, counters) = (MemoryBudget::new(200_000, Gauge::default()), counters());
         let output = || Output::new(Version::V311, u32::MAX, &budget);
         let (mut a, mut b) = (output(), output());
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_string_gives_way_where_the_client_takes_little() {
+    fn reason_string_is_dropped_to_fit_client_maximum_packet_size() {
         let mut output = Output::new(Version::V5, 10, &going());
         let reason_string = Some("a long explanation".to_owned());
         let farewell = Disconnect { reason: ReasonCode::UNSPECIFIED, session_expiry_s: None, reason_string };
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_does_not_read_gets_a_deadline_and_loses_it_by_reading() {
+    async fn mqtt_write_deadline_is_set_on_stall_and_cleared_by_reading() {
         let counters = counters();
         let (mut server, mut client) = pair().await;
         let mut output = Output::new(Version::V311, u32::MAX, &going());

@@ -69,7 +69,7 @@ impl TopicPermissions for Everything {
 }
 
 #[tokio::test]
-async fn wills_on_their_way_upstream_are_bounded_in_bytes() {
+async fn wills_queued_for_the_outbox_are_bounded_in_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let (hub, _) = open(dir.path());
     for n in 0..400 {
@@ -88,7 +88,7 @@ async fn wills_on_their_way_upstream_are_bounded_in_bytes() {
 }
 
 #[tokio::test]
-async fn wills_that_come_together_share_a_commit() {
+async fn simultaneous_wills_share_outbox_commits() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     config.outbox.commit_wait = Duration::from_millis(100);
     let (clock, metrics) = (Clock::system(), Metrics::default());
@@ -144,7 +144,7 @@ async fn eventually(what: &str, is: impl Fn() -> bool) {
 /// The gateway is killed after storing the message but before acknowledging it. The client reconnects after the
 /// deduplication window.
 #[tokio::test]
-async fn a_qos_2_message_that_is_stored_is_known_after_the_window() {
+async fn stored_qos_2_message_is_recognized_after_deduplication_window() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     let (clock, hand) = Clock::set_to(1_800_000_000_000);
     let connect = || Connect { clean_start: false, session_expiry_s: Some(86_400), ..connect("press/7") };
@@ -191,7 +191,7 @@ async fn a_qos_2_message_that_is_stored_is_known_after_the_window() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_written_anew_only_when_there_is_less_of_it() {
+async fn overfull_session_journal_is_rewritten_only_after_state_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let (hub, meter) = open(dir.path());
     let tidying = async {

@@ -32,7 +32,7 @@ fn install(store: &mut ModelStore<Sim>, family: &[Published], version: u64) -> R
 }
 
 #[test]
-fn a_model_that_does_not_fit_is_refused_before_anything_is_written() {
+fn oversized_model_is_rejected_before_any_write() {
     let family = &FAMILIES[3];
     let (sim, mut store) = store(bytes(&family[0]) - 1);
     let before = sim.bytes();
@@ -43,7 +43,7 @@ fn a_model_that_does_not_fit_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn the_version_in_use_and_the_one_before_stay_and_an_assigned_one_too() {
+fn model_store_keeps_active_previous_and_assigned_versions() {
     let family = &FAMILIES[3];
     let room = bytes(&family[0]) + bytes(&family[1]) + bytes(&family[2]) + 1000;
     let (_, mut store) = store(room);
@@ -69,7 +69,7 @@ fn the_version_in_use_and_the_one_before_stay_and_an_assigned_one_too() {
 }
 
 #[test]
-fn a_way_back_that_went_to_make_room_is_none() {
+fn model_rollback_fails_after_previous_version_is_evicted() {
     let family = &FAMILIES[3];
     let (_, mut store) = store(bytes(&family[1]) + bytes(&family[2]) + bytes(&family[3]) + 1000);
     for version in [1, 2, 3] {
@@ -84,7 +84,7 @@ fn a_way_back_that_went_to_make_room_is_none() {
 }
 
 #[test]
-fn where_two_versions_fit_there_is_always_a_next_one() {
+fn model_store_with_space_for_two_versions_can_always_update() {
     let family = &FAMILIES[3];
     let most = family.windows(2).map(|pair| bytes(&pair[0]) + bytes(&pair[1])).max().unwrap();
     let (_, mut store) = store(most + 10);
@@ -108,7 +108,7 @@ fn where_two_versions_fit_there_is_always_a_next_one() {
 }
 
 #[test]
-fn what_went_to_make_room_cannot_be_activated() {
+fn evicted_model_version_cannot_be_activated() {
     let family = &FAMILIES[3];
     let (_, mut store) = store(bytes(&family[0]).max(bytes(&family[1])) + 200);
     let first = install(&mut store, family, 1).unwrap();
@@ -117,7 +117,7 @@ fn what_went_to_make_room_cannot_be_activated() {
 }
 
 #[test]
-fn two_do_not_assemble_one_version_and_a_half_one_that_nobody_wants_goes() {
+fn model_download_is_exclusive_and_abandoned_partial_versions_are_evicted() {
     let hashes = |published: &Published| published.index.entries().iter().map(|e| e.hash).collect::<BTreeSet<Hash>>();
     let family = FAMILIES.iter().find(|family| !hashes(&family[0]).is_disjoint(&hashes(&family[2]))).unwrap();
     let (_, mut store) = store(ROOMY);
@@ -142,7 +142,7 @@ fn two_do_not_assemble_one_version_and_a_half_one_that_nobody_wants_goes() {
 }
 
 #[test]
-fn a_version_is_never_another_one() {
+fn model_version_number_cannot_be_reused_for_other_content() {
     let family = &FAMILIES[5];
     let (_, mut store) = store(ROOMY);
     install(&mut store, family, 1).unwrap();
@@ -157,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn the_budget_holds_and_what_is_in_use_stays(
+    fn model_store_keeps_its_budget_and_versions_in_use(
         family in 0_usize..16,
         room in 2000_u64..16_000,
         steps in prop::collection::vec((1_u64..=4, any::<bool>(), any::<bool>()), 1..10),

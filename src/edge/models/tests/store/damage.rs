@@ -20,7 +20,7 @@ fn restart(sim: &Sim) -> (ModelStore<Sim>, Vec<StartupFinding>) {
 }
 
 #[test]
-fn a_damaged_model_is_found_when_it_is_read_and_only_what_is_bad_is_fetched_again() {
+fn damaged_model_is_detected_and_only_bad_chunks_are_refetched() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&version_dir(2).join("model"), 700);
@@ -36,7 +36,7 @@ fn a_damaged_model_is_found_when_it_is_read_and_only_what_is_bad_is_fetched_agai
 }
 
 #[test]
-fn a_damaged_version_in_use_is_not_used_while_it_is_mended() {
+fn damaged_active_model_is_unavailable_during_repair() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&version_dir(2).join("model"), 5);
@@ -56,7 +56,7 @@ fn a_damaged_version_in_use_is_not_used_while_it_is_mended() {
 }
 
 #[test]
-fn a_model_that_is_too_short_at_a_start_gives_way_to_the_one_before() {
+fn truncated_model_falls_back_to_previous_version_at_startup() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1, 2]);
     sim.create(&version_dir(2).join("model")).unwrap();
@@ -68,7 +68,7 @@ fn a_model_that_is_too_short_at_a_start_gives_way_to_the_one_before() {
 }
 
 #[test]
-fn a_damaged_record_changes_nothing_that_is_used() {
+fn damaged_active_record_does_not_change_the_current_model() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&Path::new(DIR).join("anomaly/active"), 25);
@@ -80,7 +80,7 @@ fn a_damaged_record_changes_nothing_that_is_used() {
 }
 
 #[test]
-fn a_version_whose_key_was_revoked_is_not_activated_until_it_is_signed_again() {
+fn model_with_revoked_key_is_unusable_until_signed_again() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1]);
     let (mut store, _) = restart(&sim);
@@ -96,7 +96,7 @@ fn a_version_whose_key_was_revoked_is_not_activated_until_it_is_signed_again() {
 
 /// Every chunk matches the index, but the index belongs to a different model.
 #[test]
-fn an_index_that_lies_is_found_out_and_leaves_nothing() {
+fn forged_chunk_index_is_detected_and_leaves_no_files() {
     let family = &FAMILIES[9];
     let mut lying = family[0].clone();
     lying.index.parts().entries.swap(0, 1);
@@ -110,7 +110,7 @@ fn an_index_that_lies_is_found_out_and_leaves_nothing() {
 
 /// The index overstates a chunk's length; nothing may be written beyond the chunk's range.
 #[test]
-fn a_chunk_of_another_length_is_not_written() {
+fn model_chunk_with_wrong_length_is_not_written() {
     let family = &FAMILIES[9];
     let mut lying = family[0].clone();
     let (first, second) = (lying.index.parts().entries[0].length, lying.index.parts().entries[1].length);
@@ -131,7 +131,7 @@ fn a_chunk_of_another_length_is_not_written() {
 }
 
 #[test]
-fn names_that_are_no_models_do_not_stop_a_start() {
+fn stray_files_in_model_store_do_not_prevent_startup() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1]);
     for path in
@@ -150,7 +150,7 @@ proptest! {
 
     /// A flipped bit is either detected or harmless, and every version can be downloaded again.
     #[test]
-    fn any_damage_is_found_and_mended(
+    fn any_model_store_damage_is_detected_and_repaired(
         family in 0_usize..16,
         partial: bool,
         what in prop::sample::select(vec!["model", "index", "manifest"]),

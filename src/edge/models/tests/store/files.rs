@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn models_on_real_files_are_fetched_used_and_rolled_back() {
+fn model_store_fetches_activates_and_rolls_back_on_real_files() {
     let dir = tempfile::tempdir().unwrap();
     let family = &FAMILIES[2];
     let (mut store, found) = ModelStore::open(dir.path(), ROOMY).unwrap();
@@ -41,8 +41,8 @@ fn say(line: &str) {
 
 /// Child process of the kill test. Downloads and activates one version after another until it is killed.
 #[test]
-#[ignore = "the child process of kill_9_at_any_moment_leaves_a_whole_model"]
-fn child() {
+#[ignore = "the child process of active_model_is_intact_after_kill_at_any_moment"]
+fn child_process_installs_model_versions_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let family = &FAMILIES[7];
     let (mut store, _) = ModelStore::open(Path::new(&dir), ROOMY).unwrap();
@@ -74,7 +74,13 @@ fn child() {
 /// Runs the child, kills it after `life`, and returns its output lines.
 fn run_child(dir: &Path, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "tests::store::files::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "tests::store::files::child_process_installs_model_versions_until_killed",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -93,7 +99,7 @@ fn run_child(dir: &Path, life: Duration) -> Vec<String> {
 }
 
 #[test]
-fn kill_9_at_any_moment_leaves_a_whole_model() {
+fn active_model_is_intact_after_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
     let family = &FAMILIES[7];
     let current = dir.path().join("models/anomaly/current/model");

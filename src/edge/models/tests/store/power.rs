@@ -237,7 +237,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: crate::tests::cases(300), max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_stops_it_a_reader_sees_a_whole_model_and_nothing_committed_is_fetched_again(
+    fn model_store_survives_power_cuts_without_refetching_committed_chunks(
         (family, steps, luck) in histories(),
     ) {
         history(family, &steps, luck, Planted::Nothing);
@@ -246,7 +246,7 @@ proptest! {
 
 /// The histories must detect each disabled disk operation, or they prove nothing.
 #[test]
-fn each_planted_mistake_is_found() {
+fn model_store_simulation_detects_each_injected_bug() {
     for planted in [Planted::NoSync, Planted::NoDirSync, Planted::NoForget] {
         let config = ProptestConfig {
             cases: crate::tests::cases(300),

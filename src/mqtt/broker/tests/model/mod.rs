@@ -183,17 +183,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_promised_is_kept(tight in prop::bool::weighted(0.2), ops in ops(Site::Mixed)) {
+    fn mqtt_delivery_guarantees_hold_under_random_operations(tight in prop::bool::weighted(0.2), ops in ops(Site::Mixed)) {
         prop_assert_eq!(run(Site::Mixed, tight, InjectedFault::None, &ops), Ok(()));
     }
 
     #[test]
-    fn what_is_promised_to_those_who_share_is_kept(tight in prop::bool::weighted(0.2), ops in ops(Site::Shared)) {
+    fn shared_subscription_guarantees_hold_under_random_operations(tight in prop::bool::weighted(0.2), ops in ops(Site::Shared)) {
         prop_assert_eq!(run(Site::Shared, tight, InjectedFault::None, &ops), Ok(()));
     }
 
     #[test]
-    fn what_is_promised_to_those_who_share_and_subscribe_alone_is_kept(
+    fn mixed_shared_and_plain_subscription_guarantees_hold_under_random_operations(
         tight in prop::bool::weighted(0.2), ops in ops(Site::Both),
     ) {
         prop_assert_eq!(run(Site::Both, tight, InjectedFault::None, &ops), Ok(()));
@@ -203,7 +203,7 @@ proptest! {
 /// The message is stored, its connection is taken over before the result arrives, and the outbox is busy when it is
 /// resent.
 #[test]
-fn a_message_that_may_be_stored_is_not_refused() {
+fn resent_message_that_may_already_be_stored_is_not_rejected() {
     let qos = QoS::ExactlyOnce;
     let ops = [
         Op::Publish { device: 0, topic: 0, qos, retain: false, empty: false },
@@ -221,7 +221,7 @@ fn a_message_that_may_be_stored_is_not_refused() {
 /// The message is stored, its client requests a clean start, and the gateway crashes before it replies. A client that
 /// resends its old in-flight message creates a new one; [MQTT-3.1.2-4] requires the client to discard it.
 #[test]
-fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
+fn crash_during_clean_start_causes_no_duplicate_message() {
     let qos = QoS::ExactlyOnce;
     let ops = [
         Op::Publish { device: 0, topic: 0, qos, retain: false, empty: false },
@@ -238,7 +238,7 @@ fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
 
 /// Neither message was acknowledged, so a crash between their records can leave the first one retained.
 #[test]
-fn a_crash_within_a_batch_may_keep_its_earlier_retained_message() {
+fn crash_within_batch_may_keep_its_earlier_retained_message() {
     let publish = || Op::Publish { device: 1, topic: 2, qos: QoS::ExactlyOnce, retain: true, empty: false };
     let ops = [
         publish(),
@@ -255,7 +255,7 @@ fn a_crash_within_a_batch_may_keep_its_earlier_retained_message() {
 /// A clean start ends the session that holds the message, and a client without a persistent session inherits it. If the
 /// crash restored the ended session, a third member would inherit the message too.
 #[test]
-fn a_reassigned_qos_2_message_reaches_one_member_across_a_power_failure() {
+fn reassigned_qos_2_message_reaches_one_member_across_power_failure() {
     let qos = QoS::ExactlyOnce;
     let ops = [
         Op::Publish { device: 2, topic: 2, qos, retain: false, empty: false },
@@ -285,7 +285,7 @@ const CASES_OF_SEED: u32 = 50;
 /// Random cases are only useful if they detect faults. Some faults need 3,000 cases on average, so the search starts at
 /// a known good seed. If a change invalidates that seed, the search continues; copy the printed seed into [`PLANTED`].
 #[test]
-fn each_planted_mistake_is_found() {
+fn mqtt_broker_simulation_detects_each_injected_bug() {
     for (fault, first) in PLANTED {
         let site = fault.site();
         let finds = |seed: &u64| {

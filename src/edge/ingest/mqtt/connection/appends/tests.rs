@@ -69,7 +69,7 @@ fn ids(landed: &AppendOutcome) -> Vec<u16> {
 }
 
 #[tokio::test]
-async fn nothing_lands_before_the_disk_has_answered_and_then_in_order() {
+async fn mqtt_appends_complete_in_order_after_the_disk_commit() {
     let mut world = World::new();
     world.push(world.load(1..4, 10));
     world.push(world.load(4..6, 10));
@@ -82,7 +82,7 @@ async fn nothing_lands_before_the_disk_has_answered_and_then_in_order() {
 }
 
 #[tokio::test]
-async fn too_many_or_too_large_flights_stop_the_reading() {
+async fn too_many_or_too_large_pending_appends_pause_mqtt_reading() {
     let mut world = World::new();
     for _ in 0..APPENDS_MAX {
         assert!(world.flights.has_capacity());
@@ -95,7 +95,7 @@ async fn too_many_or_too_large_flights_stop_the_reading() {
 }
 
 #[tokio::test]
-async fn what_needs_its_name_on_disk_waits_for_the_journal_and_holds_back_what_came_later() {
+async fn append_needing_journal_sync_holds_back_later_appends() {
     let mut world = World::new();
     let position = world.journal.append(&[b"intent"]).unwrap();
     let mut first = world.load(1..2, 10);
@@ -119,7 +119,7 @@ async fn what_needs_its_name_on_disk_waits_for_the_journal_and_holds_back_what_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_is_tried_again_and_then_refused() {
+async fn mqtt_append_retries_full_outbox_queue_and_then_fails() {
     let mut world = World::new();
     let _receipt = world.fill_queue();
     world.push(world.load(1..2, 10));
@@ -144,7 +144,7 @@ async fn a_full_queue_is_tried_again_and_then_refused() {
 
 /// The sender retries from the first message, so the second must not reach the topic before it.
 #[tokio::test(start_paused = true)]
-async fn what_is_behind_a_refused_flight_is_not_stored() {
+async fn messages_behind_a_rejected_mqtt_append_are_not_stored() {
     let mut world = World::new();
     let _receipt = world.fill_queue();
     world.push(world.load(1..2, 10));
@@ -167,7 +167,7 @@ async fn what_is_behind_a_refused_flight_is_not_stored() {
 }
 
 #[tokio::test]
-async fn what_finds_no_memory_lands_in_its_turn_and_holds_back_what_came_later() {
+async fn mqtt_append_without_memory_fails_in_order_with_later_ones() {
     let mut world = World::new();
     world.push(world.load(1..2, 10));
     let (load, lease) = (world.load(2..3, 10), world.memory.reserve());
@@ -180,7 +180,7 @@ async fn what_finds_no_memory_lands_in_its_turn_and_holds_back_what_came_later()
 }
 
 #[tokio::test]
-async fn a_closed_outbox_is_an_answer() {
+async fn mqtt_append_to_closed_outbox_fails_with_closed_error() {
     let mut world = World::new();
     world.hung.close();
     world.push(world.load(1..2, 10));
@@ -188,7 +188,7 @@ async fn a_closed_outbox_is_an_answer() {
 }
 
 #[tokio::test]
-async fn who_waits_for_scores_holds_back_what_came_later() {
+async fn mqtt_append_waiting_for_scores_holds_back_later_appends() {
     let mut world = World::new();
     let (scored, is_scored) = tokio::sync::oneshot::channel();
     let mut first = world.load(1..3, 10);
