@@ -73,7 +73,7 @@ pub fn content(schema_or_media_type: &str) -> Value {
 
 /// Returns a `$ref` to the shared error response that [`document`] defines.
 pub fn error_response() -> Value {
-    json!({ "$ref": "#/components/responses/Refused" })
+    json!({ "$ref": "#/components/responses/Error" })
 }
 
 /// Assembles a complete OpenAPI 3.1 document. `error_description` describes the shared error response.
@@ -85,7 +85,7 @@ pub fn document(
     error_description: &str,
 ) -> Value {
     let problem = json!({ "application/problem+json": { "schema": reference("Problem") } });
-    let responses = json!({ "Refused": { "description": error_description, "content": problem } });
+    let responses = json!({ "Error": { "description": error_description, "content": problem } });
     json!({
         "openapi": "3.1.0",
         "info": { "title": title, "version": env!("CARGO_PKG_VERSION"), "license": { "name": "Apache-2.0" } },

@@ -31,13 +31,13 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     (
         "POST /v1/audit/accept",
         "Accepts the missing and unchecked events of a gateway's streams. A node that ends in * is a prefix",
-        "AuditAction",
+        "AuditActionRequest",
         "200 AuditActionResult, 404",
     ),
     (
         "POST /v1/audit/close",
         "Removes a gateway's streams from the audit, until they get a new event. A node that ends in * is a prefix",
-        "AuditAction",
+        "AuditActionRequest",
         "200 AuditActionResult, 404",
     ),
     (
@@ -48,10 +48,15 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     ("GET /v1/readings", "Lists the devices with their last values and the last hour, by name", "", "200 Readings"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
-    ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 Orders"),
+    ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
-    ("POST /v1/log/raise", "Raises future assignment numbers above a given value", "Raise", "200 Raised"),
-    ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 Nodes"),
+    (
+        "POST /v1/log/raise",
+        "Raises future assignment numbers above a given value",
+        "RenumberRequest",
+        "200 RenumberResult",
+    ),
+    ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 NodePage"),
     ("GET /v1/nodes/{node}", "Returns a gateway's reported state and assignment", "", "200 Node"),
     ("DELETE /v1/nodes/{node}", "Removes a decommissioned gateway", "", "200 NodeName"),
     (
@@ -63,23 +68,33 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     (
         "POST /v1/nodes/{node}/devices/{device}/commands",
         "Sends a command to a device",
-        "CommandOrder",
-        "201 CommandSent",
+        "CommandRequest",
+        "201 SentCommand",
     ),
-    ("GET /v1/documents", "Lists the stored configuration documents, newest first", "", "200 Documents"),
+    ("GET /v1/documents", "Lists the stored configuration documents, newest first", "", "200 DocumentPage"),
     ("GET /v1/documents/{sha256}", "Returns one signed configuration document", "", "200 Envelope"),
-    ("POST /v1/documents", "Stores a signed configuration document", "Envelope", "200 Stored, 201 Stored"),
-    ("POST /v1/keyrings", "Stores a signed keyring", "Envelope", "200 Keyring, 201 Keyring"),
-    ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 Rollouts"),
+    (
+        "POST /v1/documents",
+        "Stores a signed configuration document",
+        "Envelope",
+        "200 StoredDocument, 201 StoredDocument",
+    ),
+    ("POST /v1/keyrings", "Stores a signed keyring", "Envelope", "200 StoredKeyring, 201 StoredKeyring"),
+    ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 RolloutList"),
     ("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress", "", "200 Rollout"),
     (
         "POST /v1/rollouts",
         "Creates a rollout of a document. Repeating the request has no further effect",
-        "RolloutOrder",
-        "200 Ordered, 201 Ordered",
+        "RolloutRequest",
+        "200 CreatedRollout, 201 CreatedRollout",
     ),
-    ("POST /v1/rollouts/{rollout}/{action}", "Applies an action to a rollout", "Act", "200 Acted"),
-    ("GET /v1/models", "Lists the newest version of each model", "", "200 Models"),
+    (
+        "POST /v1/rollouts/{rollout}/{action}",
+        "Applies an action to a rollout",
+        "RolloutActionRequest",
+        "200 RolloutActionResult",
+    ),
+    ("GET /v1/models", "Lists the newest version of each model", "", "200 ModelPage"),
     ("GET /v1/models/{model}", "Lists all versions of a model", "", "200 Model"),
     (
         "POST /v1/models/{model}/versions",
@@ -90,26 +105,26 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     (
         "POST /v1/models/{model}/assign",
         "Assigns a model version to gateways immediately",
-        "AssignOrder",
-        "200 Assigned",
+        "AssignRequest",
+        "200 AssignResult",
     ),
     (
         "POST /v1/models/{model}/rollouts",
         "Creates a rollout of a model version",
-        "ModelRolloutOrder",
-        "200 Ordered, 201 Ordered",
+        "ModelRolloutRequest",
+        "200 CreatedRollout, 201 CreatedRollout",
     ),
-    ("GET /v1/replays", "Lists the replays of this process, newest first", "", "200 Replays"),
+    ("GET /v1/replays", "Lists the replays of this process, newest first", "", "200 ReplayList"),
     ("GET /v1/replays/{replay}", "Returns a replay's state and progress", "", "200 Replay"),
     (
         "POST /v1/replays",
         "Replays events that Pulsar still holds. With the target \"download\", the response contains the events, one per line",
-        "ReplayOrder",
+        "ReplayRequest",
         "200 application/x-ndjson, 201 Replay",
     ),
     ("POST /v1/replays/{replay}/{action}", "Pauses or resumes a replay", "", "200 Replay"),
     ("DELETE /v1/replays/{replay}", "Stops a replay", "", "200 Replay"),
-    ("GET /trigger/consume", "Lists the replays, like /v1/replays", "", "200 Replays"),
+    ("GET /trigger/consume", "Lists the replays, like /v1/replays", "", "200 ReplayList"),
     ("POST /trigger/consume", "Replays a whole topic", "", "202 Replay"),
     ("DELETE /trigger/consume", "Stops a replay", "", "200 Replay, 404"),
 ];
@@ -120,35 +135,38 @@ const SCHEMAS: &Schemas = &[
     (
         "Status",
         "ready: boolean, version: string, listeners: integer, lanes: [LaneStatus], control: ControlStatus, \
-         refused: [Refusals]",
+         refused: [RefusalSummary]",
     ),
-    ("Refusals", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
+    ("RefusalSummary", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
     (
         "LaneStatus",
-        "lane, sink: string, ready, standby: boolean, partitions: integer?, connected: integer, problems: {Trouble}, last_problem: Trouble?",
+        "lane, sink: string, ready, standby: boolean, partitions: integer?, connected: integer, problems: {LaneProblem}, last_problem: LaneProblem?",
     ),
-    ("Trouble", "text: string, since_ms: integer"),
+    ("LaneProblem", "text: string, since_ms: integer"),
     (
         "ControlStatus",
         "has_controller_key, is_leader: boolean, leader: string?, \
          epoch, nodes, present, documents, keyring, log: integer, log_id: string?, \
-         keyring_epoch: integer, ahead: [Ahead], to_send: integer, problems: [string], reading: boolean",
+         keyring_epoch: integer, ahead: [ConflictGroup], to_send: integer, problems: [string], reading: boolean",
     ),
-    ("Ahead", "how: log|any-log|keyring, nodes: integer, highest: Number, node: string"),
-    ("Number", "epoch*, number: integer"),
-    ("Audit", "sink: string, totals: Totals, streams: [Stream], streams_left_out: integer"),
+    ("ConflictGroup", "how: log|any-log|keyring, nodes: integer, highest: AssignmentNumber, node: string"),
+    ("AssignmentNumber", "epoch*, number: integer"),
+    ("Audit", "sink: string, totals: AuditTotals, streams: [StreamAudit], streams_left_out: integer"),
     (
-        "Totals",
+        "AuditTotals",
         "streams, closed_streams, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
          duplicates_removed, order_violations, unchecked: integer, without_stream: integer?",
     ),
     (
-        "Stream",
+        "StreamAudit",
         "node, lane: string, first, last, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
-         duplicates_removed, order_violations, unchecked: integer, lost: {integer}, runs: [Run], first_at, last_at: time?",
+         duplicates_removed, order_violations, unchecked: integer, lost: {integer}, runs: [RunSummary], first_at, last_at: time?",
     ),
-    ("Run", "run: string, first, last: integer, end_known: boolean, missing: integer, missing_ranges: [[integer]]"),
-    ("AuditAction", "node, lane*, sink*, reason: string"),
+    (
+        "RunSummary",
+        "run: string, first, last: integer, end_known: boolean, missing: integer, missing_ranges: [[integer]]",
+    ),
+    ("AuditActionRequest", "node, lane*, sink*, reason: string"),
     ("AuditActionResult", "streams, events: integer"),
     ("Readings", "now_ms, total: integer, devices_left_out: boolean, limits: ReadingsLimits, items: [DeviceReadings]"),
     ("ReadingsLimits", "page, devices, fields, name_bytes, data_bytes: integer"),
@@ -159,76 +177,82 @@ const SCHEMAS: &Schemas = &[
     ),
     ("FieldReadings", "name, text: string, number: number?, at_ms: integer, points*: [[number]]"),
     ("Operator", "name: string, role: viewer|operator|admin"),
-    ("Orders", "items: [OrderLine], truncated: boolean"),
-    ("OrderLine", "at: time, by, from, order: string, status: integer, what: string"),
-    ("History", "lines: [HistoryLine], truncated: boolean, assignments: [Change]"),
+    ("OperatorLog", "items: [OperatorLogEntry], truncated: boolean"),
+    ("OperatorLogEntry", "at: time, by, from, order: string, status: integer, what: string"),
+    ("History", "lines: [HistoryEntry], truncated: boolean, assignments: [AssignmentChange]"),
     (
-        "HistoryLine",
-        "number: integer, at: time, by, what: string, rollout: string?, document: Named?, wave: integer?, reason: string, \
+        "HistoryEntry",
+        "number: integer, at: time, by, what: string, rollout: string?, document: DocumentVersion?, wave: integer?, reason: string, \
          nodes: integer, rejected: string?",
     ),
     (
-        "Change",
-        "number: integer, at: time, document: Named, rollout: string?, outcome: success|failure?, reason: string?, outcome_at: time?",
+        "AssignmentChange",
+        "number: integer, at: time, document: DocumentVersion, rollout: string?, outcome: success|failure?, reason: string?, outcome_at: time?",
     ),
-    ("Named", "sha256: string?, version: integer?"),
-    ("Raise", "to*: integer?"),
-    ("Raised", "log: integer"),
-    ("Nodes", "items: [Node], next: string?"),
+    ("DocumentVersion", "sha256: string?, version: integer?"),
+    ("RenumberRequest", "to*: integer?"),
+    ("RenumberResult", "log: integer"),
+    ("NodePage", "items: [Node], next: string?"),
     ("NodeName", "node: string"),
     (
         "Node",
         "node: string, present: boolean, last_seen_at: time?, \
          stopped, duplicate_identity: boolean, groups: [string], software, incarnation: string?, \
-         uptime_s: integer?, lanes: [Backlog], committed, trial: Running?, assignment: Assignment?, rollout: string?, previous: Named?, \
-         decided: Decided?, refused: Refused?, key: string?, key_conflict: Stranger?, accepted: Number?, ahead: log|any-log|keyring?, \
+         uptime_s: integer?, lanes: [LaneBacklog], committed, trial: RunningConfig?, assignment: Assignment?, rollout: string?, previous: DocumentVersion?, \
+         decided: AssignmentResult?, refused: Rejection?, key: string?, key_conflict: KeyConflict?, accepted: AssignmentNumber?, ahead: log|any-log|keyring?, \
          models*: NodeModels",
     ),
-    ("Backlog", "name: string, events, bytes: integer"),
-    ("Running", "number: integer, sha256: string?, version: integer?"),
+    ("LaneBacklog", "name: string, events, bytes: integer"),
+    ("RunningConfig", "number: integer, sha256: string?, version: integer?"),
     (
         "Assignment",
         "number: integer, sha256: string?, version: integer?, at: time, rollout, document_rollout: string?, outstanding: boolean",
     ),
-    ("Decided", "number: integer, outcome: committed|reverted|refused|superseded|fallback, reason: string, at: time"),
-    ("Refused", "reason: string, at: time"),
-    ("Stranger", "key: string, reports: integer, at: time"),
-    ("NodeModels", "assigned: [ModelAssigned], present: [ModelPresent], reported: [ModelTold]"),
-    ("ModelAssigned", "name: string, version: integer, digest: string, mode: active|shadow|off"),
-    ("ModelPresent", "name: string, version*, previous*, shadow*: integer, fetching*: Fetching, scores*: Scores"),
-    ("Fetching", "version, bytes, of_bytes: integer"),
-    ("Scores", "active*, shadow*: ScoresOf, compared*, disagreed*: integer"),
-    ("ScoresOf", "version, scored, failed, alarms, held_us, held_us_max: integer"),
     (
-        "ModelTold",
+        "AssignmentResult",
+        "number: integer, outcome: committed|reverted|refused|superseded|fallback, reason: string, at: time",
+    ),
+    ("Rejection", "reason: string, at: time"),
+    ("KeyConflict", "key: string, reports: integer, at: time"),
+    ("NodeModels", "assigned: [ModelAssignment], present: [ModelStatus], reported: [ModelResult]"),
+    ("ModelAssignment", "name: string, version: integer, digest: string, mode: active|shadow|off"),
+    (
+        "ModelStatus",
+        "name: string, version*, previous*, shadow*: integer, fetching*: FetchProgress, scores*: ModelScores",
+    ),
+    ("FetchProgress", "version, bytes, of_bytes: integer"),
+    ("ModelScores", "active*, shadow*: VersionScores, compared*, disagreed*: integer"),
+    ("VersionScores", "version, scored, failed, alarms, held_us, held_us_max: integer"),
+    (
+        "ModelResult",
         "name: string, version, number: integer, outcome: fetched|active|shadowing|off|reverted|refused, reason: string, at: time",
     ),
-    ("CommandOrder", "name: string, id*, expires_in*: string?, data*: any, data_base64*, datacontenttype*: string?"),
-    ("CommandSent", "id: string, expires: time"),
-    ("Documents", "items: [Document], next: string?, version_max: integer"),
+    ("CommandRequest", "name: string, id*, expires_in*: string?, data*: any, data_base64*, datacontenttype*: string?"),
+    ("SentCommand", "id: string, expires: time"),
+    ("DocumentPage", "items: [Document], next: string?, version_max: integer"),
     (
         "Document",
         "sha256: string, version: integer, expires: time?, bytes: integer, signer, by: string, at: time, sets: [string]",
     ),
     ("Envelope", "payloadType, payload: string, signatures: [Signature]"),
     ("Signature", "keyid*, sig: string"),
-    ("Stored", "sha256: string, version: integer, warnings: [string]"),
-    ("Keyring", "version: integer, warnings: [string]"),
-    ("Rollouts", "items: [Rollout]"),
+    ("StoredDocument", "sha256: string, version: integer, warnings: [string]"),
+    ("StoredKeyring", "version: integer, warnings: [string]"),
+    ("RolloutList", "items: [Rollout]"),
     (
         "Rollout",
-        "id: string, document: Named, reason: string, audience, retired: Audience, rollback: boolean, plan: Plan, number: integer, \
-         stage: any, target: string?, model*: ModelAssigned, paused: string?, wave, waves, members, held, exposed, succeeded, failed, \
-         absent, needed: integer, soaks_until_ms: integer?, waits_for_approval: boolean, failures: [[string]], waiting: [Waiting], \
+        "id: string, document: DocumentVersion, reason: string, audience, retired: Audience, rollback: boolean, plan: RolloutPlan, number: integer, \
+         stage: any, target: string?, model*: ModelAssignment, paused: string?, wave, waves, members, held, exposed, succeeded, failed, \
+         absent, needed: integer, soaks_until_ms: integer?, waits_for_approval: boolean, failures: [[string]], waiting: [PendingNode], \
          waiting_for: integer, problems: [string]",
     ),
     (
-        "Waiting",
+        "PendingNode",
         "node: string, present: boolean, refused: string?, model: fetched|active|shadowing|off|reverted|refused?, scored*: integer",
     ),
     ("Audience", "all*: boolean, groups*: [string]"),
     (
-        "Plan",
+        "RolloutPlan",
         "waves: [Wave], failures_max, failures_share_max_ppm, successes_share_min_ppm: integer, on_failure: abort|pause, \
          wait_for_all*: boolean, gates*: Gates",
     ),
@@ -239,16 +263,16 @@ const SCHEMAS: &Schemas = &[
          backlog_growth_max_bytes*: integer?",
     ),
     (
-        "RolloutOrder",
-        "id: string, document*: string?, nodes*, groups*: [string], all*: boolean, plan*: Plan, reason*: string, start*, rollback*, \
+        "RolloutRequest",
+        "id: string, document*: string?, nodes*, groups*: [string], all*: boolean, plan*: RolloutPlan, reason*: string, start*, rollback*, \
          skip_busy*: boolean",
     ),
-    ("Ordered", "rollout: Rollout?, warnings: [string]"),
-    ("Act", "reason*: string, wave*: integer?, groups*: [string]"),
-    ("Acted", "rollout: Rollout?"),
-    ("Models", "items: [ModelVersion], next: string?"),
-    ("Model", "name: string, highest: integer, publishing: Publishing?, versions: [ModelVersion]"),
-    ("Publishing", "version, messages, of: integer"),
+    ("CreatedRollout", "rollout: Rollout?, warnings: [string]"),
+    ("RolloutActionRequest", "reason*: string, wave*: integer?, groups*: [string]"),
+    ("RolloutActionResult", "rollout: Rollout?"),
+    ("ModelPage", "items: [ModelVersion], next: string?"),
+    ("Model", "name: string, highest: integer, publishing: PublishProgress?, versions: [ModelVersion]"),
+    ("PublishProgress", "version, messages, of: integer"),
     (
         "ModelVersion",
         "name: string, version: integer, format: onnx|opaque, size: integer, blake3, sha256: string, parent*: integer, \
@@ -257,23 +281,26 @@ const SCHEMAS: &Schemas = &[
     ),
     ("Pack", "messages, bytes, chunks: integer"),
     (
-        "AssignOrder",
+        "AssignRequest",
         "version*: integer?, mode*: active|shadow|off, nodes*, groups*: [string], all*: boolean, reason*: string",
     ),
-    ("Assigned", "name: string, version: integer, mode: active|shadow|off, nodes: integer, named, warnings: [string]"),
     (
-        "ModelRolloutOrder",
-        "version*: integer?, mode*: active|shadow|off, id: string, nodes*, groups*: [string], all*: boolean, plan*: Plan, \
+        "AssignResult",
+        "name: string, version: integer, mode: active|shadow|off, nodes: integer, named, warnings: [string]",
+    ),
+    (
+        "ModelRolloutRequest",
+        "version*: integer?, mode*: active|shadow|off, id: string, nodes*, groups*: [string], all*: boolean, plan*: RolloutPlan, \
          reason*: string, start*, rollback*, skip_busy*: boolean",
     ),
-    ("Replays", "items: [Replay]"),
+    ("ReplayList", "items: [Replay]"),
     (
         "Replay",
         "id: string, state: running|paused|done|stopped|failed, topic: string, partition: integer?, at: string?, target: string, \
          read, events, bytes, unreadable: integer, problem: string?, by: string, began: time, ended: time?",
     ),
     (
-        "ReplayOrder",
+        "ReplayRequest",
         "lane*, topic*: string?, partition*: integer?, from*, to*, node*, device*, type*: string?, where*: {string}, \
          target*: string?, rate*: integer?",
     ),

@@ -16,7 +16,7 @@ async fn gateway_responses_conform_to_openapi_description() {
     assert_eq!(sent.status, 201);
     let url = format!("http://{}", server.address);
     // The command stream never ends; `tests/ingest/device_commands.rs` covers it.
-    let check = move || openapi::check(&url, &["--exclude-operation-id", "takeCommands"]);
+    let check = move || openapi::check(&url, &["--exclude-operation-id", "receiveCommands"]);
     tokio::task::spawn_blocking(check).await.unwrap();
 }
 

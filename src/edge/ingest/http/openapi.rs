@@ -56,22 +56,22 @@ const OPERATIONS: &[Operation] = &[
         text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to Pulsar",
         query: EVENT_DEFAULTS,
         body: EVENTS,
-        responses: "202 Accepted",
+        responses: "202 AcceptedEvents",
         rejections: INGEST_ERRORS,
     },
     Operation {
         route: "POST /v1/devices/{device}/events",
-        id: "postEventsOfDevice",
+        id: "postDeviceEvents",
         text: "Stores events of one device. Any JSON value can be the data. An event resent with the same source, id \
              and content is stored once",
         query: EVENT_DEFAULTS,
         body: EVENTS,
-        responses: "202 Accepted",
+        responses: "202 AcceptedEvents",
         rejections: INGEST_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/commands",
-        id: "takeCommands",
+        id: "receiveCommands",
         text: "Returns the device's waiting commands with \"wait\" or \"Accept: application/json\", and otherwise \
              streams them as Server-Sent Events",
         query: &[
@@ -80,7 +80,7 @@ const OPERATIONS: &[Operation] = &[
             ("Last-Event-ID", "CommandId", "Like \"after\". An event stream client sends it when it reconnects"),
         ],
         body: "",
-        responses: "200 Commands",
+        responses: "200 CommandList",
         rejections: COMMAND_ERRORS,
     },
     Operation {
@@ -89,13 +89,13 @@ const OPERATIONS: &[Operation] = &[
         text: "Sends a command, which stays on disk until the device reports a result. Resending the same id has no \
              effect. Operators only",
         query: &[],
-        body: "CommandOrder",
+        body: "CommandRequest",
         responses: "200 Command, 201 Command",
         rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/commands/{id}",
-        id: "lookAtCommand",
+        id: "getCommand",
         text: "Returns the state of a command. With \"wait\", waits for the command to finish",
         query: &[WAIT],
         body: "",
@@ -113,16 +113,16 @@ const OPERATIONS: &[Operation] = &[
     },
     Operation {
         route: "POST /v1/devices/{device}/commands/{id}/result",
-        id: "answerCommand",
+        id: "reportCommandResult",
         text: "Reports the result of a command. An empty body means \"done\"",
         query: &[],
-        body: "Result",
-        responses: "200 Answered",
+        body: "CommandResult",
+        responses: "200 CommandReceipt",
         rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/config",
-        id: "takeConfig",
+        id: "getConfig",
         text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits until it changes",
         query: &[WAIT, ("If-None-Match", "EntityTags", "ETag of the configuration that the device already has")],
         body: "",
@@ -135,7 +135,7 @@ const OPERATIONS: &[Operation] = &[
         text: "Sets the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[IF_MATCH, IF_NONE_MATCH],
         body: "*/*",
-        responses: "200 ConfigSet, 201 ConfigSet",
+        responses: "200 ConfigVersion, 201 ConfigVersion",
         rejections: CONFIG_CHANGE_ERRORS,
     },
     Operation {
@@ -149,16 +149,16 @@ const OPERATIONS: &[Operation] = &[
     },
     Operation {
         route: "GET /v1/devices",
-        id: "devices",
+        id: "listDevices",
         text: "Lists devices that have sent events, are in the devices file, or have an MQTT session",
         query: &[("name", "Attribute", "Lists only devices whose name contains this text")],
         body: "",
-        responses: "200 Devices",
+        responses: "200 DeviceList",
         rejections: "400 401 403 429 503",
     },
     Operation {
         route: "GET /v1/status",
-        id: "status",
+        id: "getStatus",
         text: "Returns the gateway's status, including each lane's backlog and link state",
         query: &[],
         body: "",
@@ -167,7 +167,7 @@ const OPERATIONS: &[Operation] = &[
     },
     Operation {
         route: "GET /v1/status/history",
-        id: "history",
+        id: "getStatusHistory",
         text: "Returns each lane's history for the last day. Each point lists: age in seconds, last accepted and last \
              confirmed sequence number, backlog in bytes, 1 if the link was up",
         query: &[],
@@ -177,7 +177,7 @@ const OPERATIONS: &[Operation] = &[
     },
     Operation {
         route: "GET /metrics",
-        id: "metrics",
+        id: "getMetrics",
         text: "Returns metrics for Prometheus",
         query: &[],
         body: "",
@@ -186,25 +186,25 @@ const OPERATIONS: &[Operation] = &[
     },
     Operation {
         route: "GET /healthz",
-        id: "alive",
+        id: "checkLiveness",
         text: "Liveness check, which succeeds whenever the process responds",
         query: &[],
         body: "",
-        responses: "200 Alive",
+        responses: "200 Liveness",
         rejections: "",
     },
     Operation {
         route: "GET /readyz",
-        id: "ready",
+        id: "checkReadiness",
         text: "Readiness check, which succeeds while the gateway accepts events",
         query: &[],
         body: "",
-        responses: "200 Ready",
+        responses: "200 Readiness",
         rejections: "503",
     },
     Operation {
         route: "GET /openapi.json",
-        id: "openapi",
+        id: "getOpenApi",
         text: "Returns this OpenAPI document",
         query: &[],
         body: "",
@@ -215,8 +215,8 @@ const OPERATIONS: &[Operation] = &[
 
 const SCHEMAS: &Schemas = &[
     ("Problem", "type, title: string, status: integer, detail: string, index*, line*: integer"),
-    ("Accepted", "accepted: integer, lane*: string, first*, last*, repeated*: integer"),
-    ("Commands", "commands: [Command]"),
+    ("AcceptedEvents", "accepted: integer, lane*: string, first*, last*, repeated*: integer"),
+    ("CommandList", "commands: [Command]"),
     (
         "Command",
         "id: #CommandId, device: #DeviceName, name: #CommandName, \
@@ -224,35 +224,35 @@ const SCHEMAS: &Schemas = &[
          datacontenttype*: #ContentType, data*: any, data_base64*: #Base64, detail*: any",
     ),
     (
-        "CommandOrder",
+        "CommandRequest",
         "name: #CommandName, id*: #CommandId?, expires_in*: #Duration?, data*: any, data_base64*: #Base64?, \
          datacontenttype*: #ContentType?",
     ),
-    ("Result", "status*: done|failed|rejected?, detail*: any"),
-    ("Answered", "id: #CommandId, state: done|failed|rejected"),
-    ("ConfigSet", "version: integer, changed: boolean"),
-    ("Devices", "devices: [Device], left_out: integer, forgotten: boolean"),
+    ("CommandResult", "status*: done|failed|rejected?, detail*: any"),
+    ("CommandReceipt", "id: #CommandId, state: done|failed|rejected"),
+    ("ConfigVersion", "version: integer, changed: boolean"),
+    ("DeviceList", "devices: [Device], left_out: integer, forgotten: boolean"),
     (
         "Device",
-        "name: string, events: integer, seconds_ago: integer?, role: device|operator?, disabled: boolean, mqtt: Session?",
+        "name: string, events: integer, seconds_ago: integer?, role: device|operator?, disabled: boolean, mqtt: MqttSession?",
     ),
-    ("Session", "connected: boolean, queued: integer"),
+    ("MqttSession", "connected: boolean, queued: integer"),
     (
         "Status",
-        "node, incarnation, version: string, uptime_seconds: integer, ready: boolean, lanes: [Lane], wear: Wear, commands: Waiting, \
-         bridges*: {Bridge}, mqtt*: Mqtt, identity: Identity, tls*: Tls, downlink: any, limits: {integer}, \
-         refused: [Refusals], warnings*: [string]",
+        "node, incarnation, version: string, uptime_seconds: integer, ready: boolean, lanes: [LaneStatus], wear: Wear, commands: CommandStatus, \
+         bridges*: {BridgeStatus}, mqtt*: MqttStatus, identity: IdentityStatus, tls*: TlsStatus, downlink: any, limits: {integer}, \
+         refused: [RefusalSummary], warnings*: [string]",
     ),
-    ("Refusals", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
+    ("RefusalSummary", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
     (
-        "Lane",
+        "LaneStatus",
         "name, run: string, last_seq, confirmed_seq, backlog_events, backlog_bytes, oldest_accepted_unix_ms*, oldest_age_seconds*: integer, \
          accepted_per_second*, delivered_per_second*: number, drained_in_seconds*, disk_bytes, dead_letters: integer, \
-         largest_devices: [Holder], refusing: string?, lost: {integer}, link: Link",
+         largest_devices: [DeviceDiskUsage], refusing: string?, lost: {integer}, link: LinkStatus",
     ),
-    ("Holder", "name: string, disk_bytes: integer"),
+    ("DeviceDiskUsage", "name: string, disk_bytes: integer"),
     (
-        "Link",
+        "LinkStatus",
         "state: off|connecting|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
          paused_by*, duplicate_identity*, \
          cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, warning: string?",
@@ -262,20 +262,20 @@ const SCHEMAS: &Schemas = &[
         "seconds, events_bytes, written_bytes: integer, amplification: number?, written_bytes_per_day, disk_written_bytes, \
          disk_written_bytes_per_day: integer?",
     ),
-    ("Waiting", "waiting, unreported, configs, devices, held_bytes: integer"),
+    ("CommandStatus", "waiting, unreported, configs, devices, held_bytes: integer"),
     (
-        "Bridge",
+        "BridgeStatus",
         "connected: boolean, since_ms: integer, last_error: string?, last_error_ms: integer?, messages, unacknowledged, \
          refused: integer, waiting, warning: string?",
     ),
-    ("Mqtt", "connections, sessions, subscriptions, retained, retained_bytes, queued, queued_bytes: integer"),
-    ("Identity", "mode: open|required, devices: integer, devices_file_error*, jwt_key_file_error*: string"),
-    ("Tls", "certificates: [Certificate], error*: string"),
-    ("Certificate", "file: string, expires_unix_s, days_left: integer"),
-    ("History", "uptime_seconds: integer, rings: [Ring]"),
-    ("Ring", "step_seconds: integer, lanes: {[[integer]]}"),
-    ("Alive", "alive: boolean"),
-    ("Ready", "ready: boolean, warnings*: [string]"),
+    ("MqttStatus", "connections, sessions, subscriptions, retained, retained_bytes, queued, queued_bytes: integer"),
+    ("IdentityStatus", "mode: open|required, devices: integer, devices_file_error*, jwt_key_file_error*: string"),
+    ("TlsStatus", "certificates: [CertificateStatus], error*: string"),
+    ("CertificateStatus", "file: string, expires_unix_s, days_left: integer"),
+    ("History", "uptime_seconds: integer, rings: [HistorySeries]"),
+    ("HistorySeries", "step_seconds: integer, lanes: {[[integer]]}"),
+    ("Liveness", "alive: boolean"),
+    ("Readiness", "ready: boolean, warnings*: [string]"),
 ];
 
 /// Returns the JSON schemas of the API's restricted string types.
@@ -379,9 +379,9 @@ fn operation(operation: &Operation, path: &str) -> Value {
         let content = if what.is_empty() { json!({}) } else { content(what) };
         let mut response = json!({ "description": operation.text, "content": content });
         match operation.id {
-            "takeCommands" => response["content"]["text/event-stream"] = command_stream(),
+            "receiveCommands" => response["content"]["text/event-stream"] = command_stream(),
             "sendCommand" => response["headers"]["Location"] = header("string", "Path of the command"),
-            "takeConfig" | "setConfig" => response["headers"]["ETag"] = header("string", "Tag of the configuration"),
+            "getConfig" | "setConfig" => response["headers"]["ETag"] = header("string", "Tag of the configuration"),
             _ => {}
         }
         responses.insert(status.to_owned(), response);
@@ -398,7 +398,7 @@ fn operation(operation: &Operation, path: &str) -> Value {
     match operation.body {
         "" => {}
         EVENTS => out["requestBody"] = json!({ "required": true, "content": events() }),
-        what => out["requestBody"] = json!({ "required": what != "Result", "content": content(what) }),
+        what => out["requestBody"] = json!({ "required": what != "CommandResult", "content": content(what) }),
     }
     out
 }
@@ -420,7 +420,7 @@ fn document() -> Value {
     let (title, refused) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
     let mut document = openapi::document(title, &paths, &schemas, &security, refused);
     let retry_after = header("integer", "Seconds to wait before a retry. Sent with status 429 and 503");
-    document["components"]["responses"]["Refused"]["headers"]["Retry-After"] = retry_after;
+    document["components"]["responses"]["Error"]["headers"]["Retry-After"] = retry_after;
     document
 }
 
