@@ -141,7 +141,7 @@ async fn plain_text_body_becomes_influx_events_only_if_line_protocol() {
     assert!(status == 202 && body.contains("\"accepted\":2"), "{status} {body}");
     assert_eq!(
         gateway
-            .post(
+            .post_text(
                 "/v1/devices/d/events",
                 TELEGRAF,
                 b"log,host=a s=\"21 \xb0C\" 1700000000000000003\nlog,host=a n=1 1700000000000000004"
@@ -215,7 +215,7 @@ async fn assert_others_are_served(gateway: &Gateway, mut other: Client) {
 
 #[tokio::test]
 async fn compressed_sparkplug_flood_blocks_no_other_client() {
-    let (gateway, payload, mut flood) = (with_one_thread(MAPPINGS), many_fields(), Vec::new());
+    let (mut gateway, payload, mut flood) = (with_one_thread(MAPPINGS), many_fields(), Vec::new());
     let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
     for n in 0..FLOOD {
         flood.push(Client::connect(gateway.mqtt, Options::v311(&format!("node-{n}"))).await);

@@ -153,7 +153,7 @@ async fn stored_document_that_names_a_forbidden_file_does_not_run() {
     let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
     slots.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
 
-    let line = format!("add allowed_files = [{file:?}] to [downlink]");
+    let line = format!(r#"add allowed_files = [\"{}\"] to [downlink]"#, file.display());
     node.start_again();
     eventually("the remedy in the log", SOON, || node.process.log(), |log| log.contains(&line)).await;
     assert!(!other.heard().contains(SECRET));

@@ -192,7 +192,8 @@ mod tests {
     fn committed_configuration_starts_despite_corrupt_devices_file() {
         let dir = tempfile::tempdir().unwrap();
         let [own, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
-        std::fs::write(&own, format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path())).unwrap();
+        let node = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path());
+        std::fs::write(&own, format!("{node}[downlink]\nallowed_files = [{devices:?}]\n")).unwrap();
         std::fs::write(&devices, "[[devi").unwrap();
         let document = format!("[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n");
         let (number, digest) = (AssignmentNumber::from(3), Sha256Digest::of(document.as_bytes()).bytes());

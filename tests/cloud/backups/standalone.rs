@@ -43,7 +43,7 @@ impl Standalone {
     }
 
     fn get(&self, path: &str) -> Result<Value, String> {
-        let response = ureq::get(format!("http://{}{path}", self.clouds[0])).call();
+        let response = ureq::get(format!("http://{}{path}", self.cloud)).call();
         response.and_then(|mut response| response.body_mut().read_json()).map_err(|e| e.to_string())
     }
 

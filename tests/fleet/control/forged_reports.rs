@@ -69,7 +69,7 @@ async fn forged_report_is_ignored_and_new_key_needs_operator_reset() {
     let dropped = |reason: &str| cloud.metric(&format!("tidegate_cloud_reports_dropped_total{{reason=\"{reason}\"}}"));
     let begun = std::time::Instant::now();
     while [dropped("unsigned"), dropped("stranger"), dropped("forged")] != [3.0; 3] {
-        assert!(begun.elapsed() < super::site::PATIENCE, "not all of them were counted");
+        assert!(begun.elapsed() < crate::support::site::PATIENCE, "not all of them were counted");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Give the controller time to act, in case it accepted the forgery.

@@ -31,7 +31,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     assert_eq!((status, again["sha256"].as_str()), (200, answer["sha256"].as_str()));
     refused(&signed_document(&good, 9), "unknown-key");
     refused(&signed_document(&good, CONTROLLER), "wrong-role");
-    refused(&signed_document(&good, 1).replacen("\"payload\":\"", "\"payload\":\"AAAA", ARTIFACT), "bad-signature");
+    refused(&signed_document(&good, ARTIFACT).replacen("\"payload\":\"", "\"payload\":\"AAAA", 1), "bad-signature");
     refused(&signed_document("[http]\nmax_batch = 5\n", ARTIFACT), "no [document] version");
     refused(&signed_document(&document(8, "max_batch = \"five\"\nmax_bach = 5"), ARTIFACT), "max_bach");
     refused(&signed_document("[node]\nid = \"x\"\n[document]\nversion = 9\n", ARTIFACT), "is a local setting");

@@ -92,7 +92,7 @@ fn http_json_may_have_trailing_zero_byte_or_byte_order_mark() {
 
 #[test]
 fn empty_cloudevents_batch_is_accepted() {
-    assert_eq!(start().post(BATCH, &[], "[ ]"), (202, json!({"accepted": 0})));
+    assert_eq!(start().post_events(BATCH, &[], "[ ]"), (202, json!({"accepted": 0})));
 }
 
 #[test]
@@ -115,16 +115,16 @@ fn zero_value_timestamp_does_not_reject_the_batch() {
 
 #[test]
 fn event_attribute_named_data_is_rejected() {
-    let (status, problem) = start().post("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
+    let (status, problem) = start().post_events("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("\"data\""), "{problem}");
 }
 
 #[tokio::test]
 async fn import_accepts_stored_attribute_named_data() {
     let mut old = start();
-    old.edge.kill9();
+    old.kill9();
     let mut config = EdgeConfig::default();
-    (config.node.id, config.node.data_dir) = ("press-7".into(), old.dir.path().join("data"));
+    (config.node.id, config.node.data_dir) = ("press-7".into(), old.data_dir());
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
     let odd = Event {
         id: "1".into(),

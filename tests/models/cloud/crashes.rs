@@ -28,8 +28,8 @@ fn killed_model_publication_stays_invisible_and_resumes() {
             let shown = site.clouds[0].get("/v1/models/press").unwrap_or_default();
             shown["publishing"]["messages"].as_u64().unwrap_or(0)
         };
+        let path = "/v1/models/press/versions";
         let is_answered = std::thread::scope(|scope| {
-            let path = "/v1/models/press/versions";
             let sent = scope.spawn(|| {
                 operator_request("POST", &format!("{url}{path}"), &token, "application/octet-stream", &body).0 == 201
             });

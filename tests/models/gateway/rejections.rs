@@ -64,7 +64,6 @@ async fn gateway_rejects_model_that_mismatches_signature_or_assignment() {
 
     // A replayed assignment does not restore an old version.
     site.fake_cloud().send(&site.gateways[0].name, first).await;
-    let name = site.gateways[0].name.clone();
     site.wait_refused("older").await;
     assert!(
         site.current_model("good").as_ref() == Some(&good.file)

@@ -27,8 +27,8 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
     // QoS 0 messages that do not fit are dropped and counted, without blocking others.
     publish(mosquitto, "0", "devices/a/t", MESSAGE_BYTES, FILLING);
     let begun = Instant::now();
-    while gateway.stored() + gateway.bridge_counter("given_up") < FILLING {
-        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.bridge_counter("given_up"));
+    while gateway.stored() + gateway.bridge_counter("dropped") < FILLING {
+        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.bridge_counter("dropped"));
         std::thread::sleep(Duration::from_millis(50));
     }
     let full = gateway.stored();

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -46,7 +47,7 @@ async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
     let gateway = start_gateway();
     let (plain, tls, ws) = (gateway.mqtt, gateway.mqtts, gateway.ws);
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(&gateway.path("ca.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(gateway.path("ca.pem")).unwrap()).unwrap();
     let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
     let (longest, _) = gateway

@@ -5,7 +5,6 @@ use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::net::TcpStream;
 
 use super::harness::MqttServer;
-use super::kill::Edge;
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, PATIENCE, publish_bytes};
 
@@ -25,7 +24,7 @@ fn messages(v5: bool, count: usize, qos: u8) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn immediately_reconnecting_client_loses_nothing_and_triggers_no_will() {
-    let mut edge = Edge::start();
+    let mut edge = super::kill::start();
     let mut witness = Client::connect(edge.mqtt, Options::new("witness")).await;
     witness.subscribe("devices/#", 0).await;
     for n in 0..CONNECTIONS {

@@ -6,7 +6,6 @@ use tidegate_config::edge::Mapping;
 use tidegate_storage::journal::AppendError;
 
 use super::harness::MqttServer;
-use super::kill::Edge;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 
 /// Asserts that the connection closes without an acknowledgment. MQTT 5.0 may send DISCONNECT first.
@@ -108,12 +107,12 @@ async fn durable_mqtt_acknowledgments_are_sent_only_after_disk_sync() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_journal_failure_is_reported_and_clears_when_disk_recovers() {
-    let edge = Edge::start();
+    let edge = super::kill::start();
     let warnings =
         |page: &str| edge.process.get(page).map_or(usize::MAX, |p| p["warnings"].as_array().map_or(0, Vec::len));
     let patience = Duration::from_secs(60);
     assert_eq!((warnings("/readyz"), warnings("/v1/status")), (0, 0));
-    let journal = edge.dir.path().join("data/mqtt");
+    let journal = edge.path("data/mqtt");
     std::fs::remove_dir_all(&journal).unwrap();
     // The next segment cannot be made.
     let mut client = Client::connect(edge.mqtt, Options::v311("a")).await;

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use crate::support::gateway::Gateway;
-use crate::support::mqtt::{Options, Reply};
+use crate::support::mqtt::{Options, PATIENCE, Reply};
 use crate::support::setting;
 
-const READY: Duration = Duration::from_secs(30);
-
-fn start() -> Gateway {
+pub fn start() -> Gateway {
     let local = "[[mapping]]\ntopic = \"site/#\"\nupstream = false\n";
     Gateway::builder().mqtt("http_topic = \"http/{device}/{type}\"").sections(local).start()
 }
@@ -79,6 +77,5 @@ async fn will_of_persistent_session_is_published_after_kill() {
     let mut witness = edge.client(Options::new("witness").stays()).await;
     assert!(witness.present);
     assert_eq!(witness.next().await.payload(), b"gone");
-    let mut process = edge.process;
-    process.wait_for("to store the will", READY, |p| p.backlog() == Some(1));
+    edge.wait_for("to store the will", PATIENCE, |p| p.backlog() == Some(1));
 }

@@ -131,7 +131,7 @@ async fn gateway_publishes_its_state_on_sys_topics() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn http_events_reach_local_mqtt_subscribers() {
-    let edge = super::kill::Edge::start();
+    let edge = super::kill::start();
     let mut client = Client::connect(edge.mqtt, Options::new("a")).await;
     client.subscribe("http/#", 1).await;
     let url = format!("{}/v1/devices/d-1/events?type=reading", edge.process.url());

@@ -7,18 +7,19 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
 
 use super::harness::{
     bearer, closed_gateway, connack, device, publish, start_gateway, subscribe, token, with_password, with_token,
 };
-use super::http::{self, jwt};
+use super::http::{gateway_with_jwt, jwt};
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Client, Options, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_accepts_every_credential_type_and_denies_others_with_reason() {
-    let (mut gateway, key) = http::gateway();
+    let (mut gateway, key) = gateway_with_jwt();
     let far = chrono::Utc::now().timestamp() + 600;
     let signed = jwt(&key, "typed", far);
     let (new, old) = (|| Options::new("c"), || Options::v311("c"));
@@ -69,7 +70,7 @@ async fn connack_by_wss(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_certificate_is_accepted_over_secure_websocket() {
-    let (gateway, _) = http::gateway();
+    let (gateway, _) = gateway_with_jwt();
     let certificate = gateway.certificate("shown");
     assert_eq!(connack_by_wss(&gateway, Some(&certificate), None, Options::v311("w")).await, [0x20, 2, 0, 0]);
 }

@@ -167,7 +167,7 @@ fn keyring_is_applied_before_the_assignment_it_accompanies() {
 fn keyring_with_an_unknown_field_is_rejected() {
     let payload = serde_json::to_string(&keyring(1)).unwrap().replace("artifact_keys", "other_keys");
     let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));
-    assert!(trust().with_keyring(envelope).unwrap_err().to_string().contains("other_keys"));
+    assert!(matches!(trust().with_keyring(envelope), Err(Rejection::Malformed { .. })));
 }
 
 #[test]
