@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 automountServiceAccountToken: false
 ---
 # Source: tidegate/templates/edge-daemonset.yaml
@@ -21,7 +21,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 data:
   edge.toml: |
     [node]
@@ -60,7 +60,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -81,7 +81,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     matchLabels:
@@ -98,7 +98,7 @@ spec:
         app.kubernetes.io/name: tidegate
         app.kubernetes.io/instance: tidegate
         app.kubernetes.io/component: edge
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.3.0"
       annotations:
         tidegate/config: 386259790489ffa95d00f4bc05397b8e9d418156f5730d12060be1d07b3b5b1c # recreates the pod when the configuration changes
     spec:
@@ -124,7 +124,7 @@ spec:
       terminationGracePeriodSeconds: 45
       containers:
         - name: edge
-          image: "tidegate:0.2.0"
+          image: "tidegate:0.3.0"
           imagePullPolicy: IfNotPresent
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:

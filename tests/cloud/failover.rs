@@ -1,7 +1,7 @@
 //! Tests two cloud processes with one database while processes, database and broker are killed. Each accepted event
 //! must be in the database once.
 //!
-//! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh two_cloud_processes_store_each_event_once_across_kills` is the long version.
+//! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh --all two_cloud_processes` is the long version.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
 //!
-//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh each_event_is_stored_once_while_primary_cluster_flaps` is the long version.
+//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh --all cluster_chaos::` is the long version.
 
 use std::path::Path;
 use std::process::Command;

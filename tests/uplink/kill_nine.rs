@@ -1,7 +1,7 @@
 //! kill -9 of the edge at random moments under load, with a broker restart in every tenth round: every
 //! acknowledged event is in the topic once and in order, as Pulsar's own client counts it.
 //!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 deploy/test.sh acknowledged_events_survive` is the long version.
+//! `TIDEGATE_TEST_KILL_ROUNDS=200 deploy/test.sh --all acknowledged_events_survive` is the long version.
 //! The test `both_are_killed` kills the embedded broker in every round, and the edge in three of four.
 //! A failing run prints its seed; `TIDEGATE_TEST_SEED=… ` repeats the schedule of faults.
 

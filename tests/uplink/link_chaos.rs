@@ -1,7 +1,7 @@
 //! Injects random faults into a gateway, its link and its broker while devices post. Every acknowledged event must be
 //! in the topic once and in order, as counted by Pulsar's own client.
 //!
-//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh events_arrive_once_and_in_order_despite_link_faults` is the long version, with faults of up
+//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh --all link_chaos::` is the long version, with faults of up
 //! to a minute (`TIDEGATE_TEST_LINK_LONGEST_S`). A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the
 //! schedule of faults.
 

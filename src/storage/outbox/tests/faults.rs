@@ -49,7 +49,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
 
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "the child process of whichever_file_call_fails"]
+#[ignore = "the child process of no_failing_file_call_loses_acknowledged_events"]
 async fn child_process_runs_outbox_with_injected_file_errors() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let (from, step) = text.split_once('+').unwrap();

@@ -1,5 +1,4 @@
-//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS=1000 cargo test --lib killed_outbox`
-//! sets the number of rounds.
+//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS` sets the number of rounds.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -48,7 +47,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
 
 /// Entry point of the child process; not a test itself. Appends and reports to standard output until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "the child process of kill_9_loses_nothing"]
+#[ignore = "the child process of killed_outbox_loses_no_events_and_leaves_no_gap"]
 async fn child_process_appends_to_outbox_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     if let Ok(without) = std::env::var(CHILD_WITHOUT) {
