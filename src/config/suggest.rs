@@ -6,35 +6,15 @@ pub(super) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>)
     let distance_max = (given.chars().count() / 3).max(1);
     known
         .into_iter()
-        .map(|word| (distance(&normalize(given), &normalize(word)), word))
+        .map(|word| (strsim::osa_distance(&normalize(given), &normalize(word)), word))
         .filter(|(distance, _)| *distance <= distance_max)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, word)| word)
 }
 
 /// Normalizes a word so that letter case and `-` versus `_` do not count as differences.
-fn normalize(word: &str) -> Vec<char> {
+fn normalize(word: &str) -> String {
     word.chars().map(|c| if c == '-' { '_' } else { c.to_ascii_lowercase() }).collect()
-}
-
-/// Returns the optimal string alignment distance: the number of insertions, deletions, substitutions and adjacent swaps
-/// from `a` to `b`.
-fn distance(a: &[char], b: &[char]) -> usize {
-    let mut before_last: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i; b.len() + 1];
-        for j in 1..=b.len() {
-            let replaced = last[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = replaced.min(last[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(before_last[j - 2] + 1);
-            }
-        }
-        before_last = last;
-        last = row;
-    }
-    last[b.len()]
 }
 
 #[cfg(test)]

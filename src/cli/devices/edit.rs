@@ -1,12 +1,13 @@
-//! Edits the devices file as text, which preserves its comments and order. [pure]
+//! Edits the devices file. [pure]
 //!
-//! Lines are located by simple pattern matching, which can fail on unusually formatted files. Every edit is therefore
-//! verified: the new text must parse to exactly the intended devices, or nothing is written.
+//! `toml_edit` locates entries and keys, and an edit replaces only their lines. Printing the whole document instead
+//! would change its line endings and drop the comments above a deleted key.
 
-use std::collections::HashSet;
+use std::ops::Range;
 
 use tidegate_common::sys::hex::to_hex;
 use tidegate_identity::devices_file::{Device, parse};
+use toml_edit::{Document, Item, Table};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
@@ -42,23 +43,16 @@ const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 #[derive(Debug)]
 pub struct DevicesText<'a> {
     file: &'a str,
-    text: &'a str,
+    document: Document<&'a str>,
     devices: Vec<Device>,
-    removed: HashSet<usize>,
 }
 
 impl<'a> DevicesText<'a> {
     /// Parses `text`. `file` is the file name for error messages.
     pub fn new(file: &'a str, text: &'a str) -> Result<Self, EditError> {
         let devices = parse(file, text).map_err(|e| EditError::InvalidFile(e.to_string()))?;
-        let (mut headers, mut removed) = (0, HashSet::new());
-        for line in text.lines() {
-            headers += usize::from(is_header(line));
-            if line.trim_end().ends_with(REMOVED) {
-                removed.extend(headers.checked_sub(1));
-            }
-        }
-        Ok(Self { file, text, devices, removed })
+        let document = Document::parse(text).map_err(|e| EditError::InvalidFile(e.to_string()))?;
+        Ok(Self { file, document, devices })
     }
 
     pub fn devices(&self) -> &[Device] {
@@ -67,7 +61,10 @@ impl<'a> DevicesText<'a> {
 
     /// Returns each device with a flag that is `true` if it was removed.
     pub fn all(&self) -> impl Iterator<Item = (&Device, bool)> {
-        self.devices.iter().enumerate().map(|(place, device)| (device, self.removed.contains(&place)))
+        self.devices.iter().enumerate().map(|(place, device)| {
+            let lines = self.table(place).and_then(|table| self.key_lines(table, "disabled"));
+            (device, lines.is_some_and(|lines| self.document.raw()[lines].trim_end().ends_with(REMOVED)))
+        })
     }
 
     /// Looks up a device by name. Fails for a removed device, which would be denied access even with a new credential.
@@ -87,10 +84,16 @@ impl<'a> DevicesText<'a> {
     ///
     /// A removed device with the same name is replaced.
     pub fn add(&self, name: &str, entries: &[(&str, String)]) -> Result<String, EditError> {
+        let text = self.document.raw();
         let mut new = match self.device(name) {
-            Ok(_) if self.is_removed(name) => self.replace(name, "")?,
+            Ok(_) if self.is_removed(name) => {
+                let mut lines = self.entry_lines(name)?;
+                let line_before = text[..lines.start].split_inclusive('\n').next_back();
+                lines.start -= line_before.filter(|line| line.trim().is_empty()).map_or(0, str::len);
+                self.replace(lines, "")
+            }
             Ok(_) => return Err(EditError::AlreadyExists(name.to_owned())),
-            Err(_) => self.text.to_owned(),
+            Err(_) => text.to_owned(),
         };
         if !new.is_empty() && !new.ends_with('\n') {
             new.push('\n');
@@ -102,47 +105,25 @@ impl<'a> DevicesText<'a> {
         for (key, value) in std::iter::once(&("name", quoted(name))).chain(entries) {
             new.push_str(&format!("{key} = {value}\n"));
         }
-        let read = parse(self.file, &new).map_err(|e| EditError::InvalidValue(e.to_string()))?;
-        let (last, others) = read.split_last().ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
-        if last.name != name || !others.iter().eq(self.devices.iter().filter(|device| device.name != name)) {
-            return Err(EditError::UnsupportedFormat(name.to_owned()));
-        }
-        Ok(new)
+        self.validate(new)
     }
 
     /// Sets one TOML key of a device and returns the new file content. A `value` of `None` deletes the key.
     ///
-    /// As a safety check, fails unless the edited entry parses to `meant`.
-    pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
-        let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
-        let unusual = || EditError::UnsupportedFormat(name.to_owned());
-        let block = self.block(&lines, name)?;
-        let (at, length) = match find(&lines[block.clone()], key) {
-            Some((at, length)) => (block.start + at, length),
-            None => (block.start + find(&lines[block.clone()], "name").ok_or_else(unusual)?.0 + 1, 0),
-        };
-        let mut new = lines[..at].concat();
-        if !new.ends_with('\n') {
-            new.push('\n');
-        }
-        if let Some(value) = value {
-            new.push_str(&format!("{key} = {value}\n"));
-        }
-        new.extend(lines[at + length..].iter().copied());
-        let expected: Vec<&Device> =
-            self.devices.iter().map(|device| if device.name == name { meant } else { device }).collect();
-        match parse(self.file, &new) {
-            Ok(read) if read.iter().eq(expected) => Ok(new),
-            _ => Err(unusual()),
-        }
+    /// A new key is placed below the name.
+    pub fn set(&self, name: &str, key: &str, value: Option<&str>) -> Result<String, EditError> {
+        let table = self.entry(name)?;
+        let below_name = || self.key_lines(table, "name").map(|lines| lines.end..lines.end);
+        let lines = self.key_lines(table, key).or_else(below_name);
+        let lines = lines.ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
+        self.validate(self.replace(lines, &value.map(|value| format!("{key} = {value}\n")).unwrap_or_default()))
     }
 
     /// Marks a device as removed and returns the new file content. Surrounding comments are kept.
     ///
     /// A disabled entry remains, because an unlisted device can still authenticate with a certificate or JWT.
     pub fn remove(&self, name: &str) -> Result<String, EditError> {
-        let Device { tokens, certificate, .. } = self.device(name)?.clone();
-        let left = Device { name: name.to_owned(), tokens, certificate, disabled: true, ..Device::default() };
+        let left = self.device(name)?;
         let mut entry = format!("[[device]]\nname = {}\n", quoted(name));
         if let Some(certificate) = &left.certificate {
             entry.push_str(&format!("certificate = {}\n", quoted(certificate)));
@@ -151,58 +132,51 @@ impl<'a> DevicesText<'a> {
             entry.push_str(&format!("token_sha256 = {}\n", hashes(&left.tokens)));
         }
         entry.push_str(&format!("disabled = true {REMOVED}\n"));
-        let new = self.replace(name, &entry)?;
-        let expected = self.devices.iter().map(|device| if device.name == name { &left } else { device });
-        match parse(self.file, &new) {
-            Ok(read) if read.iter().eq(expected) => Ok(new),
-            _ => Err(EditError::UnsupportedFormat(name.to_owned())),
-        }
+        self.validate(self.replace(self.entry_lines(name)?, &entry))
     }
 
-    fn replace(&self, name: &str, entry: &str) -> Result<String, EditError> {
-        let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
-        let block = self.block(&lines, name)?;
-        let blank_before = entry.is_empty() && block.start > 0 && lines[block.start - 1].trim().is_empty();
-        let before = &lines[..block.start - usize::from(blank_before)];
-        Ok([before, &[entry], &lines[block.end..]].concat().concat())
+    fn validate(&self, new: String) -> Result<String, EditError> {
+        parse(self.file, &new).map_err(|e| EditError::InvalidValue(e.to_string()))?;
+        Ok(new)
     }
 
-    /// Returns the line range of a device's entry, from its header to its last key.
-    fn block(&self, lines: &[&str], name: &str) -> Result<std::ops::Range<usize>, EditError> {
-        let number = self.devices.iter().position(|device| device.name == name);
-        let number = number.ok_or_else(|| EditError::Unknown(name.to_owned()))?;
-        let mut headers = lines.iter().enumerate().filter(|(_, line)| is_header(line)).map(|(i, _)| i).skip(number);
-        let start = headers.next().ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
-        let mut end = headers.next().unwrap_or(lines.len());
-        // Comments and blank lines between two entries do not belong to the first one.
-        while end > start + 1 && matches!(lines[end - 1].trim().chars().next(), None | Some('#')) {
-            end -= 1;
-        }
-        Ok(start..end)
+    fn replace(&self, lines: Range<usize>, new: &str) -> String {
+        let (before, after) = (&self.document.raw()[..lines.start], &self.document.raw()[lines.end..]);
+        let newline = if before.is_empty() || before.ends_with('\n') { "" } else { "\n" };
+        [before, newline, new, after].concat()
     }
-}
 
-fn is_header(line: &str) -> bool {
-    line.split('#').next().is_some_and(|code| code.trim() == "[[device]]")
-}
-
-/// Returns the index of the line that sets `key`, and the number of lines that its value spans.
-fn find(lines: &[&str], key: &str) -> Option<(usize, usize)> {
-    let at = lines
-        .iter()
-        .position(|line| line.trim_start().strip_prefix(key).is_some_and(|rest| rest.trim_start().starts_with('=')))?;
-    // An array may span several lines.
-    let mut depth = 0_i64;
-    for (i, line) in lines[at..].iter().enumerate() {
-        let code = line.split('#').next().unwrap_or_default();
-        for c in code.chars() {
-            depth += i64::from(c == '[') - i64::from(c == ']');
-        }
-        if depth <= 0 {
-            return Some((at, i + 1));
-        }
+    /// Returns the `[[device]]` table at `place`, unless the file uses inline or nested tables for it.
+    fn table(&self, place: usize) -> Option<&Table> {
+        let table = self.document.get("device").and_then(Item::as_array_of_tables)?.get(place)?;
+        table.iter().all(|(_, item)| item.is_value()).then_some(table)
     }
-    None
+
+    fn entry(&self, name: &str) -> Result<&Table, EditError> {
+        let place = self.devices.iter().position(|device| device.name == name);
+        let place = place.ok_or_else(|| EditError::Unknown(name.to_owned()))?;
+        self.table(place).ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))
+    }
+
+    /// Returns the byte range of a device's lines, from its header to its last key.
+    fn entry_lines(&self, name: &str) -> Result<Range<usize>, EditError> {
+        let table = self.entry(name)?;
+        let last = table.iter().last().and_then(|(_, value)| value.span());
+        let (header, last) = table.span().zip(last).ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
+        Ok(self.whole_lines(header.start..last.end))
+    }
+
+    /// Returns the byte range of the lines that set `key`.
+    fn key_lines(&self, table: &Table, key: &str) -> Option<Range<usize>> {
+        // In TOML, a value starts on the line of its key.
+        Some(self.whole_lines(table.get(key)?.span()?))
+    }
+
+    fn whole_lines(&self, bytes: Range<usize>) -> Range<usize> {
+        let text = self.document.raw();
+        let start = text[..bytes.start].rfind('\n').map_or(0, |at| at + 1);
+        start..text[bytes.end..].find('\n').map_or(text.len(), |at| bytes.end + at + 1)
+    }
 }
 
 /// Formats token hashes as a TOML array.
@@ -242,12 +216,9 @@ name = \"gate\"
         let text = DevicesText::new("f", FILE).unwrap();
         let new = text.add("saw", &[("role", quoted("operator"))]).unwrap();
         assert_eq!(new, format!("{FILE}\n[[device]]\nname = \"saw\"\nrole = \"operator\"\n"));
-        let on = Device { disabled: false, ..text.device("press-7").unwrap().clone() };
-        assert_eq!(text.set("press-7", "disabled", None, &on).unwrap(), FILE.replace("disabled = true\n", ""));
-        let off = Device { disabled: true, ..text.device("gate").unwrap().clone() };
-        assert_eq!(text.set("gate", "disabled", Some("true"), &off).unwrap(), format!("{FILE}disabled = true\n"));
-        let silent = Device { speaks_for: vec![], ..text.device("press-7").unwrap().clone() };
-        let new = text.set("press-7", "speaks_for", Some("[]"), &silent).unwrap();
+        assert_eq!(text.set("press-7", "disabled", None).unwrap(), FILE.replace("disabled = true\n", ""));
+        assert_eq!(text.set("gate", "disabled", Some("true")).unwrap(), format!("{FILE}disabled = true\n"));
+        let new = text.set("press-7", "speaks_for", Some("[]")).unwrap();
         assert_eq!(new, FILE.replace("[\n  \"press-7-*\", # its sensors\n]", "[]"));
         let left = |name: &str| format!("[[device]]\nname = \"{name}\"\ndisabled = true {REMOVED}\n");
         let (start, end) =
@@ -281,8 +252,7 @@ name = \"gate\"
     fn devices_file_edit_handles_empty_file_and_missing_newline() {
         assert_eq!(DevicesText::new("f", "").unwrap().add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
         let text = DevicesText::new("f", "[[device]]\nname = \"a\"").unwrap();
-        let off = Device { disabled: true, ..text.devices()[0].clone() };
-        let new = text.set("a", "disabled", Some("true"), &off).unwrap();
+        let new = text.set("a", "disabled", Some("true")).unwrap();
         assert_eq!(new, "[[device]]\nname = \"a\"\ndisabled = true\n");
         assert_eq!(text.add("b", &[]).unwrap(), "[[device]]\nname = \"a\"\n\n[[device]]\nname = \"b\"\n");
     }
@@ -290,8 +260,7 @@ name = \"gate\"
     #[test]
     fn devices_file_edit_rejects_unsupported_layout_and_unknown_device() {
         let inline = DevicesText::new("f", "device = [ { name = \"a\" } ]\n").unwrap();
-        let off = Device { disabled: true, ..inline.devices()[0].clone() };
-        assert_eq!(inline.set("a", "disabled", Some("true"), &off), Err(EditError::UnsupportedFormat("a".into())));
+        assert_eq!(inline.set("a", "disabled", Some("true")), Err(EditError::UnsupportedFormat("a".into())));
         assert_eq!(inline.remove("a"), Err(EditError::UnsupportedFormat("a".into())));
         assert!(matches!(inline.add("b", &[]), Err(EditError::InvalidValue(_))));
         let text = DevicesText::new("f", FILE).unwrap();
@@ -303,7 +272,14 @@ name = \"gate\"
         let tricky =
             "[[device]]\nname = \"a\"\ncertificate = \"\"\"\n[[device]]\nname = \"\"\"\n[[device]]\nname = \"b\"\n";
         let text = DevicesText::new("f", tricky).unwrap();
-        assert_eq!(text.remove("b"), Err(EditError::UnsupportedFormat("b".into())));
+        assert_eq!(text.remove("b"), Ok(format!("{tricky}disabled = true {REMOVED}\n")));
+    }
+
+    #[test]
+    fn devices_file_edit_keeps_line_endings_and_comments_above_keys() {
+        let file = "[[ device ]]\r\n  name = 'a'\r\n  # stolen?\r\n  'disabled' = true\r\n";
+        let new = DevicesText::new("f", file).unwrap().set("a", "disabled", None).unwrap();
+        assert_eq!(new, file.replace("  'disabled' = true\r\n", ""));
     }
 
     proptest! {
@@ -324,7 +300,7 @@ name = \"gate\"
                 for device in text.devices() {
                     let changed = Device { disabled: !device.disabled, ..device.clone() };
                     let value = changed.disabled.then_some("true");
-                    if let Ok(new) = text.set(&device.name, "disabled", value, &changed) {
+                    if let Ok(new) = text.set(&device.name, "disabled", value) {
                         let read = parse("f", &new).unwrap();
                         prop_assert!(read.contains(&changed) && read.len() == text.devices().len());
                     }

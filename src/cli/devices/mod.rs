@@ -207,10 +207,7 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
 
 fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
     let file = args.which.find()?;
-    file.edit(|text| {
-        let meant = Device { disabled, ..text.device(&args.name)?.clone() };
-        Ok(text.set(&args.name, "disabled", disabled.then_some("true"), &meant)?)
-    })?;
+    file.edit(|text| Ok(text.set(&args.name, "disabled", disabled.then_some("true"))?))?;
     print_note(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
     Ok(())
 }
@@ -221,8 +218,7 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
         file.edit(|text| {
             let device = text.present(&args.name)?;
             let newest: Vec<[u8; 32]> = device.tokens.iter().take(1).copied().collect();
-            let value = hashes(&newest);
-            Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens: newest, ..device.clone() })?)
+            Ok(text.set(&args.name, "token_sha256", Some(&hashes(&newest)))?)
         })?;
         print_note(&format!("revoked all tokens of {} except the newest", args.name));
         return Ok(());
@@ -231,8 +227,8 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
     if args.password {
         let hash = secrets::password_hash(secret.as_bytes())?;
         file.edit(|text| {
-            let meant = Device { password: Some(hash.clone()), ..text.present(&args.name)?.clone() };
-            Ok(text.set(&args.name, "password", Some(&quoted(&hash)), &meant)?)
+            text.present(&args.name)?;
+            Ok(text.set(&args.name, "password", Some(&quoted(&hash)))?)
         })?;
         print_note("this is the new password; it will not be shown again:");
     } else {
@@ -240,8 +236,7 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
             let device = text.present(&args.name)?;
             // The newest token comes first in the list.
             let tokens = [&[secrets::token_hash(secret.as_bytes())][..], &device.tokens].concat();
-            let value = hashes(&tokens);
-            Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens, ..device.clone() })?)
+            Ok(text.set(&args.name, "token_sha256", Some(&hashes(&tokens)))?)
         })?;
         print_note(&format!(
             "this is the new token; older tokens stay valid until you run `tidegate devices rotate {} --revoke-old`",
