@@ -7,6 +7,13 @@
 //! ```
 //! A topic is a mutex around pure state (`producers`, `dedup`, `subscription`). Connections change it directly, and
 //! the threads of a `pool` do its disk work. Responses go to a connection's queue (`peer`), so a topic never waits.
+//!
+//! Architecture invariants:
+//! - Receipts, consumers and cursors see only synced entries.
+//! - After an entry fails for lack of disk, no later entry of its producer is stored until the producer reopens.
+//!   Otherwise the failed one would count as a duplicate.
+//! - A segment is never written after a failed sync or a restart. The next segment's name says where it ends.
+//! - The newest segment with a deduplication snapshot is never deleted.
 
 mod admin;
 mod auth;

@@ -4,6 +4,10 @@
 //! A stream is one lane of one gateway, and consists of runs. The invariant is: acknowledged = delivered + lost +
 //! waiting + accepted + missing. One audit covers all partitions of a lane, because a cloned gateway or a failover can
 //! send the same event to a second partition.
+//!
+//! Architecture invariant: an event that has not arrived is missing, unless a reported loss, the gateway's latest
+//! report or an operator explains it. Old reports can be read again without harm, and events beyond a limit count as
+//! unchecked.
 
 mod balance;
 mod dedup_cache;

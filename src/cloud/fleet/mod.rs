@@ -16,6 +16,13 @@
 //!
 //! All processes of a tenant must use the same Pulsar cluster. A log that is written in two clusters and replicated has
 //! two different orders.
+//!
+//! Architecture invariants:
+//! - The cloud holds only controller keys. It can choose among signed documents, but never create one.
+//! - An inbox message is sent only while both the broker and the log confirm that this process is the leader, and only
+//!   with the number that the log assigns.
+//! - Reports are read only after the rollout log and the keys, and no body is read before its sender is authenticated.
+//!   The leader acts on reports only after it has read them all.
 
 pub(crate) mod commands;
 mod controller;

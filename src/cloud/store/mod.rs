@@ -14,6 +14,12 @@
 //! is the process that holds the lock in the database or directory. If processes have separate directories, it is the
 //! one to which Pulsar assigns the partitions (`partition_consumer`). The others stay on standby and still serve the
 //! live stream (`standby`).
+//!
+//! Architecture invariants:
+//! - Anyone who may write to a topic can send any bytes. So no entry may end a connection or be unpacked without a
+//!   limit, and an unreadable entry is acknowledged without being stored.
+//! - The entries that a commit acknowledges are fixed when it starts, because the next commit is filled meanwhile.
+//! - A checkpoint's position counts only while the topic has an entry with that ID and fingerprint.
 
 pub(crate) mod checkpoint;
 mod contiguity;

@@ -1,5 +1,11 @@
 //! The config agent: feeds inputs to the trial state machine and performs its actions on the running gateway. It also
 //! reloads the local configuration on SIGHUP.
+//!
+//! Architecture invariants:
+//! - No event is sent with a new configuration until the gateway has read its own assignment back with it.
+//! - Changes that a revert could not undo wait until the trial ends: which lane gets an event, which messages stay
+//!   local, and which events are evicted.
+//! - A revert to the local configuration uses the copy in memory, not the file.
 
 mod apply;
 mod control_messages;

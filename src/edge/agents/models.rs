@@ -1,5 +1,11 @@
 //! The model agent: fetches and activates assigned models, and reverts unhealthy versions. Its progress is on disk, so
 //! it resumes after a crash.
+//!
+//! Architecture invariants:
+//! - Each step of a model change is on disk, with its report, before anything acts on it. A version that is not known
+//!   to be healthy is on trial or reverted.
+//! - Each start of the process is counted on disk before a model on trial or its hook runs, because either may have
+//!   caused the previous crash.
 
 pub mod control_socket;
 mod hooks;

@@ -9,6 +9,11 @@
 //! ```
 //! Delivery is at least once: a command is redelivered until it is answered. Devices detect duplicates by the command
 //! ID.
+//!
+//! Architecture invariants:
+//! - A command is finished only after its result is durable in the outbox.
+//! - Only the gateway issues commands. `Identity::may_publish` checks `Topics::owner`, and `LocalPublisher` never
+//!   publishes on command topics.
 
 pub mod command;
 pub mod core;

@@ -14,6 +14,10 @@
 //! because many clients send credentials unprompted.
 //!
 //! Explicit credentials take precedence over the connection's client certificate.
+//!
+//! Architecture invariants:
+//! - A corrupted devices or key file never prevents startup. Only the clients that depend on it wait until it is fixed.
+//! - Credentials expire by `Clock::expiry_ms`, which does not fall back to 1970.
 
 mod audit_log;
 mod audit_sampler;

@@ -5,8 +5,14 @@
 //! `deliver` and `pump` perform the I/O. `open` and `wire` implement the Pulsar protocol on top of
 //! `tidegate_pulsar::wire`.
 //!
-//! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
-//! never stops another.
+//! Architecture invariants:
+//! - Lanes share only the configuration and the link (`shared_schedule`). A failure in one lane never stops another.
+//! - The uplink keeps no state outside the outbox, except its daily and monthly byte counts.
+//! - A "duplicate" receipt counts only up to a last sequence ID with the tag of one of this outbox's runs. Any other
+//!   ID, or a producer name that stays busy, makes the lane take a new name.
+//! - If the broker's last event is below the confirmed position, the lane sends again what it still has. The cloud
+//!   never asks a gateway for events.
+//! - Every batch has the gateway's name as its ordering key, so that `Key_Shared` consumers keep each device in order.
 
 mod address_allowlist;
 mod ascii;

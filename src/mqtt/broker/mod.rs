@@ -375,7 +375,7 @@ type ClientName = (Arc<str>, Arc<str>);
 
 /// The state of all sessions, subscriptions, retained messages and wills.
 ///
-/// Architecture Invariant: everything that a reply promises is in the records of the same [`BrokerEffects`] or an
+/// Architecture invariant: everything that a reply promises is in the records of the same [`BrokerEffects`] or an
 /// earlier one.
 #[derive(Debug)]
 pub struct Broker {

@@ -10,7 +10,7 @@
 //!
 //! The `access` module is separate, and manages the permissions of one gateway's role.
 //!
-//! Architecture Invariant: `plan` works only on values, and is the only place that decides whether to change something.
+//! Architecture invariant: `plan` works only on values, and is the only place that decides whether to change something.
 
 pub mod access;
 pub mod apply;

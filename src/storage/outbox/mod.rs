@@ -20,6 +20,24 @@
 //! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
 //! them. [`usage`] tracks disk usage per sender and device. [pure]: [`block`], [`cursor`], [`eviction_policy`],
 //! [`loss_log`], [`dedup_window`], [`runs`].
+//!
+//! Architecture invariants:
+//! - Only the outbox creates an [`AppendReceipt`], and a sender is acknowledged only with one. On the event path, only
+//!   the commit syncs the disk.
+//! - An event leaves the outbox only when it is confirmed, or after its entry in the loss log is on disk. Events in
+//!   flight to Pulsar are never evicted.
+//! - A sequence number is never reused, even if the newest segment is lost: `reserve` is always ahead of every
+//!   acknowledged number. With `durability = "os"`, a power cut therefore uses up all reserved numbers.
+//! - Data that must survive a power cut is synced before anything relies on it. `tests::cuts` covers a new kind of file
+//!   by itself, if the outbox in that test uses the file.
+//! - The outbox reads all earlier formats and writes the newest. The encryption keys that stored data needs are checked
+//!   at startup, so none is found missing later.
+//! - Lanes are never closed while the process runs. A lane that was removed from the configuration has only readers.
+//! - No sender can take the disk space that others need: each must leave an eighth free.
+//! - A repeated event is recognized by key, source, ID and content. Without the key, a device could use up the IDs of
+//!   another device. Without the content, it could use up its own.
+//! - A caller that appends batches without waiting gives each a `PipelinePosition`. Once one batch is rejected, so are
+//!   all later ones, which would otherwise overtake it.
 
 mod block;
 mod block_index;

@@ -9,6 +9,15 @@
 //!
 //! The broker makes the decisions and never blocks. The connection task does the I/O, and defers each reply until
 //! everything that the reply confirms is on disk.
+//!
+//! Architecture invariants:
+//! - The broker's records are appended while its lock is held, so the journal has the changes in order. A change that
+//!   the journal rejected is never acknowledged. A PINGRESP waits for no disk.
+//! - A connection keeps its session until its last messages are in the outbox. The client's next CONNACK waits for
+//!   that, up to a timeout, or messages could be lost or reordered.
+//! - A connection alternates between delivering and reading, so neither starves the other.
+//! - Every subject that a mapping or decoder yields for a device passes `MessageOrigin::confine`, unless the mapping
+//!   turns that off.
 
 mod connection;
 pub mod event_forwarder;
