@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 /// Minimum length of a quoted fragment between two `…`; shorter ones match anywhere.
 const PIECE_MIN: usize = 6;
 
+/// A newcomer reads the whole page, so it must stay short.
+const ARCHITECTURE_BYTES_MAX: usize = 14_000;
+
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![PathBuf::from(dir)];
@@ -74,27 +77,71 @@ fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
     assert!(messages > 30, "only {messages} messages were found: is the page written otherwise now?");
 }
 
+/// Returns whether `page` has a heading to which GitHub gives this anchor.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    let text = fs::read_to_string(page).unwrap();
+    let prose = text.split("```").step_by(2).flat_map(str::lines);
+    prose.filter(|line| line.starts_with('#')).any(|heading| {
+        let words = heading.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
+        words.trim_start().to_lowercase().replace(' ', "-") == anchor
+    })
+}
+
 #[test]
 fn documentation_links_resolve() {
-    let pages = files("docs", "md").into_iter().chain(["README.md", "ARCHITECTURE.md"].map(PathBuf::from));
-    for page in pages.chain(files("deploy", "md")) {
+    let top = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from);
+    for page in files("docs", "md").into_iter().chain(top).chain(files("deploy", "md")) {
         let text = fs::read_to_string(&page).unwrap();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let path = link.split('#').next().unwrap();
-            if path.is_empty() || link.contains("://") {
-                continue;
-            }
-            let to = page.parent().unwrap_or(Path::new("")).join(path);
-            assert!(to.exists(), "{} links to {link}, which is not there", page.display());
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let to = if path.is_empty() { page.clone() } else { page.parent().unwrap().join(path) };
+            let is_there = to.exists() && (anchor.is_empty() || has_anchor(&to, anchor));
+            assert!(is_there, "{} links to {link}, which is not there", page.display());
         }
     }
+}
+
+#[test]
+fn architecture_page_and_its_table_cells_stay_short() {
+    let page = fs::read_to_string("ARCHITECTURE.md").unwrap();
+    let bytes = page.len();
+    assert!(bytes <= ARCHITECTURE_BYTES_MAX, "ARCHITECTURE.md has {bytes} bytes; move details into module comments");
+    for cell in page.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('|')) {
+        assert!(cell.trim().split(". ").count() <= 2, "this cell has more than two sentences: {cell}");
+    }
+}
+
+/// Returns the text of all Rust files in `src` and `tests`.
+fn source_and_tests() -> String {
+    let all = ["src", "tests"].into_iter().flat_map(|dir| files(dir, "rs"));
+    all.map(|path| fs::read_to_string(path).unwrap()).collect()
+}
+
+/// nextest accepts a filter that matches nothing, so a renamed test would silently leave its profile.
+#[test]
+fn tests_named_in_nextest_filters_exist() {
+    let (code, settings) = (source_and_tests(), fs::read_to_string(".config/nextest.toml").unwrap());
+    let mut names = 0;
+    for filter in settings.split("test(").skip(1) {
+        // A regular expression names modules, and a plain filter names one test.
+        let (text, before, after) = match filter.strip_prefix('/') {
+            Some(regex) => (regex.split('/').next().unwrap(), "mod ", ";"),
+            None => (filter.split(')').next().unwrap(), "fn ", "("),
+        };
+        for name in text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.is_empty()) {
+            names += 1;
+            let is_there = code.contains(&format!("{before}{name}{after}"));
+            assert!(is_there, ".config/nextest.toml names {name}, which is not there");
+        }
+    }
+    assert!(names > 10, "only {names} names were found: is the file written otherwise now?");
 }
 
 /// Returns the code spans in the last column of the four-column tables of `page`, each the name of a test or a path.
 /// Panics if one of them does not exist.
 fn existing_proofs(page: &str) -> Vec<String> {
-    let all = ["src", "tests"].into_iter().flat_map(|dir| files(dir, "rs"));
-    let code: String = all.map(|path| fs::read_to_string(path).unwrap()).collect();
+    let code = source_and_tests();
     let text = fs::read_to_string(page).unwrap();
     let rows = text.lines().map(|row| row.trim_matches('|').split('|').collect::<Vec<_>>());
     let proofs = rows.filter(|row| row.len() == 4).flat_map(|row| quoted(row[3]));
