@@ -97,8 +97,8 @@ section! {
     /// `[node]`: the gateway's name and data directory.
     "node" => Node {
         /// Name of the gateway, unique within the Pulsar tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
-        /// first event is delivered and do not change it. Events that are still buffered at a change arrive under the
-        /// new name.
+        /// first event is delivered and do not change it. Events that are still buffered at a change keep the old
+        /// name.
         id: String = NODE_ID_FALLBACK.into(),
             key(NODE_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.

@@ -258,7 +258,6 @@ fn cloud_config_errors_include_line_and_remedy() {
     }
 }
 
-/// DESIGN.md §12, left column.
 const DESIGN_EDGE: &str = r#"
 [node]
 id = "press-7"            # default: host name
@@ -289,7 +288,6 @@ pulsar = ["pulsar://127.0.0.1:6650"]
 tenant = "tidegate"
 "#;
 
-/// DESIGN.md §12, right column.
 const DESIGN_CLOUD: &str = r#"
 [pulsar]
 service = "pulsar://127.0.0.1:6650"

@@ -1,4 +1,5 @@
-//! Drain rate of a backlog, on its own only: `cargo test --release --test end_to_end uplink::drain_rate -- --ignored --nocapture`.
+//! Drain rate of a backlog, on its own only:
+//! `cargo test --profile dist --test end_to_end uplink::drain_rate -- --ignored --nocapture`.
 //! Its counterpart is tests/support/produce.py, Pulsar's own client on the same broker.
 
 use std::process::Command;

@@ -1,8 +1,7 @@
 //! Measures memory per subscriber and fan-out time with thousands of subscribers on one process.
 //!
 //! `TIDEGATE_TEST_LISTENERS=100000` needs 101,000 open files (`ulimit -n`) in both this process and the cloud. Use
-//! `--nocapture` to see the results; docs/reference/stream.md has the full command. An emulated machine needs a longer
-//! timeout (`TIDEGATE_TEST_HEARD_WITHIN_S`).
+//! `--nocapture` to see the results. An emulated machine needs a longer timeout (`TIDEGATE_TEST_HEARD_WITHIN_S`).
 
 use std::time::{Duration, Instant};
 

@@ -33,7 +33,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn document_with_revoked_key_can_be_signed_again_and_restored() {
-    let site = start_site("keys-artefact", 1, "");
+    let site = start_site("keys-artifact", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");

@@ -347,7 +347,7 @@ fn third_party_events_are_stored_again_after_table_loses_commits() {
     assert_eq!(rows.load(Ordering::Relaxed), 1);
 }
 
-/// `cargo test --release --lib -- --ignored --nocapture benchmark_lane_writer_events_per_second`
+/// `cargo test --profile dist --lib -- --ignored --nocapture benchmark_lane_writer_events_per_second`
 #[test]
 #[ignore = "a figure, not a test"]
 fn benchmark_lane_writer_events_per_second() {

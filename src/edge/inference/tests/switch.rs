@@ -91,7 +91,7 @@ async fn score_above_threshold_raises_one_alarm() {
 }
 
 /// Each score identifies the version that produced it. To use this test as a benchmark, set `INFERENCE_SECONDS` and
-/// `INFERENCE_RATE` and run `cargo test --release`.
+/// `INFERENCE_RATE` and run `cargo test --profile dist`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_event_is_lost_or_unscored_during_model_switches() {
     let site = Site::new(vec![anomaly()]);

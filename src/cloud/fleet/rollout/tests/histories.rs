@@ -210,7 +210,7 @@ fn all_is_where_it_should_be(world: &World) {
     }
 }
 
-/// `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture` is the long run (docs/explanation/reliability.md).
+/// `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture` is the long run.
 const CASES: u32 = 1500;
 
 #[test]

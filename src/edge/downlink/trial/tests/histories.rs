@@ -165,8 +165,7 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
     world
 }
 
-/// Default number of cases. For a long run, use `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture`
-/// (docs/explanation/reliability.md).
+/// Default number of cases. For a long run, use `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture`.
 const CASES: u32 = 3000;
 
 #[test]
