@@ -64,7 +64,7 @@ fn doctor_finishes_in_bounded_time_on_unresponsive_network() {
     let uplink = format!("[uplink]\npulsar = [\"pulsar+ssl://{}\"]\n", silent.local_addr().unwrap());
     let begun = Instant::now();
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &uplink));
-    assert!(begun.elapsed() < Duration::from_secs(16), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
     found.has("pulsar", "error", "the TLS and Pulsar handshakes took longer than");
 }
 

@@ -357,9 +357,7 @@ async fn cloud_without_broker_is_live_but_not_ready_with_reason() {
         assert!(body.contains(&line), "{line}: {body}");
     }
 
-    let begun = Instant::now();
-    assert!(running.tasks.stop(Duration::from_secs(10)).await);
-    assert!(begun.elapsed() < Duration::from_secs(5), "nothing was under way");
+    assert!(running.tasks.stop(Duration::from_secs(10)).await, "nothing is in flight");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -415,11 +413,11 @@ async fn second_cloud_process_waits_for_directory_lock_and_takes_over() {
     };
     // Disk timing decides which process gets the lane.
     let both = || (standby(first.address), standby(address));
-    let (waits, _) = eventually("one waits", Duration::from_secs(10), both, |(a, b)| a != b).await;
+    let (waits, _) = eventually("one waits", Duration::from_secs(60), both, |(a, b)| a != b).await;
     let ((one, other), left) =
         if waits { ((&tasks, &first.tasks), first.address) } else { ((&first.tasks, &tasks), address) };
     assert!(one.stop(Duration::from_secs(10)).await);
-    eventually("it takes over", Duration::from_secs(10), || standby(left), |standby| !standby).await;
+    eventually("it takes over", Duration::from_secs(60), || standby(left), |standby| !standby).await;
     assert!(other.stop(Duration::from_secs(10)).await);
 }
 

@@ -308,11 +308,11 @@ fn command_stream_resumes_after_last_id_and_outlives_header_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "");
     assert_eq!(send(&edge, "d", &json!({ "id": "a", "name": "n", "data": { "x": 1 } })).status, 201);
+    let begun = Instant::now();
     let mut stream = Stream::open(&edge, "d", None);
     let (id, command) = stream.next();
     assert_eq!((id.as_str(), &command["data"]["x"], &command["name"]), ("a", &json!(1), &json!("n")));
     // http.header_timeout is 10 s, the heartbeat comes after 15 s.
-    let begun = Instant::now();
     while stream.line() != ": still here" {}
     assert!(begun.elapsed() > Duration::from_secs(10));
     assert_eq!(send(&edge, "d", &json!({ "id": "b", "name": "n" })).status, 201);
@@ -344,19 +344,18 @@ fn long_poll_ends_on_command_timeout_or_shutdown() {
     let begun = Instant::now();
     assert_eq!(poll(&capped, "d", "wait=60s"), [""; 0]);
     let waited = begun.elapsed();
-    assert!((Duration::from_secs(1)..Duration::from_secs(5)).contains(&waited), "commands.max_wait is 1 s: {waited:?}");
+    assert!((Duration::from_secs(1)..SOON).contains(&waited), "commands.max_wait is 1 s: {waited:?}");
     drop(capped);
     // Here no poll runs out of time, so only the command or the gateway's stop can end it.
     let mut edge = edge(dir.path(), "[commands]\nmax_wait = \"600s\"\n");
     let open = |edge: &Tidegate| edge.metric("tidegate_http_listeners_open") as u64;
     std::thread::scope(|scope| {
-        let polling = scope.spawn(|| (poll(&edge, "d", "wait=600s"), Instant::now()));
+        let polling = scope.spawn(|| poll(&edge, "d", "wait=600s"));
         wait_for_count("open polls", 0, || open(&edge));
         assert_eq!(send(&edge, "d", &json!({ "id": "a", "name": "n" })).status, 201);
         let sent = Instant::now();
-        let (found, at) = polling.join().unwrap();
-        assert_eq!(found, ["a"]);
-        assert!(at.saturating_duration_since(sent) < Duration::from_millis(500));
+        assert_eq!(polling.join().unwrap(), ["a"]);
+        assert!(sent.elapsed() < SOON);
     });
     let accept = call(&edge, "GET", "/v1/devices/d/commands", &[("accept", "application/json")], "");
     assert_eq!(accept.json()["commands"][0]["id"], "a");

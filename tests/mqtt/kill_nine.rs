@@ -76,7 +76,8 @@ impl Gateway {
         let mut client = Client::connect(self.mqtt, Options::new("reader")).await;
         client.subscribe("kept/#", 0).await;
         let mut count = 0;
-        while client.within(Duration::from_secs(2)).await.is_some() {
+        // Waits long for the expected messages, and briefly for any more.
+        while client.within(Duration::from_secs(if count < RETAINED as usize { 60 } else { 2 })).await.is_some() {
             count += 1;
         }
         count

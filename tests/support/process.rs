@@ -158,7 +158,7 @@ impl Tidegate {
     /// GET `path` as JSON; `None` when it does not answer with 200.
     pub fn get(&self, path: &str) -> Option<serde_json::Value> {
         let agent: ureq::Agent =
-            ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(5))).build().into();
+            ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(20))).build().into();
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 

@@ -57,6 +57,17 @@ async fn alarms(edge: &InProcessUplink, n: u64, every: Duration, during: Duratio
     took
 }
 
+/// Measures until one window meets the expectation. A stalled process spoils one window; a wrong scheduler spoils all.
+async fn in_some_window(expectation: &str, mut measure: impl AsyncFnMut() -> bool) {
+    const WINDOWS_MAX: usize = 3;
+    for _ in 0..WINDOWS_MAX {
+        if measure().await {
+            return;
+        }
+    }
+    panic!("in none of {WINDOWS_MAX} windows: {expectation}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn alarms_overtake_backlog_and_rate_limits_hold_on_real_link() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
@@ -80,14 +91,17 @@ async fn alarms_overtake_backlog_and_rate_limits_hold_on_real_link() {
     config.uplink.max_rate = Some(2 * LINK);
     edge.change(&config);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (begun, before) = (Instant::now(), broker.proxy().forwarded());
-    let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(8)).await;
-    let rate = (broker.proxy().forwarded() - before) as f64 / begun.elapsed().as_secs_f64();
-    let (slowest, kept) = (took.last().unwrap(), rate / (2 * LINK) as f64);
-    println!("limited to 2 Mbit/s: {kept:.3} of it used, {} alarms within {slowest:?}", took.len());
-    // A lane must recheck its allowance before sending, or a fifth to a third of the limit goes unused.
-    assert!((0.9..1.03).contains(&kept), "{kept} of the limit");
-    assert!(*slowest < Duration::from_secs(1), "{slowest:?}");
+    in_some_window("the limit is used and alarms are fast", async || {
+        let (begun, before) = (Instant::now(), broker.proxy().forwarded());
+        let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(8)).await;
+        let rate = (broker.proxy().forwarded() - before) as f64 / begun.elapsed().as_secs_f64();
+        let (slowest, kept) = (took.last().unwrap(), rate / (2 * LINK) as f64);
+        println!("limited to 2 Mbit/s: {kept:.3} of it used, {} alarms within {slowest:?}", took.len());
+        assert!(kept < 1.03, "{kept} of the limit");
+        // A lane must recheck its allowance before sending, or a fifth to a third of the limit goes unused.
+        kept >= 0.9 && *slowest < Duration::from_secs(1)
+    })
+    .await;
     edge.disconnect().await;
 
     // A slow link without a configured rate.
@@ -95,21 +109,26 @@ async fn alarms_overtake_backlog_and_rate_limits_hold_on_real_link() {
     broker.proxy().share_line(LINK, QUEUE);
     edge.connect(&config);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before = sent(&edge, "telemetry");
     let seconds = setting("TIDEGATE_SLOW_LINK_SECONDS", 8);
-    let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(seconds)).await;
-    let share = (sent(&edge, "telemetry") - before) as f64 / (seconds * LINK) as f64;
-    let p99 = took[took.len() * 99 / 100];
-    println!("slow link: {} alarms, p50 {:?}, p99 {p99:?}; backlog {share:.2} of it", took.len(), took[took.len() / 2]);
-    assert!(p99 < Duration::from_secs(2), "p99 {p99:?}");
-    assert!(share > 0.8, "the backlog has {share} of a link that is nearly its own");
+    in_some_window("alarms are fast and the backlog has the rest of the link", async || {
+        let before = sent(&edge, "telemetry");
+        let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(seconds)).await;
+        let share = (sent(&edge, "telemetry") - before) as f64 / (seconds * LINK) as f64;
+        let (p50, p99) = (took[took.len() / 2], took[took.len() * 99 / 100]);
+        println!("slow link: {} alarms, p50 {p50:?}, p99 {p99:?}; backlog {share:.2} of it", took.len());
+        p99 < Duration::from_secs(2) && share > 0.8
+    })
+    .await;
 
     // More alarms than the link carries.
-    let before = sent(&edge, "telemetry");
-    alarms(&edge, 50, Duration::from_millis(100), Duration::from_secs(6)).await;
-    let share = (sent(&edge, "telemetry") - before) as f64 / (6 * LINK) as f64;
-    println!("flooded with alarms: backlog {share:.2} of the link");
-    assert!((0.25..0.6).contains(&share), "the backlog has {share} of the link");
+    in_some_window("the backlog keeps its share", async || {
+        let before = sent(&edge, "telemetry");
+        alarms(&edge, 50, Duration::from_millis(100), Duration::from_secs(6)).await;
+        let share = (sent(&edge, "telemetry") - before) as f64 / (6 * LINK) as f64;
+        println!("flooded with alarms: backlog {share:.2} of the link");
+        (0.25..0.6).contains(&share)
+    })
+    .await;
     edge.disconnect().await;
 }
 

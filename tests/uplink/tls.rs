@@ -45,9 +45,15 @@ async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
     says(&edge, "check uplink.token, uplink.token_file or uplink.certificate_file").await;
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
     says(&edge, "grant the missing permission to the token's role (docs/reference/security.md)").await;
-    std::fs::write(&token_file, token("gateway", 5)).unwrap();
+    let renew = || std::fs::write(&token_file, token("gateway", 5)).unwrap();
+    renew();
     broker.admin("POST", "namespaces/secure/telemetry/permissions/gateway", r#"["produce"]"#);
-    eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 100).await;
+    // On a busy machine, a token may expire before its first use.
+    let state = || {
+        renew();
+        (edge.confirmed(), edge.link())
+    };
+    eventually("all confirmed", WITHIN, state, |s| s.0 == 100).await;
 
     // When the token expires, the broker challenges the client and gets the file's current content.
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();

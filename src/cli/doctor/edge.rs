@@ -187,7 +187,7 @@ mod tests {
             tell.send(found).unwrap();
         };
         tasks::thread("doctor", look).unwrap();
-        let found = told.recv_timeout(Duration::from_secs(12)).expect("it waits for the disk");
+        let found = told.recv_timeout(Duration::from_secs(60)).expect("it waits for the disk");
         assert!(format!("{found:?}").contains("Connection refused"), "{found:?}");
     }
 

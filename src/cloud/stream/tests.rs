@@ -183,7 +183,7 @@ async fn disconnected_live_subscriber_is_removed_immediately() {
             // The peer may have closed already.
             let _ = theirs.shutdown().await;
         };
-        tokio::time::timeout(Duration::from_secs(5), async {
+        tokio::time::timeout(Duration::from_secs(60), async {
             tokio::join!(socket::serve(ours, Vec::new(), feed), story)
         })
         .await

@@ -167,7 +167,7 @@ mod tests {
             Ok::<(), String>(())
         });
         tasks.stopping().cancelled().await;
-        assert!(tasks.stop(Duration::from_secs(5)).await);
+        assert!(tasks.stop(Duration::from_secs(20)).await);
         assert_eq!(tasks.failure().unwrap().to_string(), "task breaks failed: reason");
     }
 
@@ -177,7 +177,7 @@ mod tests {
         tasks.spawn_contained("one request", async { panic!("only here") });
         tokio::task::yield_now().await;
         assert!(!tasks.stopping().is_cancelled());
-        assert!(tasks.stop(Duration::from_secs(5)).await);
+        assert!(tasks.stop(Duration::from_secs(20)).await);
         assert!(tasks.failure().is_none());
     }
 
@@ -194,7 +194,7 @@ mod tests {
         let (one, other) = (whole.child(), whole.child());
         sleeps(&one);
         sleeps(&other);
-        assert!(one.stop(Duration::from_secs(5)).await);
+        assert!(one.stop(Duration::from_secs(20)).await);
         assert!(!whole.stopping().is_cancelled() && !other.stopping().is_cancelled());
         let pending = whole.child();
         pending.spawn("hangs", std::future::pending::<Result<(), String>>());

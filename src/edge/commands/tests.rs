@@ -8,6 +8,9 @@ use super::command::Status;
 use super::*;
 use tidegate_storage::journal::JournalMetricsFamily;
 
+/// Limit for polling a condition every 10 or 20 ms. Only a hang reaches it.
+const POLLS_MAX: u32 = 6000;
+
 /// Fake upstream that stores or rejects events.
 #[derive(Default)]
 struct Sink {
@@ -77,7 +80,7 @@ impl Site {
     /// Drops the store without closing its journal, then reopens it.
     async fn again(&mut self) {
         self.commands = None;
-        for _ in 0..200 {
+        for _ in 0..POLLS_MAX {
             // The journal thread releases the directory lock a moment later.
             let metrics = Metrics::default();
             let meter = JournalMetricsFamily::new(&metrics).of("commands");
@@ -165,7 +168,7 @@ async fn command_watcher_is_notified_and_removed_on_drop() {
     let second = site.now().subscribe("d");
     assert_eq!(site.now().0.watchers.len(), 2);
     site.now().add(request("d", "a")).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(5), watch.changed()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), watch.changed()).await.unwrap();
     assert!(tokio::time::timeout(Duration::from_millis(20), watch.changed()).await.is_err(), "told once");
     assert!(tokio::time::timeout(Duration::from_millis(20), other.changed()).await.is_err(), "of its device only");
     drop(watch);
@@ -185,7 +188,7 @@ async fn expired_and_canceled_commands_are_eventually_reported() {
     site.now().start(&tasks);
     let cancelled = site.now().cancel("d", "long").await.unwrap();
     assert!(matches!(cancelled, Some(CommandState::Closed(c)) if c.outcome.status == Status::Cancelled));
-    for _ in 0..200 {
+    for _ in 0..POLLS_MAX {
         if site.now().counts().unreported == 2 {
             break;
         }
@@ -193,14 +196,14 @@ async fn expired_and_canceled_commands_are_eventually_reported() {
     }
     assert_eq!(site.now().counts().unreported, 2);
     assert!(site.sink.asked.load(Ordering::SeqCst) > 0);
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     // Unreported results survive a restart.
     site.again().await;
     assert_eq!(site.now().counts().unreported, 2);
     site.sink.refuse.store(false, Ordering::SeqCst);
     let tasks = Tasks::new();
     site.now().start(&tasks);
-    for _ in 0..200 {
+    for _ in 0..POLLS_MAX {
         if site.now().counts().unreported == 0 {
             break;
         }
@@ -209,7 +212,7 @@ async fn expired_and_canceled_commands_are_eventually_reported() {
     let mut ids = site.sink.ids();
     ids.sort();
     assert_eq!(ids, ["long:cancelled", "short:expired"]);
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     assert!(tasks.failure().is_none());
 }
 
@@ -223,14 +226,14 @@ async fn command_results_are_stored_upstream_concurrently() {
     }
     let tasks = Tasks::new();
     site.now().start(&tasks);
-    for _ in 0..1000 {
+    for _ in 0..POLLS_MAX {
         if site.sink.ids().len() == 3 {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(site.sink.ids(), ["a:cancelled", "b:cancelled", "c:cancelled"]);
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
 }
 
 #[tokio::test]
@@ -266,7 +269,7 @@ async fn command_journal_stays_bounded_under_sustained_load() {
     let files = std::fs::read_dir(site.dir.path().join(DIR)).unwrap();
     let on_disk: u64 = files.map(|e| e.unwrap().metadata().map_or(0, |file| file.len())).sum();
     assert!(on_disk <= (64 << 10) * persisted::DISK_FACTOR, "{on_disk} bytes of journal");
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     site.again().await;
     assert_eq!(waiting(site.now(), "stays").await, ["a"]);
     assert_eq!(waiting(site.now(), "d").await, [""; 0]);
@@ -306,7 +309,7 @@ impl Publisher for FakePublisher {
 
 impl FakePublisher {
     async fn becomes(&self, topics: &[&str]) {
-        for _ in 0..300 {
+        for _ in 0..POLLS_MAX {
             if self.retained.lock().unwrap().keys().eq(topics.iter()) {
                 return;
             }
@@ -341,7 +344,7 @@ async fn pending_command_is_retained_on_mqtt_and_cleared_when_closed() {
     site.now().cancel("d", "late").await.unwrap();
     assert!(site.now().remove_config("d", |_| true).await.unwrap());
     shelf.becomes(&[]).await;
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     assert!(tasks.failure().is_none());
 }
 
@@ -374,14 +377,14 @@ async fn commands_for_many_devices_are_published_concurrently() {
     let tasks = Tasks::new();
     site.now().publish_to(&tasks, Arc::new(Together(tokio::sync::Barrier::new(3))));
     let are_published = || ["a", "b", "c"].iter().all(|device| site.now().0.lock().is_published(device, "1"));
-    for _ in 0..1000 {
+    for _ in 0..POLLS_MAX {
         if are_published() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(are_published());
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
 }
 
 #[tokio::test]

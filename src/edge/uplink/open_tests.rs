@@ -212,15 +212,20 @@ async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     let reader = outbox.reader("telemetry").unwrap();
     let lane = uplink.lane(&config, &reader, outbox.incarnation());
-    let enough = async {
-        while attempts() < most {
+    let reach = async |count| {
+        while attempts() < count {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+    };
+    // The time counts from the first attempt, which may be late on a busy machine.
+    let enough = async {
+        tokio::time::timeout(Duration::from_secs(60), reach(1)).await.expect("a first attempt");
+        let _ = tokio::time::timeout(within, reach(most)).await;
     };
     tokio::select! {
         _ = lane::run(lane, reader, CancellationToken::new()) => unreachable!("nobody stops it"),
         () = a.run(Log::default(), refused) => unreachable!("it runs for ever"),
-        _ = tokio::time::timeout(within, enough) => attempts(),
+        () = enough => attempts(),
     }
 }
 

@@ -324,7 +324,7 @@ async fn frequently_updated_state_key_uses_bounded_disk_space() {
     let files = std::fs::read_dir(dir.path().join(DIR)).unwrap();
     let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     assert!(bytes <= max_bytes * persisted::DISK_FACTOR, "{bytes}");
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     state.close().await;
     let state = open(dir.path(), max_bytes);
     assert_eq!(state.read(&[key(1)]).await.unwrap()[0].as_ref().unwrap().bytes.len(), 20_399);

@@ -40,7 +40,7 @@ async fn one_cloud_process_serves_thousands_of_live_subscribers() {
     println!("{count} listeners in {:.1} s, {each} bytes of memory each", begun.elapsed().as_secs_f64());
     assert_eq!(cloud.get("/v1/status").unwrap()["listeners"], count);
 
-    let within = Duration::from_secs(setting("TIDEGATE_TEST_HEARD_WITHIN_S", 10));
+    let within = Duration::from_secs(setting("TIDEGATE_TEST_HEARD_WITHIN_S", 60));
     for seq in 1..=EVENTS {
         let heard = listeners.iter_mut().map(|listener| async move {
             let event = listener.event().await;

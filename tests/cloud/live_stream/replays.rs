@@ -120,10 +120,15 @@ async fn replay_can_be_paused_resumed_and_stopped() {
     assert_eq!(order("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
     // A replay pauses after an entry, and opening the topic for the first one may take long.
     eventually("the first entry", Duration::from_secs(60), || read(&cloud), |read| *read > 0).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = read(&cloud);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(read(&cloud) == before && before < 798, "{before}");
+    // A replay that ignored the pause would stand still only at its end.
+    let before = loop {
+        let before = read(&cloud);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if read(&cloud) == before {
+            break before;
+        }
+    };
+    assert!(before < 798, "{before}");
     assert_eq!(order("POST", &format!("{path}/resume"), json!({})).1["state"], "running");
     while read(&cloud) == before {
         tokio::time::sleep(Duration::from_millis(50)).await;

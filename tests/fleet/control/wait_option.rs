@@ -126,10 +126,11 @@ async fn rollback_ignores_offline_gateways_and_late_ones_get_previous_document()
     assert_eq!(code, 0, "{text}");
     for (away, there, version) in [("gate-a", "gate-b", 1), ("gate-b", "gate-a", 3)] {
         fleet.online(&[away], false);
-        let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "8s"];
+        let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "3s"];
         let (code, out, err) = site.cli(0, &[&["config", "rollback"], &nodes[..]].concat());
         assert!(code == 75 && err.contains("the rollout continues"), "{code} {out}{err}");
-        assert_eq!(fleet.all()[there].committed.version, Some(version));
+        let committed = || fleet.all()[there].committed.version;
+        eventually("the online gateway rolls back", PATIENCE, committed, |now| *now == Some(version)).await;
         fleet.online(&[away], true);
         eventually(
             "both",

@@ -16,7 +16,8 @@ async fn model_is_reverted_when_its_hook_crashes_or_hangs() {
     ];
     let hooks = cases.map(|(name, does, _)| {
         let script = format!("case $TIDEGATE_MODEL_VERSION in *[02468]) {does};; esac");
-        format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = \"1s\"\n")
+        let timeout = if name == "hangs" { "1s" } else { "60s" };
+        format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = {timeout:?}\n")
     });
     let mut site = start_site("models-hooks", &hooks.concat()).await;
     let (mut well, mut ill) = (Vec::new(), Vec::new());

@@ -197,6 +197,7 @@ async fn many_partial_mqtt_packets_stay_within_memory_budget() {
                 let _ = client.try_write(rest).await;
             }
             // Some clients get "server busy" or are closed; the rest stay open.
+            futures_util::future::select_all(clients.iter_mut().map(|(client, _)| Box::pin(client.ends()))).await;
             let refused = clients.iter_mut().map(|(client, _)| timeout(Duration::from_secs(2), client.ends()));
             busy += futures_util::future::join_all(refused).await.iter().filter(|end| end.is_ok()).count();
             busy

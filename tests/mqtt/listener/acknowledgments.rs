@@ -287,7 +287,7 @@ async fn full_outbox_rejects_publishes_while_local_delivery_continues() {
     client.publish_and_wait("local/x", "2").await;
     crate::support::eventually(
         "the drop is counted",
-        Duration::from_secs(10),
+        Duration::from_secs(60),
         || server.metric("tidegate_mqtt_messages_total{qos=\"0\",fate=\"refused\"}"),
         |n| *n == 1.0,
     )
@@ -318,7 +318,7 @@ async fn mqtt_metrics_count_messages_and_bytes() {
     ] {
         // A packet is counted after the write, so the client may receive it first.
         let metric = || server.metric(&format!("tidegate_{line}"));
-        crate::support::eventually(line, Duration::from_secs(10), metric, |n| *n == value).await;
+        crate::support::eventually(line, Duration::from_secs(60), metric, |n| *n == value).await;
     }
     assert!(server.metric("tidegate_mqtt_received_bytes_total") > 0.0);
 }

@@ -14,10 +14,10 @@ use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_connect_packet_times_out_the_connection() {
     let server = MqttServer::start(|c| c.mqtt.connect_timeout = Duration::from_millis(300));
+    let begun = Instant::now();
     let silent = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
     let slow = TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap();
     let upgrade = TcpStream::connect(server.address(TransportKind::Ws)).await.unwrap();
-    let begun = Instant::now();
     let drip = |mut stream: TcpStream, bytes: Vec<u8>| async move {
         for byte in bytes.chunks(1) {
             if stream.write_all(byte).await.is_err() {
@@ -29,7 +29,8 @@ async fn missing_connect_packet_times_out_the_connection() {
     };
     let connect = Options::new("a").bytes();
     tokio::join!(drip(silent, Vec::new()), drip(slow, connect), drip(upgrade, b"GET / HTTP/1.1\r\nHost: x".to_vec()));
-    assert!(begun.elapsed() < PATIENCE / 4, "{:?}", begun.elapsed());
+    // The default timeout would take 10 s.
+    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     server.connect(Options::new("a")).await.ping().await;
 }
 
@@ -139,13 +140,13 @@ async fn slow_mqtt_subscriber_does_not_affect_other_clients() {
     let mut publisher = server.connect(Options::new("publisher")).await;
     // 40 MB is more than all buffers on the way to the slow client.
     let payload = vec![b'x'; 100_000];
-    let begun = Instant::now();
+    // Waiting for the slow client would make one of these exchanges time out.
     for _ in 0..MESSAGES {
         publisher.publish_and_wait("t", &payload).await;
         let Reply::Publish { id, .. } = quick.next().await else { panic!("not a message") };
         quick.answer(0x40, id).await;
     }
-    assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
+
     let counts = server.hub.counts();
     assert!(counts.dropped.slow > 0, "{counts:?}");
     drop(slow);

@@ -27,7 +27,7 @@ async fn will_of_vanished_client_reaches_subscribers_and_outbox() {
     drop(client);
     assert_eq!(witness.next().await.payload(), b"gone");
     // Subscribers need not wait for the disk.
-    tokio::time::timeout(Duration::from_secs(10), async {
+    tokio::time::timeout(Duration::from_secs(60), async {
         while server.last("telemetry") < 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -53,7 +53,7 @@ async fn keep_alive_timeout_closes_connection_and_publishes_will() {
     let mut lively = server.connect(Options { keep_alive: 1, ..Options::new("b") }).await;
     let pings = async {
         loop {
-            tokio::time::sleep(Duration::from_millis(700)).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
             lively.ping().await;
         }
     };
@@ -62,7 +62,7 @@ async fn keep_alive_timeout_closes_connection_and_publishes_will() {
         () = pings => {}
     }
     let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(5), "{took:?}");
+    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(15), "{took:?}");
     assert!(silent.ends().await);
     assert_eq!(witness.next().await.payload(), b"w");
     lively.ping().await;

@@ -268,7 +268,7 @@ mod tests {
         std::fs::remove_file(&in_the_way).unwrap();
         tokio::time::timeout(Duration::from_secs(60), kept.changed()).await.expect("they come");
         assert_eq!(kept.assign(7.into(), &assigned).await, Ok(()));
-        assert!(tasks.stop(Duration::from_secs(10)).await);
+        assert!(tasks.stop(Duration::from_secs(20)).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -276,6 +276,6 @@ mod tests {
         assert_eq!(send(&link, &report, ReportKind::Transient).await, goes);
         link.sign_with(SecretKey::from_seed(&[1; 32]).unwrap());
         assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, goes);
-        assert!(tasks.stop(Duration::from_secs(5)).await);
+        assert!(tasks.stop(Duration::from_secs(20)).await);
     }
 }

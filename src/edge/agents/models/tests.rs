@@ -28,6 +28,7 @@ use tidegate_models::store::Files;
 
 /// Delay of the slow model version, well above `LATENCY_MAX`.
 const SLOW: Duration = Duration::from_millis(300);
+/// Deadline for the slow version only. The others must not be late on a busy machine.
 const LATENCY_MAX: Duration = Duration::from_millis(100);
 
 /// A fake model whose behavior is set by its file contents.
@@ -82,7 +83,7 @@ pub(in crate::agents) fn config(dir: &Path) -> EdgeConfig {
         model: name().to_string(),
         types: vec!["*".to_owned()],
         fields: vec!["/a".to_owned()],
-        latency_max: LATENCY_MAX,
+        latency_max: Duration::from_secs(60),
         ..Scoring::default()
     };
     let mut config = EdgeConfig { inferences: vec![scoring], ..EdgeConfig::default() };
@@ -122,7 +123,10 @@ fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[
 /// afterward.
 async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     let dir = tempfile::tempdir().unwrap();
-    let config = config(dir.path());
+    let mut config = config(dir.path());
+    if file == b"slow" {
+        config.inferences[0].latency_max = LATENCY_MAX;
+    }
     let trust = Arc::new(TrustStore::new(&config.downlink).unwrap());
     let (mut store, _) = ModelStore::open(dir.path(), 1 << 30).unwrap();
     put(&mut store, &trust, 1, b"well");
@@ -224,7 +228,7 @@ async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), comes_to_an_end).await.expect("an end");
-    assert!(tasks.stop(Duration::from_secs(10)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -94,7 +94,7 @@ pub(crate) fn anomaly() -> Config {
         model: "anomaly".to_owned(),
         types: vec!["*.telemetry".to_owned()],
         fields: vec!["/a".to_owned(), "/b".to_owned()],
-        latency_max: Duration::from_secs(5),
+        latency_max: Duration::from_secs(60),
         ..Config::default()
     }
 }

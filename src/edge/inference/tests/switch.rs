@@ -38,7 +38,7 @@ async fn model_version_switch_and_revert_take_effect() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    assert!(tasks.stop(Duration::from_secs(5)).await);
+    assert!(tasks.stop(Duration::from_secs(20)).await);
     assert_eq!(site.unscored("active", "late"), 0);
 }
 

@@ -68,12 +68,15 @@ async fn slow_model_times_out_and_trips_the_circuit_breaker() {
 
 #[tokio::test]
 async fn slow_shadow_model_does_not_affect_active_score() {
-    let site = Site::new(vec![Config { latency_max: Duration::from_millis(200), ..anomaly() }]);
+    let site = Site::new(vec![Config { latency_max: Duration::from_secs(2), ..anomaly() }]);
     site.switch("current", 1, b"times 1");
-    site.switch("shadow", 2, b"sleep 2000");
+    site.switch("shadow", 2, b"sleep 60000");
     site.set().await;
-    for _ in 0..10 {
-        assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
+    // The first five wait for the same deadline, and open the shadow's circuit breaker for the others.
+    for _ in 0..2 {
+        for event in futures_util::future::join_all((0..5).map(|_| site.score_one(1.0, 2.0))).await {
+            assert_eq!(said(&event), [Some("anomaly@1"), Some("3"), None, None]);
+        }
     }
     assert_eq!(site.scored("active"), 10);
     assert_eq!(site.unscored("shadow", "late") + site.unscored("shadow", "resting"), 10);
@@ -145,8 +148,8 @@ async fn oversized_event_passes_through_inference_unscored() {
 }
 
 /// Returns the health check result for `file` under live events, which are the gateway's only evidence.
-async fn checked(file: &[u8], config: Config) -> Result<(), String> {
-    let site = with(b"times 1", config).await;
+async fn checked(file: &[u8]) -> Result<(), String> {
+    let site = with(b"times 1", anomaly()).await;
     assert_eq!(
         site.inference.check("anomaly", 1, Duration::ZERO).await,
         Ok(()),
@@ -159,22 +162,24 @@ async fn checked(file: &[u8], config: Config) -> Result<(), String> {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
+    // The check ends as soon as it has seen enough events.
     tokio::select! {
-        result = site.inference.check("anomaly", 2, Duration::from_millis(700)) => result,
+        result = site.inference.check("anomaly", 2, Duration::from_secs(60)) => result,
         never = events => never,
     }
 }
 
 #[tokio::test]
 async fn model_health_check_reports_why_a_version_is_unhealthy() {
-    let config = || Config { latency_max: Duration::from_millis(50), ..anomaly() };
-    assert_eq!(checked(b"times 2", Config { latency_max: Duration::from_secs(5), ..anomaly() }).await, Ok(()));
-    assert_eq!(checked(b"broken", config()).await, Err("it is broken".to_owned()));
-    let nan = checked(b"nan", config()).await.unwrap_err();
+    assert_eq!(checked(b"times 2").await, Ok(()));
+    assert_eq!(checked(b"broken").await, Err("it is broken".to_owned()));
+    let nan = checked(b"nan").await.unwrap_err();
     assert!(nan.contains("no finite score"), "{nan}");
-    let slow = checked(b"sleep 500", config()).await.unwrap_err();
+    let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
+    site.score_one(1.0, 2.0).await;
+    let slow = site.inference.check("anomaly", 1, Duration::from_millis(50)).await.unwrap_err();
     assert!(slow.contains("within 50 ms"), "{slow}");
-    let site = with(b"times 1", config()).await;
+    let site = with(b"times 1", anomaly()).await;
     assert_eq!(site.inference.check("other", 5, Duration::ZERO).await, Ok(()), "nobody uses it here");
     assert!(site.inference.check("anomaly", 5, Duration::ZERO).await.is_err());
 }

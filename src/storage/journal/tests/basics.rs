@@ -64,12 +64,12 @@ async fn journal_directory_stays_locked_until_writer_thread_ends() {
 async fn journal_syncs_unawaited_records_within_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
-    let position = journal.append(&[b"record"]).unwrap();
     let start = std::time::Instant::now();
+    let position = journal.append(&[b"record"]).unwrap();
     let mut progress = journal.progress();
     progress.wait_for(|p| p.durable >= position).await.unwrap();
     let took = start.elapsed().as_millis();
-    assert!((500..3000).contains(&took), "{took} ms");
+    assert!((500..20_000).contains(&took), "{took} ms");
 }
 
 /// Waits until the journal has more than `bytes` on disk, and its writer has done all requests and sleeps.

@@ -12,8 +12,8 @@ use crate::testing::Mount;
 async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < Duration::from_secs(10), "it does not recover: {:?}", journal.progress().borrow());
-        let due = tokio::time::timeout(Duration::from_secs(10), journal.compaction_due()).await;
+        assert!(start.elapsed() < Duration::from_secs(60), "it does not recover: {:?}", journal.progress().borrow());
+        let due = tokio::time::timeout(Duration::from_secs(60), journal.compaction_due()).await;
         assert_eq!(due, Ok(true));
         let Some(tidy) = journal.compact(0) else { continue };
         if alive.iter().any(|r| tidy.append(&[r]).is_err()) {
@@ -97,7 +97,7 @@ async fn journal_loses_nothing_on_externally_filled_disk_and_recovers() {
         Instant::now()
     };
     let (_, freed) = tokio::join!(tending, freeing);
-    assert!(freed.elapsed() < Duration::from_secs(5), "{:?}", freed.elapsed());
+    assert!(freed.elapsed() < Duration::from_secs(20), "{:?}", freed.elapsed());
     journal.close().await;
     assert_eq!(open(&dir, vast()).1, alive);
 }

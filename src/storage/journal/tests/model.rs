@@ -236,7 +236,7 @@ impl ModelRun {
         faults::refuse(&self.dir, 0, 0);
         let start = Instant::now();
         while !self.tidy(&[], true).await {
-            prop_assert!(start.elapsed().as_secs() < 10, "it does not recover");
+            prop_assert!(start.elapsed().as_secs() < 60, "it does not recover");
             tokio::task::yield_now().await;
         }
         self.append(&[(0, true)], 10);

@@ -77,7 +77,7 @@ async fn outbox_loses_nothing_on_externally_filled_disk_and_recovers() {
     assert_eq!(outbox.status()[0].last, last, "a failed commit is never acknowledged");
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last, "reading and confirming need no space");
     fs::remove_file(&hog).unwrap();
-    let durable = append_until_taken(&writer, Duration::from_secs(10), batch).await;
+    let durable = append_until_taken(&writer, Duration::from_secs(60), batch).await;
     assert_eq!(durable.first, last + 1);
     assert!(outbox.status()[0].refusing.is_none());
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, durable.last);
@@ -126,7 +126,7 @@ async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
         delivered = last;
         let (writer, start) = (outbox.writer("a").unwrap(), Instant::now());
         while let Err(e) = writer.append(vec![ours("again")]).await {
-            assert!(start.elapsed() < Duration::from_secs(10), "round {round}: still refusing: {e}");
+            assert!(start.elapsed() < Duration::from_secs(60), "round {round}: still refusing: {e}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -149,7 +149,7 @@ async fn outbox_started_on_full_disk_delivers_its_backlog() {
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last);
     reader.confirm(last);
     fs::remove_file(filler).unwrap();
-    append_until_taken(&writer, Duration::from_secs(10), batch).await;
+    append_until_taken(&writer, Duration::from_secs(60), batch).await;
     assert_eq!(outbox.status()[0].last, 2 * last);
 }
 
@@ -248,7 +248,7 @@ async fn failed_sync_is_never_acknowledged_and_retires_its_segment() {
     assert!(matches!(&error, AppendError::Disk { .. }), "{error}");
     assert!(outbox.status()[0].refusing.is_some());
     let len = fs::metadata(&db).unwrap().len();
-    let durable = append_until_taken(&writer, Duration::from_secs(10), || vec![ours("after")]).await;
+    let durable = append_until_taken(&writer, Duration::from_secs(60), || vec![ours("after")]).await;
     REFUSED_INODE.store(0, Ordering::Release);
     assert_eq!(durable.first, 21, "the refused event never was");
     assert_eq!(fs::metadata(&db).unwrap().len(), len);

@@ -323,7 +323,7 @@ async fn evicted_segments_leave_no_open_file_descriptors() {
     // The databases of full segments are closed shortly afterward.
     let start = Instant::now();
     while let Some(path) = held() {
-        assert!(start.elapsed() < Duration::from_secs(10), "{path}");
+        assert!(start.elapsed() < Duration::from_secs(60), "{path}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -346,9 +346,11 @@ async fn smallest_disk_budget_holds_under_overload() {
     let (empty, start) = (free(), Instant::now());
     let outbox = open(&config);
     let until = Duration::from_secs(setting("TIDEGATE_TEST_OVERLOAD_S").unwrap_or(5));
-    // A busy machine needs more time to reach `EVENTS`.
+    // A busy machine needs more time to reach `EVENTS` and to take enough samples.
     let total = || outbox.status().iter().map(|lane| lane.last).sum::<u64>();
-    let goes_on = || start.elapsed() < until || (total() <= EVENTS && start.elapsed() < 12 * until);
+    let samples = std::cell::Cell::new(0_u64);
+    let is_enough = || total() > EVENTS && samples.get() > 100;
+    let goes_on = || start.elapsed() < until || (!is_enough() && start.elapsed() < 12 * until);
     let lanes = ["refuse", "drop", "thin"].map(|name| {
         let (writer, mut reader) = (outbox.writer(name).unwrap(), outbox.reader(name).unwrap());
         async move {
@@ -371,12 +373,13 @@ async fn smallest_disk_budget_holds_under_overload() {
         }
     });
     let sampled = async {
-        let (mut most, mut samples) = (0, 0_u64);
+        let mut most = 0;
         while goes_on() {
-            (most, samples) = (most.max(empty - free()), samples + 1);
+            most = most.max(empty - free());
+            samples.set(samples.get() + 1);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        (most, samples)
+        (most, samples.get())
     };
     let (taken, (most, samples)) = tokio::join!(futures_util::future::join_all(lanes), sampled);
     println!("{taken:?} events in {:?}; at most {most} bytes in {samples} samples", start.elapsed());

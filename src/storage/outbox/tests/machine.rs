@@ -124,7 +124,11 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
     let place = machine.dir.path().join("fs");
     fs::create_dir(&place).unwrap();
     let (mut dice, mut account, mut boot) = (Dice(seed), AckHistory::new(seed), Duration::ZERO);
-    for round in 0..cuts {
+    // A busy machine acknowledges fewer events in a round, so it may need more rounds.
+    for round in 0..cuts + 8 {
+        if round >= cuts && account.heard() > 200 {
+            break;
+        }
         let start = Instant::now();
         let mut running = machine.start(round, without);
         // Some rounds cut the power during startup, while the previous failure is being recovered.
@@ -145,7 +149,7 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
         if let Err(wrong) = account.hear(round, machine.said().lines()) {
             return Err(format!("after cut {round}: {wrong}"));
         }
-        if round % 3 == 2 || round + 1 == cuts {
+        if round % 3 == 2 || round + 1 >= cuts {
             let _file_system = mounted("loop", &machine.dir.path().join("data"), &place);
             if let Err(wrong) = account.judge(&place).await {
                 return Err(format!("after cut {round}: {wrong}"));

@@ -370,7 +370,7 @@ async fn committer_panic_fails_one_append_and_outbox_continues() {
     };
     writer.lane.queue.push(unfit).unwrap();
     assert!(answered.await.is_err(), "an append whose records are not there must panic for this test to mean anything");
-    let soon = Duration::from_secs(10);
+    let soon = Duration::from_secs(60);
     let next = tokio::time::timeout(soon, async {
         loop {
             match writer.append(vec![ours("2")]).await {
