@@ -38,7 +38,8 @@ jobs:
           - name: Power cuts and damage
             run: >-
               TIDEGATE_TEST_CUTS=2000 TIDEGATE_TEST_MACHINE_CUTS=50 TIDEGATE_TEST_DAMAGE=5000 TIDEGATE_TEST_FAULTS=1
-              deploy/test.sh --all --profile campaign ::cuts:: ::machine:: ::damage:: outbox::tests::faults::
+              deploy/test.sh --all --profile campaign
+              ::power_cuts:: ::virtual_machine:: ::damage:: outbox::tests::faults::
           - name: Links, backups and hostile configurations
             run: >-
               TIDEGATE_TEST_LINK_FAULTS=100 TIDEGATE_TEST_COPY_RUNS=200 TIDEGATE_TEST_HOSTILE=3

@@ -1,7 +1,7 @@
 //! Decodes a client's bytes into packets, and rejects everything that the MQTT standards forbid. [pure]
 //!
 //! The parser is our own, although the mqtt-protocol-core crate has one. Its version 0.7.9 accepts 49 of the 125
-//! forbidden packets in `tests/witness.rs`. It also rejects some packets that 5.0 allows (a password without a user
+//! forbidden packets in `tests/cross_check.rs`. It also rejects some packets that 5.0 allows (a password without a user
 //! name), which no wrapper can undo, and it cannot tell reason 0x81 from 0x82 for properties.
 //!
 //! Using it would mean checking nearly everything on the raw bytes first and converting afterward. With only the checks

@@ -3,10 +3,10 @@
 mod allowed;
 mod any;
 mod codes;
+mod cross_check;
 mod examples;
 mod forbidden;
 mod oversized;
-mod witness;
 
 use bytes::BytesMut;
 

@@ -28,8 +28,8 @@
 //!   flight to Pulsar are never evicted.
 //! - A sequence number is never reused, even if the newest segment is lost: `reserve` is always ahead of every
 //!   acknowledged number. With `durability = "os"`, a power cut therefore uses up all reserved numbers.
-//! - Data that must survive a power cut is synced before anything relies on it. `tests::cuts` covers a new kind of file
-//!   by itself, if the outbox in that test uses the file.
+//! - Data that must survive a power cut is synced before anything relies on it. `tests::power_cuts` covers a new kind
+//!   of file by itself, if the outbox in that test uses the file.
 //! - The outbox reads all earlier formats and writes the newest. The encryption keys that stored data needs are checked
 //!   at startup, so none is found missing later.
 //! - Lanes are never closed while the process runs. A lane that was removed from the configuration has only readers.

@@ -1,9 +1,9 @@
 //! Tests that the broker keeps its promises when the power fails, the disk is full, or files are damaged.
 
 mod client;
-mod cuts;
 mod damage;
-mod space;
+mod disk_space;
+mod power_cuts;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -101,7 +101,7 @@ pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, PlanError, RolloutPlan, Wave}
 pub type UnixMs = u64;
 
 /// Maximum number of nodes in one rollout, the fleet size planned in DESIGN §8. Takes about 30 MB of memory
-/// (`tests/size.rs`).
+/// (`tests/scale.rs`).
 pub const MEMBERS_MAX: usize = 100_000;
 
 /// Maximum number of nodes across all rollouts.

@@ -1,8 +1,8 @@
 //! Tests scoring end to end with scripted models. The `onnx` module uses real ones.
 
+mod failures;
 mod self_test;
 mod switch;
-mod trouble;
 
 #[cfg(feature = "inference")]
 mod onnx;

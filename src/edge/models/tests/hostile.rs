@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::travel::file;
+use super::round_trips::file;
 use super::*;
 use crate::plan::FetchPlan;
 use tidegate_fleet::chunks::ChunkSizes;

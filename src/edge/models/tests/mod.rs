@@ -2,10 +2,10 @@
 
 mod fetching;
 mod hostile;
-mod ratios;
+mod round_trips;
 mod signing;
 mod store;
-mod travel;
+mod transfer_sizes;
 
 use std::collections::BTreeMap;
 

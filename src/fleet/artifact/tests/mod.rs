@@ -3,10 +3,10 @@
 mod commands;
 mod envelope;
 mod epochs;
-mod flips;
-mod judging;
 mod models;
+mod rejections;
 mod rotation;
+mod tampering;
 
 use super::*;
 use tidegate_common::event::time::Timestamp;

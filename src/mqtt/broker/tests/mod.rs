@@ -1,14 +1,14 @@
 //! Tests each guarantee of the broker, and provides the `Site` test harness.
 
-mod bounding;
 mod connecting;
 mod delivering;
-mod ending;
+mod disconnecting;
 mod model;
 mod publishing;
 mod restoring;
 mod revoking;
 mod sharing;
+mod state_limits;
 mod subscribing;
 
 use std::collections::HashSet;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-use super::sealed::sealed;
+use super::encoded_events::sealed;
 use super::*;
 use crate::native::faults;
 
@@ -115,7 +115,7 @@ async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
     let mut random = Seeded(seed);
     let mut below = |n| random.below(n);
     let plain = with_ledger(stopped(true).await).await;
-    let sealed = with_ledger(stopped_with(true, super::sealed::sealed(true, true)).await).await;
+    let sealed = with_ledger(stopped_with(true, super::encoded_events::sealed(true, true)).await).await;
     for case in 0..cases {
         let (_dir, config) = copied(if case % 2 == 0 { &plain.1 } else { &sealed.1 });
         let mut files = Vec::new();

@@ -1,15 +1,15 @@
 //! Tests the outbox end to end.
 
-mod cuts;
 mod damage;
+mod dead_lettering;
 mod disk;
+mod encoded_events;
+mod evicting;
 mod faults;
-mod full;
 mod kill;
-mod letters;
-mod machine;
-mod power;
-mod sealed;
+mod power_cuts;
+mod stale_checkpoint;
+mod virtual_machine;
 
 use std::fs;
 use std::path::PathBuf;

@@ -2,8 +2,8 @@
 
 mod examples;
 mod histories;
-mod model;
-mod models;
-mod of_models;
-mod size;
+mod model_rollouts;
+mod reference;
+mod reference_assignments;
+mod scale;
 mod world;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::model::Model;
+use super::reference::Model;
 use crate::fleet::rollout::{
     Assignment, Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, RolloutPlan, Rollouts, Stage,
     TargetDigest, Verdict, VerdictModel,

@@ -3,15 +3,15 @@
 mod budget;
 mod damage;
 mod files;
-mod power;
-mod sim;
+mod power_cuts;
+mod simulated_disk;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use self::sim::Sim;
-use super::travel::file;
+use self::simulated_disk::Sim;
+use super::round_trips::file;
 use super::*;
 use crate::store::{Disk, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_fleet::pack::{Body, PackPiece};

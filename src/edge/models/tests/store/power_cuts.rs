@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
-use super::sim::{InjectedFault, Planted};
+use super::simulated_disk::{InjectedFault, Planted};
 use super::*;
 
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 //!
 //! The child process of the kill -9 test runs in a QEMU machine with Debian's kernel and its own ext4. The machine is
 //! switched off at a random moment, losing whatever its kernel had not written. Every event that the child reported on
-//! the serial line must be on the disk. `cuts` tests how a disk treats unflushed writes.
+//! the serial line must be on the disk. `power_cuts` tests how a disk treats unflushed writes.
 //!
 //! `TIDEGATE_TEST_MACHINE_CUTS=200 cargo test --lib virtual_machine` sets the number of rounds. Each takes about ten
 //! seconds on one core.

@@ -103,7 +103,7 @@ fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
         let run = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "outbox::tests::cuts::child_process_writes_outbox_for_power_cut_simulation",
+                "outbox::tests::power_cuts::child_process_writes_outbox_for_power_cut_simulation",
                 "--ignored",
                 "--nocapture",
                 "--test-threads=1",

@@ -1,4 +1,4 @@
-//! Tests a rollout to 100,000 nodes. `cargo test --lib rollout::tests::size -- --nocapture` prints the measurements.
+//! Tests a rollout to 100,000 nodes. `cargo test --lib rollout::tests::scale -- --nocapture` prints the measurements.
 
 use std::time::{Duration, Instant};
 

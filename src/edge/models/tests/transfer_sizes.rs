@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::travel::file;
+use super::round_trips::file;
 use super::*;
 use tidegate_fleet::chunks::ChunkSizes;
 use tidegate_fleet::pack::{LEVEL, PIECE_BYTES_MAX};

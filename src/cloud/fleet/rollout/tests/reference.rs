@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::models::ModelsHad;
+use super::reference_assignments::ModelsHad;
 use crate::fleet::rollout::{
     ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Rollouts, Stage,
     TargetDigest, Verdict,

@@ -538,7 +538,7 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "outbox::tests::full::child_process_overfills_outbox_until_killed",
+                "outbox::tests::evicting::child_process_overfills_outbox_until_killed",
                 "--ignored",
                 "--nocapture",
                 "--test-threads=1",
