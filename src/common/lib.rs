@@ -5,7 +5,7 @@ pub mod event;
 pub mod json;
 pub mod listen;
 pub mod observe;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(feature = "testing")]
 pub mod openapi;
 pub mod security;
 pub mod sys;

@@ -1,60 +1,66 @@
-//! Builds OpenAPI documents from tables. Tests generate the JSON files and check that they are current; the binary
-//! embeds the files.
+//! Builds OpenAPI documents, with schemas that `schemars` derives from the types and their doc comments. Tests generate
+//! the JSON files and check that they are current. The program embeds the files and does not contain `schemars`.
 
 #![allow(clippy::unwrap_used)] // for tests
 
 use std::path::Path;
 
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-/// Shorthand definitions of the OpenAPI schemas, as (name, field list) pairs such as `("Point", "x, y: number")`.
-///
-/// Fields of the same type share one colon. `*` marks an optional field, `?` a nullable type, `[T]` an array, `{T}` a
-/// map with values of type `T`, and `a|b` an enum. `#Name` refers to a schema
-/// that the caller adds by hand.
-pub type Schemas = [(&'static str, &'static str)];
+/// Declares the schemas of bodies that have no Rust type, such as those that a handler builds with `json!`.
+#[macro_export]
+macro_rules! untyped_bodies {
+    ($($name:ident $fields:tt)*) => { $(#[derive(schemars::JsonSchema)] #[allow(dead_code)] struct $name $fields)* };
+}
+
+/// Lists types for [`schemas`], which also describes all types that they contain.
+#[macro_export]
+macro_rules! schema_types {
+    ($($ty:ty),* $(,)?) => { &[$(schemars::SchemaGenerator::subschema_for::<$ty>),*] };
+}
+
+pub type AddSchema = fn(&mut SchemaGenerator) -> Schema;
 
 /// Builds the `components.schemas` object of an OpenAPI document.
-pub fn schemas(all: &Schemas) -> Map<String, Value> {
-    all.iter().map(|(name, fields)| ((*name).to_owned(), schema(all, fields))).collect()
-}
-
-fn schema(all: &Schemas, fields: &str) -> Value {
-    let (mut properties, mut required, mut waiting) = (Map::new(), Vec::new(), Vec::new());
-    for field in fields.split(", ") {
-        let (name, ty) = field.split_once(": ").map_or((field, None), |(name, ty)| (name, Some(ty)));
-        waiting.push(name);
-        let Some(ty) = ty else { continue };
-        for name in waiting.drain(..) {
-            let property = of_type(all, ty);
-            properties.insert(name.trim_end_matches('*').to_owned(), property);
-            required.extend((!name.ends_with('*')).then_some(name));
+pub fn schemas(requests: &[AddSchema], responses: &[AddSchema]) -> Map<String, Value> {
+    let generate = |settings: SchemaSettings, types: &[AddSchema]| {
+        let settings = settings.with(|settings| settings.definitions_path = "/components/schemas".into());
+        let mut generator = settings.with_transform(RecursiveTransform(normalize)).into_generator();
+        for add in types {
+            add(&mut generator);
         }
-    }
-    assert!(waiting.is_empty(), "the fields {waiting:?} have no type");
-    json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false })
+        generator.take_definitions(true)
+    };
+    let settings = SchemaSettings::draft2020_12;
+    let mut all = generate(settings().for_deserialize(), requests);
+    all.extend(generate(settings().for_serialize().with_transform(RecursiveTransform(forbid_omitted_null)), responses));
+    all
 }
 
-fn of_type(all: &Schemas, text: &str) -> Value {
-    if let Some(some) = text.strip_suffix('?') {
-        return json!({ "anyOf": [of_type(all, some), { "type": "null" }] });
+/// Forbids undocumented fields, and removes Rust's own formats (`uint64`) and words (`None`).
+fn normalize(schema: &mut Schema) {
+    let Some(schema) = schema.as_object_mut() else { return };
+    if schema.contains_key("properties") {
+        schema.entry("additionalProperties").or_insert(false.into());
     }
-    let inside = |open, close| text.strip_prefix(open)?.strip_suffix(close);
-    if let Some(item) = inside('[', ']') {
-        return json!({ "type": "array", "items": of_type(all, item) });
+    schema.retain(|key, value| key != "format" || value == "date-time");
+    if let Some(Value::String(text)) = schema.get_mut("description") {
+        *text = text.replace("`None`", "`null`").replace("\n\n", " ").replace('\n', " ");
     }
-    if let Some(value) = inside('{', '}') {
-        return json!({ "type": "object", "additionalProperties": of_type(all, value) });
-    }
-    match text {
-        "any" => json!({}),
-        "time" => json!({ "type": "string", "format": "date-time" }),
-        "string" | "integer" | "number" | "boolean" => json!({ "type": text }),
-        name if name.starts_with('#') => reference(&name[1..]),
-        words if words.contains('|') => json!({ "enum": words.split('|').collect::<Vec<_>>() }),
-        name => {
-            assert!(all.iter().any(|(of, _)| *of == name), "unknown schema {name}");
-            reference(name)
+}
+
+/// Forbids `null` in the optional fields of a response, which are omitted instead.
+fn forbid_omitted_null(schema: &mut Schema) {
+    let required = schema.get("required").and_then(Value::as_array).cloned().unwrap_or_default();
+    let Some(Value::Object(fields)) = schema.get_mut("properties") else { return };
+    for (_, field) in fields.iter_mut().filter(|(name, _)| !required.contains(&json!(name))) {
+        if field["type"][1] == "null" {
+            field["type"] = field["type"][0].take();
+        } else if field["anyOf"][1]["type"] == "null" {
+            field["$ref"] = field.as_object_mut().unwrap().remove("anyOf").unwrap()[0]["$ref"].take();
         }
     }
 }

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 /// Numbers are compared by keyring epoch, then by counter. Only a root key can raise the epoch. Doing so recovers from
 /// a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct AssignmentNumber {
-    /// The generation of the counter `n`. An operator increments it to restart the counter, for example after a signing
+    /// The generation of the counter. An operator increments it to restart the counter, for example after a signing
     /// key is stolen.
     ///
     /// Changing the epoch requires the root key. Omitted when 0.

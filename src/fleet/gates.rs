@@ -18,9 +18,10 @@ pub const EVENTS_MIN: u64 = 100;
 ///
 /// If none are set, a gateway succeeds as soon as it reports that it uses the version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Gates {
-    /// Minimum number of scored events. Defaults to [`EVENTS_MIN`] if a share or latency limit is set.
+    /// Minimum number of scored events. Defaults to 100 if a share or latency limit is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events_min: Option<u64>,
     /// Maximum share of events for which scoring failed.

@@ -10,6 +10,7 @@ pub const HASH_BYTES: usize = 32;
 
 /// A 256-bit BLAKE3 hash, serialized as hexadecimal text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Blake3Hash"))]
 #[serde(try_from = "String", into = "String")]
 pub struct Hash([u8; HASH_BYTES]);
 

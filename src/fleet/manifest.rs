@@ -41,6 +41,7 @@ pub const METADATA_KEY_BYTES_MAX: usize = 64;
 pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelFormat"))]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
     /// An ONNX model, which the gateway can run itself.

@@ -18,6 +18,7 @@ pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// One stage of a rollout, which extends it to a larger share of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Wave {
     /// Cumulative share of the rollout's nodes, including those of earlier waves.
@@ -29,6 +30,7 @@ pub struct Wave {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
     /// Revert every node that received the rollout.
@@ -39,6 +41,7 @@ pub enum OnFailure {
 
 /// The waves of a rollout and its thresholds for success and failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RolloutPlan {
     /// The waves in order. The last one must cover all nodes.

@@ -194,6 +194,7 @@ pub enum ReportBody {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct LaneBacklog {
     pub name: String,
     /// Number of events that Pulsar has not confirmed yet.
@@ -277,6 +278,7 @@ pub struct LostEvents {
 
 /// The versions of one model on a node, and their scoring statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ModelStatus {
     pub name: ModelName,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -290,7 +292,7 @@ pub struct ModelStatus {
     /// The version being downloaded, with its progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fetching: Option<FetchProgress>,
-    /// Scoring statistics, or `None` if no version of the model scores events on the gateway.
+    /// Scoring statistics, omitted if no version of the model scores events on the gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scores: Option<ModelScores>,
 }
@@ -298,6 +300,7 @@ pub struct ModelStatus {
 /// Scoring statistics of a model's active and shadow versions. Counters start when scoring starts in this process, so a
 /// decrease indicates a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ModelScores {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<VersionScores>,
@@ -313,6 +316,7 @@ pub struct ModelScores {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct VersionScores {
     pub version: u64,
     pub scored: u64,
@@ -327,6 +331,7 @@ pub struct VersionScores {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct FetchProgress {
     pub version: u64,
     /// Bytes of the model that are already on disk.
@@ -336,6 +341,7 @@ pub struct FetchProgress {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ModelOutcome {
     /// The version is fully downloaded and verified.
@@ -370,6 +376,7 @@ impl ModelOutcome {
 
 /// The result of a configuration change, as the gateway reports it to the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AssignmentOutcome"))]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
     /// The configuration passed its trial and stays in effect.

@@ -22,8 +22,9 @@ const STREAMS_MAX: usize = 10_000;
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
-/// missing. [`Summary`] describes the counters.
+/// missing.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Audit"))]
 pub struct AuditResponse {
     sink: String,
     totals: Totals,
@@ -33,6 +34,7 @@ pub struct AuditResponse {
 }
 
 #[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AuditTotals"))]
 struct Totals {
     streams: usize,
     /// Number of streams that an operator has closed. No other counter includes them.
@@ -45,6 +47,7 @@ struct Totals {
 }
 
 #[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct Counters {
     acknowledged: u64,
     delivered: u64,
@@ -59,6 +62,7 @@ struct Counters {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "StreamAudit"))]
 struct StreamView {
     node: String,
     lane: String,
@@ -70,14 +74,17 @@ struct StreamView {
     lost: BTreeMap<Box<str>, u64>,
     runs: Vec<RunSummary>,
     /// `None` until an event has arrived.
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     first_at: Option<String>,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     last_at: Option<String>,
 }
 
 /// Request body of `/v1/audit/accept` and `/v1/audit/close`.
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AuditActionRequest"))]
 #[serde(deny_unknown_fields)]
-struct ActionRequest {
+pub struct ActionRequest {
     /// A gateway's name, or a prefix of names followed by `*`.
     node: String,
     lane: Option<String>,

@@ -329,6 +329,7 @@ fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
 
 /// Response body of `/v1/status`.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct Status {
     ready: bool,
     version: &'static str,

@@ -1,16 +1,27 @@
-//! Generates `openapi.json` from the route table and the descriptions below.
+//! Generates `openapi.json` from the route table, the types of the bodies and the descriptions below.
 //!
-//! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/fleet/control/openapi.rs` checks the
-//! responses of a running process against it.
+//! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/fleet/control/openapi.rs`
+//! checks the responses of a running process against it.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
-use super::operators::Role;
+use super::audit::{ActionRequest, AuditResponse};
+use super::operators::{Operator, Role};
 use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
-use tidegate_common::openapi::{self, Schemas, content, reference};
+use super::{Status, operator_log};
+use crate::fleet::commands::CommandRequest;
+use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
+use crate::fleet::models::views::VersionView;
+use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
+use crate::fleet::views::{DocumentView, HistoryView, NodeView, RolloutView};
+use crate::history::store::ReadingsView;
+use crate::replay::{ReplayRequest, ReplayView};
+use tidegate_common::openapi::{self, AddSchema, content, reference};
+use tidegate_common::{schema_types, untyped_bodies};
+use tidegate_fleet::artifact::{Mode, Sha256Digest};
 
 /// The API operations in the OpenAPI document, as (route, summary, request schema, responses).
 ///
@@ -24,7 +35,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/status", "Returns the status of this process", "", "200 Status"),
     (
         "GET /v1/audit",
-        "Returns one sink's delivery audit per stream: acknowledged = delivered + reported lost + waiting + accepted + missing. With a limit, lists the streams with the most missing events",
+        "Returns one sink's delivery audit per stream. With a limit, lists the streams that miss the most events",
         "",
         "200 Audit, 404",
     ),
@@ -46,7 +57,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "",
         "200 text/event-stream, 101, 404",
     ),
-    ("GET /v1/readings", "Lists the devices with their last values and the last hour, by name", "", "200 Readings"),
+    ("GET /v1/readings", "Lists the devices by name, with their readings of the last hour", "", "200 Readings"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
@@ -118,7 +129,8 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/replays/{replay}", "Returns a replay's state and progress", "", "200 Replay"),
     (
         "POST /v1/replays",
-        "Replays events that Pulsar still holds. With the target \"download\", the response contains the events, one per line",
+        "Replays events that Pulsar still holds. With the target \"download\", the response contains the \
+         events, one per line",
         "ReplayRequest",
         "200 application/x-ndjson, 201 Replay",
     ),
@@ -129,182 +141,42 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("DELETE /trigger/consume", "Stops a replay", "", "200 Replay, 404"),
 ];
 
-const SCHEMAS: &Schemas = &[
-    ("Problem", "title: string, status: integer, detail: string"),
-    ("Health", "status: alive|ready"),
-    (
-        "Status",
-        "ready: boolean, version: string, listeners: integer, lanes: [LaneStatus], control: ControlStatus, \
-         refused: [RefusalSummary]",
-    ),
-    ("RefusalSummary", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
-    (
-        "LaneStatus",
-        "lane, sink: string, ready, standby: boolean, partitions: integer?, connected: integer, problems: {LaneProblem}, last_problem: LaneProblem?",
-    ),
-    ("LaneProblem", "text: string, since_ms: integer"),
-    (
-        "ControlStatus",
-        "has_controller_key, is_leader: boolean, leader: string?, \
-         epoch, nodes, present, documents, keyring, log: integer, log_id: string?, \
-         keyring_epoch: integer, ahead: [ConflictGroup], to_send: integer, problems: [string], reading: boolean",
-    ),
-    ("ConflictGroup", "how: log|any-log|keyring, nodes: integer, highest: AssignmentNumber, node: string"),
-    ("AssignmentNumber", "epoch*, number: integer"),
-    ("Audit", "sink: string, totals: AuditTotals, streams: [StreamAudit], streams_left_out: integer"),
-    (
-        "AuditTotals",
-        "streams, closed_streams, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
-         duplicates_removed, order_violations, unchecked: integer, without_stream: integer?",
-    ),
-    (
-        "StreamAudit",
-        "node, lane: string, first, last, acknowledged, delivered, reported_lost, waiting, accepted, missing, unknown_ends, \
-         duplicates_removed, order_violations, unchecked: integer, lost: {integer}, runs: [RunSummary], first_at, last_at: time?",
-    ),
-    (
-        "RunSummary",
-        "run: string, first, last: integer, end_known: boolean, missing: integer, missing_ranges: [[integer]]",
-    ),
-    ("AuditActionRequest", "node, lane*, sink*, reason: string"),
-    ("AuditActionResult", "streams, events: integer"),
-    ("Readings", "now_ms, total: integer, devices_left_out: boolean, limits: ReadingsLimits, items: [DeviceReadings]"),
-    ("ReadingsLimits", "page, devices, fields, name_bytes, data_bytes: integer"),
-    (
-        "DeviceReadings",
-        "device: string, node: string?, seen_ms: integer, clock_offset_ms: integer?, \
-         fields_left_out, events_too_large, sampled: boolean, fields: [FieldReadings]",
-    ),
-    ("FieldReadings", "name, text: string, number: number?, at_ms: integer, points*: [[number]]"),
-    ("Operator", "name: string, role: viewer|operator|admin"),
-    ("OperatorLog", "items: [OperatorLogEntry], truncated: boolean"),
-    ("OperatorLogEntry", "at: time, by, from, order: string, status: integer, what: string"),
-    ("History", "lines: [HistoryEntry], truncated: boolean, assignments: [AssignmentChange]"),
-    (
-        "HistoryEntry",
-        "number: integer, at: time, by, what: string, rollout: string?, document: DocumentVersion?, wave: integer?, reason: string, \
-         nodes: integer, rejected: string?",
-    ),
-    (
-        "AssignmentChange",
-        "number: integer, at: time, document: DocumentVersion, rollout: string?, outcome: success|failure?, reason: string?, outcome_at: time?",
-    ),
-    ("DocumentVersion", "sha256: string?, version: integer?"),
-    ("RenumberRequest", "to*: integer?"),
-    ("RenumberResult", "log: integer"),
-    ("NodePage", "items: [Node], next: string?"),
-    ("NodeName", "node: string"),
-    (
-        "Node",
-        "node: string, present: boolean, last_seen_at: time?, \
-         stopped, duplicate_identity: boolean, groups: [string], software, incarnation: string?, \
-         uptime_s: integer?, lanes: [LaneBacklog], committed, trial: RunningConfig?, assignment: Assignment?, rollout: string?, previous: DocumentVersion?, \
-         decided: AssignmentResult?, refused: Rejection?, key: string?, key_conflict: KeyConflict?, accepted: AssignmentNumber?, ahead: log|any-log|keyring?, \
-         models*: NodeModels",
-    ),
-    ("LaneBacklog", "name: string, events, bytes: integer"),
-    ("RunningConfig", "number: integer, sha256: string?, version: integer?"),
-    (
-        "Assignment",
-        "number: integer, sha256: string?, version: integer?, at: time, rollout, document_rollout: string?, outstanding: boolean",
-    ),
-    (
-        "AssignmentResult",
-        "number: integer, outcome: committed|reverted|refused|superseded|fallback, reason: string, at: time",
-    ),
-    ("Rejection", "reason: string, at: time"),
-    ("KeyConflict", "key: string, reports: integer, at: time"),
-    ("NodeModels", "assigned: [ModelAssignment], present: [ModelStatus], reported: [ModelResult]"),
-    ("ModelAssignment", "name: string, version: integer, digest: string, mode: active|shadow|off"),
-    (
-        "ModelStatus",
-        "name: string, version*, previous*, shadow*: integer, fetching*: FetchProgress, scores*: ModelScores",
-    ),
-    ("FetchProgress", "version, bytes, of_bytes: integer"),
-    ("ModelScores", "active*, shadow*: VersionScores, compared*, disagreed*: integer"),
-    ("VersionScores", "version, scored, failed, alarms, held_us, held_us_max: integer"),
-    (
-        "ModelResult",
-        "name: string, version, number: integer, outcome: fetched|active|shadowing|off|reverted|refused, reason: string, at: time",
-    ),
-    ("CommandRequest", "name: string, id*, expires_in*: string?, data*: any, data_base64*, datacontenttype*: string?"),
-    ("SentCommand", "id: string, expires: time"),
-    ("DocumentPage", "items: [Document], next: string?, version_max: integer"),
-    (
-        "Document",
-        "sha256: string, version: integer, expires: time?, bytes: integer, signer, by: string, at: time, sets: [string]",
-    ),
-    ("Envelope", "payloadType, payload: string, signatures: [Signature]"),
-    ("Signature", "keyid*, sig: string"),
-    ("StoredDocument", "sha256: string, version: integer, warnings: [string]"),
-    ("StoredKeyring", "version: integer, warnings: [string]"),
-    ("RolloutList", "items: [Rollout]"),
-    (
-        "Rollout",
-        "id: string, document: DocumentVersion, reason: string, audience, retired: Audience, rollback: boolean, plan: RolloutPlan, number: integer, \
-         stage: any, target: string?, model*: ModelAssignment, paused: string?, wave, waves, members, held, exposed, succeeded, failed, \
-         absent, needed: integer, soaks_until_ms: integer?, waits_for_approval: boolean, failures: [[string]], waiting: [PendingNode], \
-         waiting_for: integer, problems: [string]",
-    ),
-    (
-        "PendingNode",
-        "node: string, present: boolean, refused: string?, model: fetched|active|shadowing|off|reverted|refused?, scored*: integer",
-    ),
-    ("Audience", "all*: boolean, groups*: [string]"),
-    (
-        "RolloutPlan",
-        "waves: [Wave], failures_max, failures_share_max_ppm, successes_share_min_ppm: integer, on_failure: abort|pause, \
-         wait_for_all*: boolean, gates*: Gates",
-    ),
-    ("Wave", "share_ppm, soak_ms: integer, approval: boolean"),
-    (
-        "Gates",
-        "events_min*, errors_share_max_ppm*, alarms_share_max_ppm*, disagreed_share_max_ppm*, held_mean_max_us*, \
-         backlog_growth_max_bytes*: integer?",
-    ),
-    (
-        "RolloutRequest",
-        "id: string, document*: string?, nodes*, groups*: [string], all*: boolean, plan*: RolloutPlan, reason*: string, start*, rollback*, \
-         skip_busy*: boolean",
-    ),
-    ("CreatedRollout", "rollout: Rollout?, warnings: [string]"),
-    ("RolloutActionRequest", "reason*: string, wave*: integer?, groups*: [string]"),
-    ("RolloutActionResult", "rollout: Rollout?"),
-    ("ModelPage", "items: [ModelVersion], next: string?"),
-    ("Model", "name: string, highest: integer, publishing: PublishProgress?, versions: [ModelVersion]"),
-    ("PublishProgress", "version, messages, of: integer"),
-    (
-        "ModelVersion",
-        "name: string, version: integer, format: onnx|opaque, size: integer, blake3, sha256: string, parent*: integer, \
-         metadata*: {string}, self_test_rows*: integer, signer: string, revoked*: boolean, by: string, at: time, \
-         pack: Pack, versions*: integer",
-    ),
-    ("Pack", "messages, bytes, chunks: integer"),
-    (
-        "AssignRequest",
-        "version*: integer?, mode*: active|shadow|off, nodes*, groups*: [string], all*: boolean, reason*: string",
-    ),
-    (
-        "AssignResult",
-        "name: string, version: integer, mode: active|shadow|off, nodes: integer, named, warnings: [string]",
-    ),
-    (
-        "ModelRolloutRequest",
-        "version*: integer?, mode*: active|shadow|off, id: string, nodes*, groups*: [string], all*: boolean, plan*: RolloutPlan, \
-         reason*: string, start*, rollback*, skip_busy*: boolean",
-    ),
-    ("ReplayList", "items: [Replay]"),
-    (
-        "Replay",
-        "id: string, state: running|paused|done|stopped|failed, topic: string, partition: integer?, at: string?, target: string, \
-         read, events, bytes, unreadable: integer, problem: string?, by: string, began: time, ended: time?",
-    ),
-    (
-        "ReplayRequest",
-        "lane*, topic*: string?, partition*: integer?, from*, to*, node*, device*, type*: string?, where*: {string}, \
-         target*: string?, rate*: integer?",
-    ),
-];
+untyped_bodies! {
+    Problem { title: String, status: u16, detail: String }
+    Health { #[schemars(extend("enum" = ["alive", "ready"]))] status: String }
+    AuditActionResult { streams: u64, events: u64 }
+    RenumberResult { log: u64 }
+    NodePage { items: Vec<NodeView>, next: Option<String> }
+    NodeName { node: String }
+    SentCommand { id: String, #[schemars(extend("format" = "date-time"))] expires: String }
+    DocumentPage { items: Vec<DocumentView>, next: Option<String>, version_max: u64 }
+    Envelope { #[serde(rename = "payloadType")] payload_type: String, payload: String, signatures: Vec<Signature> }
+    Signature { #[serde(default, skip_serializing_if = "String::is_empty")] keyid: String, sig: String }
+    StoredDocument { sha256: Sha256Digest, version: u64, warnings: Vec<String> }
+    StoredKeyring { version: u64, warnings: Vec<String> }
+    RolloutList { items: Vec<RolloutView> }
+    CreatedRollout { rollout: Option<RolloutView>, warnings: Vec<String> }
+    RolloutActionResult { rollout: Option<RolloutView> }
+    ModelPage { items: Vec<ModelSummary>, next: Option<String> }
+    ModelSummary { #[serde(flatten)] newest: VersionView, versions: u64 }
+    Model { name: String, highest: u64, publishing: Option<PublishProgress>, versions: Vec<VersionView> }
+    PublishProgress { version: u64, messages: u64, of: u64 }
+    AssignResult { name: String, version: u64, mode: Mode, nodes: u64, named: Vec<String>, warnings: Vec<String> }
+    ReplayList { items: Vec<ReplayView> }
+}
+
+fn schemas() -> Map<String, Value> {
+    let requests: &[AddSchema] = schema_types! {
+        ActionRequest, RenumberRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
+        ModelRolloutRequest, ReplayRequest,
+    };
+    let responses: &[AddSchema] = schema_types! {
+        Problem, Health, Status, AuditResponse, AuditActionResult, ReadingsView, Operator, operator_log::View,
+        HistoryView, RenumberResult, NodePage, NodeName, SentCommand, DocumentPage, Envelope, StoredDocument,
+        StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
+    };
+    openapi::schemas(requests, responses)
+}
 
 /// Example values for path parameters.
 const EXAMPLES: [(&str, &str); 5] = [
@@ -393,8 +265,8 @@ fn document() -> Value {
         paths[route.path][route.method.to_lowercase()] = operation(route);
     }
     let security = json!({ "token": { "type": "http", "scheme": "bearer" }, "certificate": { "type": "mutualTLS" } });
-    let (title, refused) = ("Tidegate cloud API for operators", "The request was rejected or is still pending");
-    openapi::document(title, &paths, &openapi::schemas(SCHEMAS), &security, refused)
+    let (title, error) = ("Tidegate cloud API for operators", "The request was rejected or is still pending");
+    openapi::document(title, &paths, &schemas(), &security, error)
 }
 
 #[test]

@@ -32,7 +32,9 @@ const TEXT_MAX: usize = 300;
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct OperatorLogEntry {
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     by: String,
     from: IpAddr,
@@ -44,6 +46,7 @@ struct OperatorLogEntry {
 
 /// Response body of `/v1/operator-log`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "OperatorLog"))]
 pub struct View {
     items: Vec<OperatorLogEntry>,
     /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar

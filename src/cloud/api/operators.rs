@@ -24,10 +24,12 @@ const TOKEN_BYTES_MAX: usize = 1024;
 
 /// An API client's access level. From lowest to highest: guest, viewer, operator and admin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// An unauthenticated client, which may use only public routes.
     #[serde(skip_deserializing)]
+    #[cfg_attr(test, schemars(skip))]
     Guest,
     /// May read the state of the cloud and the fleet.
     Viewer,
@@ -50,6 +52,7 @@ impl Role {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Operator {
     /// Name under which the operator's changes appear in the operator log.
     pub name: String,

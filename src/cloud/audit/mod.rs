@@ -123,6 +123,7 @@ pub struct Summary {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RunSummary {
     pub run: Box<str>,
     pub first: u64,
@@ -131,7 +132,7 @@ pub struct RunSummary {
     /// Whether the gateway stopped cleanly after `last`. A crash looks like a copy of a running gateway.
     pub end_known: bool,
     pub missing: u64,
-    /// The first [`RANGES_MAX`] inclusive ranges of sequence numbers that hold missing events.
+    /// The first few inclusive ranges of sequence numbers that hold missing events.
     pub missing_ranges: Vec<(u64, u64)>,
 }
 

@@ -26,6 +26,7 @@ const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CommandRequest {
     pub name: String,

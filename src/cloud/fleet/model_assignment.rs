@@ -16,6 +16,7 @@ const WARNING_NAMES_MAX: usize = 5;
 
 /// Request body of `POST /v1/models/{name}/assign`.
 #[derive(Clone, Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AssignRequest {
     /// The published model version to deploy. May be omitted when the request turns the model off.
@@ -35,8 +36,9 @@ pub struct AssignRequest {
     pub reason: String,
 }
 
-/// Request body of `POST /v1/models/{name}/rollouts`. See [`RolloutRequest`] for the shared fields.
+/// Request body of `POST /v1/models/{name}/rollouts`. See `RolloutRequest` for the shared fields.
 #[derive(Clone, Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ModelRolloutRequest {
     /// The published model version to roll out. May be omitted when the request turns the model off.

@@ -19,6 +19,7 @@ const CONFLICT_GRACE_MS: u64 = 3_000;
 /// Why a gateway rejects this cloud's updates as outdated. Updates carry increasing serial numbers, and the gateway has
 /// already accepted a higher one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum NumberConflict {
     /// The gateway has seen a higher update number than this cloud has issued, for example because the rollout log was
@@ -36,6 +37,7 @@ pub enum NumberConflict {
 
 /// Summary of the gateways that reject this cloud's updates as outdated for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConflictGroup {
     pub how: NumberConflict,
     pub nodes: usize,

@@ -83,6 +83,7 @@ pub struct KeyringResult {
 
 /// Request body of `POST /v1/rollouts`.
 #[derive(Clone, Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RolloutRequest {
     /// Name of the rollout, which also serves as the idempotency key.
@@ -148,6 +149,7 @@ struct ResolvedNodes {
 
 /// Request body of `POST /v1/rollouts/{id}/{action}`.
 #[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct RolloutActionRequest {
     pub reason: String,
@@ -161,6 +163,7 @@ pub struct RolloutActionRequest {
 
 /// Request body of `POST /v1/log/raise`.
 #[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct RenumberRequest {
     /// Future updates to gateways get serial numbers above this value. Defaults to the highest number that any gateway

@@ -32,6 +32,7 @@ fn time(ms: u64) -> String {
 }
 
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "DocumentVersion"))]
 pub struct NamedDocument {
     sha256: Option<Sha256Digest>,
     /// Version of the configuration document. Null if the document is unknown or the gateway uses its local
@@ -47,10 +48,12 @@ impl NamedDocument {
 
 /// One node in the response of `/v1/nodes`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Node"))]
 pub struct NodeView {
     node: String,
     present: bool,
     /// Time of the last report, or null if the node has never reported.
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     last_seen_at: Option<String>,
     stopped: bool,
     groups: Vec<String>,
@@ -88,6 +91,7 @@ pub struct NodeView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "NodeModels"))]
 struct ModelsView {
     assigned: Vec<ModelAssignment>,
     present: Vec<ModelStatus>,
@@ -95,12 +99,14 @@ struct ModelsView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ModelResult"))]
 struct ModelResultView {
     name: ModelName,
     version: u64,
     number: u64,
     outcome: ModelOutcome,
     reason: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
 }
 
@@ -129,13 +135,16 @@ impl ModelsView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "KeyConflict"))]
 struct KeyConflictView {
     key: String,
     reports: u64,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RunningConfig"))]
 struct RunningView {
     number: u64,
     #[serde(flatten)]
@@ -143,10 +152,12 @@ struct RunningView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Assignment"))]
 struct AssignmentView {
     number: u64,
     #[serde(flatten)]
     document: NamedDocument,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     rollout: Option<String>,
     /// The rollout that installed this configuration document, either as an update or by rolling back to it.
@@ -156,16 +167,20 @@ struct AssignmentView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AssignmentResult"))]
 struct AssignmentResultView {
     number: u64,
     outcome: Outcome,
     reason: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Rejection"))]
 struct RejectionView {
     reason: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
 }
 
@@ -248,13 +263,16 @@ pub struct Page<T> {
 
 /// One document in the response of `/v1/documents`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Document"))]
 pub struct DocumentView {
     sha256: Sha256Digest,
     version: u64,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     expires: Option<String>,
     bytes: usize,
     signer: String,
     by: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     sets: Vec<String>,
 }
@@ -276,6 +294,7 @@ impl DocumentView {
 
 /// Response body of `/v1/rollouts/{id}`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Rollout"))]
 pub struct RolloutView {
     id: String,
     document: NamedDocument,
@@ -289,7 +308,7 @@ pub struct RolloutView {
     number: u64,
     #[serde(flatten)]
     progress: Progress,
-    /// The first [`WAITING_SHOWN`] gateways that were sent the update but have not reported success or failure.
+    /// The first few gateways that were sent the update but have not reported success or failure.
     waiting: Vec<WaitingView>,
     /// Total number of gateways that were sent the update but have not reported success or failure.
     waiting_for: usize,
@@ -299,6 +318,7 @@ pub struct RolloutView {
 
 /// A gateway that was sent a rollout's update but has not reported success or failure.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "PendingNode"))]
 struct WaitingView {
     node: String,
     present: bool,
@@ -314,8 +334,10 @@ struct WaitingView {
 
 /// One entry in the response of `/v1/history`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HistoryEntry"))]
 pub struct HistoryEntryView {
     number: u64,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     by: String,
     what: &'static str,
@@ -330,6 +352,7 @@ pub struct HistoryEntryView {
 
 /// Response body of `/v1/history`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "History"))]
 pub struct HistoryView {
     lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
@@ -339,13 +362,16 @@ pub struct HistoryView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AssignmentChange"))]
 struct ChangeView {
     number: u64,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     document: NamedDocument,
     rollout: Option<String>,
     outcome: Option<Verdict>,
     reason: Option<String>,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     outcome_at: Option<String>,
 }
 
@@ -366,6 +392,7 @@ impl ChangeView {
 
 /// The control plane section of `/v1/status`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ControlStatus"))]
 pub struct StatusView {
     has_controller_key: bool,
     is_leader: bool,

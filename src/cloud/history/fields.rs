@@ -44,6 +44,7 @@ struct Field {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "FieldReadings"))]
 pub struct FieldView {
     name: String,
     /// The last value, with the digits that the device sent.

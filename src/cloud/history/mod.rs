@@ -14,7 +14,7 @@ use crate::store::observer::{ObservedEvent, Observer};
 use tidegate_common::sys::clock::Clock;
 
 mod fields;
-mod store;
+pub mod store;
 #[cfg(test)]
 mod tests;
 

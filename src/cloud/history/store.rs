@@ -97,6 +97,7 @@ pub struct Selection<'q> {
 
 /// Response body of `/v1/readings`. Its flags, and those of each device, cover the last hour.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Readings"))]
 pub struct ReadingsView {
     now_ms: i64,
     total: usize,
@@ -106,6 +107,7 @@ pub struct ReadingsView {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ReadingsLimits"))]
 struct Limits {
     page: usize,
     devices: usize,
@@ -123,6 +125,7 @@ const LIMITS: Limits = Limits {
 };
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "DeviceReadings"))]
 struct DeviceView {
     device: String,
     node: Option<String>,

@@ -78,9 +78,11 @@ struct Progress {
 
 /// JSON representation of a replay in the API.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Replay"))]
 pub struct ReplayView {
     id: String,
     /// One of `running`, `paused`, `done`, `stopped` or `failed`.
+    #[cfg_attr(test, schemars(extend("enum" = ["running", "paused", "done", "stopped", "failed"])))]
     state: &'static str,
     topic: String,
     /// Index of the partition that is being read.
@@ -99,7 +101,9 @@ pub struct ReplayView {
     unreadable: u64,
     problem: Option<String>,
     by: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     began: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     ended: Option<String>,
 }
 

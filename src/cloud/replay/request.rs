@@ -17,6 +17,7 @@ const RATE_MAX: u32 = 1_000_000;
 
 /// Body of a request to start a replay, before validation.
 #[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ReplayRequest {
     /// Lane to replay. Mutually exclusive with `topic`.

@@ -88,6 +88,7 @@ impl ReportQueue {
 
 /// A current or past failure of one of a lane's components.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LaneProblem"))]
 pub struct Problem {
     /// Description of the failure and its remedy.
     pub text: String,
@@ -97,6 +98,7 @@ pub struct Problem {
 
 /// Status of a lane in one sink, as returned by the API.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LaneStatus {
     pub lane: String,
     pub sink: String,

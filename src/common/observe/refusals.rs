@@ -42,6 +42,7 @@ static TALLIES: LazyLock<Vec<Mutex<Tally>>> = LazyLock::new(|| Limit::ALL.iter()
 
 /// The refusals for one limit since the process started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct RefusalSummary {
     pub limit: String,
     pub what: String,

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 /// State of one lane's link to Pulsar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum LinkState {
     /// No uplink is configured, so events are only buffered on disk.
@@ -25,6 +26,7 @@ pub enum LinkState {
 
 /// Status of one lane's connection to Pulsar.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct LinkStatus {
     pub state: LinkState,
     /// When `state` last changed, in ms since the Unix epoch.

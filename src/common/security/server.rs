@@ -105,6 +105,7 @@ pub struct ServerTls {
 
 /// The TLS section of the status page.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct TlsStatus {
     pub certificates: Vec<CertificateStatus>,
     /// The reason the last reload of the TLS files failed.
@@ -114,6 +115,7 @@ pub struct TlsStatus {
 
 /// Expiry of one certificate file, for the status page.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct CertificateStatus {
     pub file: PathBuf,
     /// The earliest expiry of a certificate in the file, in seconds since the Unix epoch.

@@ -41,8 +41,10 @@ pub(super) struct FileErrors {
 
 /// The authentication section of the gateway's status.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct IdentityStatus {
     /// The identity mode: `"open"` or `"required"`.
+    #[cfg_attr(feature = "testing", schemars(extend("enum" = ["open", "required"])))]
     pub mode: &'static str,
     pub devices: usize,
     /// The error that keeps a changed devices file from taking effect.

@@ -9,6 +9,7 @@ use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 /// The SHA-256 digest of a payload, serialized as hexadecimal text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Sha256Digest([u8; 32]);
 

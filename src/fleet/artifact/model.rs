@@ -16,6 +16,7 @@ pub const NAME_BYTES_MAX: usize = 64;
 
 /// A model name: 1 to 64 lowercase letters, digits or hyphens. It must not start or end with a hyphen, or be `lock`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct ModelName(String);
 
@@ -61,6 +62,7 @@ impl From<ModelName> for String {
 
 /// How a node runs an assigned model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelMode"))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// The node uses this version of the model.
@@ -85,6 +87,7 @@ impl Mode {
 /// A model version assigned to a node. Unknown fields are rejected, because ignoring them could skip a restriction
 /// added by a newer release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ModelAssignment {
     pub name: ModelName,

@@ -28,6 +28,7 @@ const SECONDS_MIN: u64 = 60;
 
 /// Disk write statistics since the gateway started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Wear {
     /// Length of the measured period, in seconds.
     pub seconds: u64,

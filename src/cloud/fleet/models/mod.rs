@@ -23,7 +23,7 @@ mod requests;
 mod resume;
 mod updates;
 mod upload;
-mod views;
+pub(crate) mod views;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

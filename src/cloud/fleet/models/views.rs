@@ -14,7 +14,8 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, ModelName};
 
 #[derive(Serialize)]
-struct VersionView {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ModelVersion"))]
+pub struct VersionView {
     name: ModelName,
     version: u64,
     format: Format,
@@ -33,11 +34,13 @@ struct VersionView {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     revoked: bool,
     by: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     pack: PackView,
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Pack"))]
 struct PackView {
     messages: u32,
     bytes: u64,

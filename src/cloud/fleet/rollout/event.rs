@@ -14,6 +14,7 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[cfg_attr(test, derive(schemars::JsonSchema))]
         #[serde(from = "String", into = "String")]
         pub struct $name(Arc<str>);
 
@@ -64,6 +65,7 @@ id! {
 
 /// SHA-256 of a document that is rolled out. Serialized as hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct TargetDigest(pub [u8; 32]);
 
@@ -113,6 +115,7 @@ pub enum Author {
 
 /// Whether a gateway succeeded or failed in applying the configuration or model assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
     /// The gateway is running the configuration or model assigned to it.
@@ -160,6 +163,7 @@ pub struct NodeVerdict {
 ///
 /// Matching gateways that appear later are added to the rollout automatically. Gateways can also be listed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Audience {
     /// Whether all nodes are included.

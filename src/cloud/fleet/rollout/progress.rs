@@ -6,6 +6,7 @@ use super::event::{NodeId, TargetDigest};
 use tidegate_fleet::artifact::ModelAssignment;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RolloutStage"))]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
     /// The rollout has not started. Gateways can be added to it, but none has received the update.
@@ -27,6 +28,7 @@ impl Stage {
 
 /// Progress counters of a rollout. They stop changing once the rollout has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Progress {
     pub stage: Stage,
     /// Hash of the document being rolled out.

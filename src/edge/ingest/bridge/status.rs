@@ -14,6 +14,7 @@ use tidegate_common::sys::clock::Clock;
 
 /// Status of one bridge, as shown on the status page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BridgeStatus {
     pub connected: bool,
     /// Time at which `connected` last changed, in Unix milliseconds by the local clock.

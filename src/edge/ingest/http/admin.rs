@@ -139,7 +139,8 @@ pub(super) fn not_ready(shared: &ServerState) -> Option<String> {
 }
 
 #[derive(Serialize)]
-struct Ready {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Readiness"))]
+pub struct Ready {
     ready: bool,
     /// Failures that do not prevent the gateway from accepting events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -169,7 +170,8 @@ fn openapi(_: &ServerState) -> FullResponse {
 }
 
 #[derive(Serialize)]
-struct Status<'a> {
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Status<'a> {
     node: &'a str,
     incarnation: &'a str,
     version: &'static str,
@@ -185,6 +187,7 @@ struct Status<'a> {
     identity: IdentityStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls: Option<TlsStatus>,
+    #[cfg_attr(test, schemars(with = "serde_json::Value"))]
     downlink: Snapshot,
     limits: Limits,
     refused: Vec<RefusalSummary>,
@@ -193,6 +196,7 @@ struct Status<'a> {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct CommandStatus {
     waiting: usize,
     unreported: usize,
@@ -207,6 +211,7 @@ fn command_status(counts: &tidegate_commands::Counts) -> CommandStatus {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "MqttStatus"))]
 struct Mqtt {
     connections: usize,
     sessions: usize,
@@ -218,12 +223,14 @@ struct Mqtt {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct DeviceDiskUsage {
     name: Box<str>,
     disk_bytes: u64,
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LaneStatus"))]
 struct LaneView {
     name: String,
     /// The run of the events that this process accepts.
@@ -258,6 +265,7 @@ struct LaneView {
 }
 
 #[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct Limits {
     connections_max: usize,
     body_bytes_max: u64,

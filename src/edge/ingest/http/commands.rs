@@ -15,7 +15,7 @@
 
 mod config;
 mod device;
-mod json;
+pub mod json;
 mod operator;
 mod stream;
 

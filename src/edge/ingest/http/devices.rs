@@ -21,6 +21,7 @@ const LISTED_MAX: usize = 500;
 const CLIENTS_MAX: usize = 20_000;
 
 #[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Device"))]
 struct DeviceView {
     name: String,
     /// Number of events received since startup.
@@ -28,6 +29,7 @@ struct DeviceView {
     /// Time since the last event, or `null` if there was none since startup.
     seconds_ago: Option<u64>,
     /// `"device"` or `"operator"`, or `null` if the device is not in the devices file.
+    #[cfg_attr(test, schemars(extend("enum" = ["device", "operator", null])))]
     role: Option<&'static str>,
     disabled: bool,
     /// The device's MQTT state, or `null` if it has no session.
@@ -35,6 +37,7 @@ struct DeviceView {
 }
 
 #[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "MqttSession"))]
 struct Mqtt {
     connected: bool,
     /// Number of messages queued for the device.
@@ -42,7 +45,8 @@ struct Mqtt {
 }
 
 #[derive(Debug, Serialize)]
-struct DeviceList {
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct DeviceList {
     /// The matching devices, most recently seen first.
     devices: Vec<DeviceView>,
     /// Number of matching devices beyond the response limit.

@@ -440,9 +440,11 @@ impl DecodeJob {
     }
 }
 
-/// The body of a response with status 202.
+/// The body of a response with status 202. If the request has no events, the response has only `accepted`.
 #[derive(Serialize)]
-struct Accepted<'a> {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AcceptedEvents"))]
+#[cfg_attr(test, schemars(extend("required" = ["accepted"])))]
+pub struct Accepted<'a> {
     accepted: u64,
     lane: &'a str,
     first: u64,

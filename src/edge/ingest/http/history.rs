@@ -54,6 +54,7 @@ impl Default for History {
 
 /// Response body of `/v1/status/history`.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "History"))]
 pub struct HistoryResponse {
     /// Process uptime in seconds. The history is kept in memory, so no sample is older than this.
     uptime_seconds: u64,
@@ -62,6 +63,7 @@ pub struct HistoryResponse {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HistorySeries"))]
 struct RingView {
     step_seconds: u64,
     /// Samples for each lane, oldest first, as `[age in seconds, last accepted sequence number, last confirmed sequence

@@ -6,9 +6,12 @@
 
 use serde_json::{Map, Value, json};
 
+use super::commands::json::{self, CommandView};
+use super::{admin, devices, events, history, problem};
 use tidegate_commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSION_NAME_BYTES_MAX};
-use tidegate_common::openapi::{self, Schemas, content, reference};
+use tidegate_common::openapi::{self, AddSchema, content, reference};
+use tidegate_common::{schema_types, untyped_bodies};
 
 struct Operation {
     /// The method and path, such as `GET /v1/status`.
@@ -213,96 +216,51 @@ const OPERATIONS: &[Operation] = &[
     },
 ];
 
-const SCHEMAS: &Schemas = &[
-    ("Problem", "type, title: string, status: integer, detail: string, index*, line*: integer"),
-    ("AcceptedEvents", "accepted: integer, lane*: string, first*, last*, repeated*: integer"),
-    ("CommandList", "commands: [Command]"),
-    (
-        "Command",
-        "id: #CommandId, device: #DeviceName, name: #CommandName, \
-         state: waiting|done|failed|rejected|expired|cancelled, created, expires, ended*: time, \
-         datacontenttype*: #ContentType, data*: any, data_base64*: #Base64, detail*: any",
-    ),
-    (
-        "CommandRequest",
-        "name: #CommandName, id*: #CommandId?, expires_in*: #Duration?, data*: any, data_base64*: #Base64?, \
-         datacontenttype*: #ContentType?",
-    ),
-    ("CommandResult", "status*: done|failed|rejected?, detail*: any"),
-    ("CommandReceipt", "id: #CommandId, state: done|failed|rejected"),
-    ("ConfigVersion", "version: integer, changed: boolean"),
-    ("DeviceList", "devices: [Device], left_out: integer, forgotten: boolean"),
-    (
-        "Device",
-        "name: string, events: integer, seconds_ago: integer?, role: device|operator?, disabled: boolean, mqtt: MqttSession?",
-    ),
-    ("MqttSession", "connected: boolean, queued: integer"),
-    (
-        "Status",
-        "node, incarnation, version: string, uptime_seconds: integer, ready: boolean, lanes: [LaneStatus], wear: Wear, commands: CommandStatus, \
-         bridges*: {BridgeStatus}, mqtt*: MqttStatus, identity: IdentityStatus, tls*: TlsStatus, downlink: any, limits: {integer}, \
-         refused: [RefusalSummary], warnings*: [string]",
-    ),
-    ("RefusalSummary", "limit, what, remedy: string, count, last_seconds_ago: integer, clients: [string]"),
-    (
-        "LaneStatus",
-        "name, run: string, last_seq, confirmed_seq, backlog_events, backlog_bytes, oldest_accepted_unix_ms*, oldest_age_seconds*: integer, \
-         accepted_per_second*, delivered_per_second*: number, drained_in_seconds*, disk_bytes, dead_letters: integer, \
-         largest_devices: [DeviceDiskUsage], refusing: string?, lost: {integer}, link: LinkStatus",
-    ),
-    ("DeviceDiskUsage", "name: string, disk_bytes: integer"),
-    (
-        "LinkStatus",
-        "state: off|connecting|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
-         paused_by*, duplicate_identity*, \
-         cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, warning: string?",
-    ),
-    (
-        "Wear",
-        "seconds, events_bytes, written_bytes: integer, amplification: number?, written_bytes_per_day, disk_written_bytes, \
-         disk_written_bytes_per_day: integer?",
-    ),
-    ("CommandStatus", "waiting, unreported, configs, devices, held_bytes: integer"),
-    (
-        "BridgeStatus",
-        "connected: boolean, since_ms: integer, last_error: string?, last_error_ms: integer?, messages, unacknowledged, \
-         refused: integer, waiting, warning: string?",
-    ),
-    ("MqttStatus", "connections, sessions, subscriptions, retained, retained_bytes, queued, queued_bytes: integer"),
-    ("IdentityStatus", "mode: open|required, devices: integer, devices_file_error*, jwt_key_file_error*: string"),
-    ("TlsStatus", "certificates: [CertificateStatus], error*: string"),
-    ("CertificateStatus", "file: string, expires_unix_s, days_left: integer"),
-    ("History", "uptime_seconds: integer, rings: [HistorySeries]"),
-    ("HistorySeries", "step_seconds: integer, lanes: {[[integer]]}"),
-    ("Liveness", "alive: boolean"),
-    ("Readiness", "ready: boolean, warnings*: [string]"),
-];
+untyped_bodies! {
+    CommandList { commands: Vec<CommandView<'static>> }
+    CommandResult {
+        #[schemars(extend("enum" = ["done", "failed", "rejected", null]))] status: Option<String>,
+        detail: Option<Value>,
+    }
+    CommandReceipt { id: CommandId, #[schemars(extend("enum" = ["done", "failed", "rejected"]))] state: String }
+    ConfigVersion { version: u64, changed: bool }
+    Liveness { alive: bool }
+}
 
-/// Returns the JSON schemas of the API's restricted string types.
-///
-/// Note that `maxLength` counts characters, while the gateway counts bytes.
-fn string_formats() -> Value {
-    let string = |pattern: &str, max: usize, text: &str, example: &str| {
-        let text = format!("{text}. At most {max} bytes");
-        json!({ "type": "string", "pattern": pattern, "maxLength": max, "description": text, "examples": [example] })
-    };
-    let control = r"\x00-\x1f\x7f-\x9f";
-    let (text, device) = (format!("^[^{control}]+$"), format!("^[^{control}/+#$][^{control}/+#]*$"));
-    let id = r"^([A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-]|\.[A-Za-z0-9._~-]{2,})$";
+/// Declares string types that have a description and further JSON Schema keywords.
+macro_rules! string_formats {
+    ($($name:ident: $text:literal, $($keyword:literal = $value:expr),*;)*) => { $(
+        #[derive(schemars::JsonSchema)]
+        #[schemars(description = $text, extend($($keyword = $value),*))]
+        #[allow(dead_code)]
+        pub struct $name(String);
+    )* };
+}
+
+const CONTROL: &str = r"\x00-\x1f\x7f-\x9f";
+
+string_formats! {
+    Attribute: "Text without control characters. The maximum length counts bytes",
+        "pattern" = format!("^[^{CONTROL}]+$"), "maxLength" = ATTRIBUTE_BYTES_MAX, "examples" = ["press-7"];
+    DeviceName: "A name without /, + or # that does not start with $. The maximum length counts bytes",
+        "pattern" = format!("^[^{CONTROL}/+#$][^{CONTROL}/+#]*$"), "maxLength" = DEVICE_BYTES_MAX,
+        "examples" = ["press-7"];
+    CommandId: "Letters, digits and - _ . ~, but not . or .. alone",
+        "pattern" = r"^([A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-]|\.[A-Za-z0-9._~-]{2,})$",
+        "maxLength" = ID_BYTES_MAX, "examples" = ["1"];
+    CommandName: "Text without control characters. The maximum length counts bytes",
+        "pattern" = format!("^[^{CONTROL}]+$"), "maxLength" = NAME_BYTES_MAX, "examples" = ["reboot"];
+    ContentType: "A media type",
+        "pattern" = "^[ -~]+$", "maxLength" = CONTENT_TYPE_BYTES_MAX, "examples" = ["application/json"];
+    Duration: "Numbers with the units d, h, min, s or ms, the largest first. This is not ISO 8601",
+        "pattern" = duration_pattern(), "minLength" = 2, "examples" = ["500ms", "1h 30min"];
+    EntityTags: "Comma-separated values of the ETag header, or * for any", "examples" = ["*"];
+    Base64: "Bytes in Base64", "contentEncoding" = "base64";
+}
+
+fn duration_pattern() -> String {
     let units = ["d", "h", "min", "s"].map(|unit| format!(r"([0-9]+(\.[0-9]{{1,3}})? ?{unit} ?)?")).concat();
-    json!({
-        "Attribute": string(&text, ATTRIBUTE_BYTES_MAX, "Text without control characters", "press-7"),
-        "DeviceName": string(&device, DEVICE_BYTES_MAX, "A name without /, + or # that does not start with $", "press-7"),
-        "CommandId": string(id, ID_BYTES_MAX, "Letters, digits and - _ . ~, but not . or .. alone", "1"),
-        "CommandName": string(&text, NAME_BYTES_MAX, "Text without control characters", "reboot"),
-        "ContentType": string("^[ -~]+$", CONTENT_TYPE_BYTES_MAX, "A media type", "application/json"),
-        "Duration": {
-            "type": "string", "minLength": 2, "pattern": format!("^{units}([0-9]+ ?ms)?$"), "examples": ["500ms", "1h 30min"],
-            "description": "Numbers with the units d, h, min, s or ms, the largest first. This is not ISO 8601",
-        },
-        "EntityTags": { "type": "string", "description": "Comma-separated values of the ETag header, or * for any" },
-        "Base64": { "type": "string", "contentEncoding": "base64" },
-    })
+    format!("^{units}([0-9]+ ?ms)?$")
 }
 
 /// Returns the OpenAPI `content` object for the Server-Sent Events stream of device commands.
@@ -349,7 +307,6 @@ fn events() -> Value {
     json!({
         "application/json": { "schema": {}, "example": { "temperature": 21.5 } },
         "application/x-ndjson": { "schema": { "type": "string" }, "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n" },
-        "text/plain": { "schema": { "type": "string" }, "example": "ON" },
         "text/plain": { "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" }, "example": "open" },
         "application/cloudevents+json": { "schema": event },
         "application/cloudevents-batch+json": { "schema": { "type": "array", "items": event } },
@@ -409,16 +366,20 @@ fn document() -> Value {
         let (method, path) = described.route.split_once(' ').unwrap();
         paths[path][method.to_lowercase()] = operation(described, path);
     }
-    let mut schemas = openapi::schemas(SCHEMAS);
+    let requests: &[AddSchema] = schema_types![json::Document, CommandResult, Attribute, EntityTags];
+    let responses: &[AddSchema] = schema_types! {
+        problem::Document, events::Accepted, CommandList, CommandReceipt, ConfigVersion, devices::DeviceList,
+        admin::Status, history::HistoryResponse, Liveness, admin::Ready,
+    };
+    let mut schemas = openapi::schemas(requests, responses);
     schemas.insert("CloudEvent".to_owned(), cloud_event());
-    schemas.extend(string_formats().as_object().unwrap().clone());
     let security = json!({
         "token": { "type": "http", "scheme": "bearer" },
         "password": { "type": "http", "scheme": "basic" },
         "certificate": { "type": "mutualTLS" },
     });
-    let (title, refused) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
-    let mut document = openapi::document(title, &paths, &schemas, &security, refused);
+    let (title, error) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
+    let mut document = openapi::document(title, &paths, &schemas, &security, error);
     let retry_after = header("integer", "Seconds to wait before a retry. Sent with status 429 and 503");
     document["components"]["responses"]["Error"]["headers"]["Retry-After"] = retry_after;
     document

@@ -22,7 +22,8 @@ pub type FullResponse = Response<Full<Bytes>>;
 const TYPE_PREFIX: &str = "urn:tidegate:problem:";
 
 #[derive(Serialize)]
-struct Document<'a> {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Problem"))]
+pub struct Document<'a> {
     r#type: String,
     title: &'a str,
     status: u16,

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+#[cfg(test)]
+use crate::ingest::http::openapi;
 use crate::ingest::http::problem::to_json;
 use tidegate_commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
 use tidegate_commands::{CommandState, Request};
@@ -19,14 +21,20 @@ use tidegate_decode::request::{BASE64, is_json, json_data, json_text};
 
 /// Request body with which an operator sends a command.
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "CommandRequest"))]
 #[serde(deny_unknown_fields)]
-struct Document<'a> {
+pub struct Document<'a> {
+    #[cfg_attr(test, schemars(with = "openapi::CommandName"))]
     name: String,
     #[serde(borrow)]
     data: Option<&'a RawValue>,
+    #[cfg_attr(test, schemars(with = "Option<openapi::Base64>"))]
     data_base64: Option<Cow<'a, str>>,
+    #[cfg_attr(test, schemars(with = "Option<openapi::ContentType>"))]
     datacontenttype: Option<String>,
+    #[cfg_attr(test, schemars(with = "Option<openapi::CommandId>"))]
     id: Option<String>,
+    #[cfg_attr(test, schemars(with = "Option<openapi::Duration>"))]
     expires_in: Option<String>,
 }
 
@@ -75,20 +83,31 @@ enum Data<'a> {
 /// JSON representation of a device command in API responses. It includes the payload while the command is pending, and
 /// the outcome once it has finished.
 #[derive(Default, Serialize)]
-struct CommandView<'a> {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Command"))]
+pub struct CommandView<'a> {
+    #[cfg_attr(test, schemars(with = "openapi::CommandId"))]
     id: &'a str,
+    #[cfg_attr(test, schemars(with = "openapi::DeviceName"))]
     device: &'a str,
+    #[cfg_attr(test, schemars(with = "openapi::CommandName"))]
     name: &'a str,
+    #[cfg_attr(test, schemars(extend("enum" = ["waiting", "done", "failed", "rejected", "expired", "cancelled"])))]
     state: &'static str,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     created: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     expires: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "openapi::ContentType"))]
     datacontenttype: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "serde_json::Value"))]
     data: Option<Data<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "openapi::Base64"))]
     data_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     ended: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'a RawValue>,
