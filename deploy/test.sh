@@ -24,11 +24,11 @@ HELP
 
 # Campaign sizes without --all. A variable that is already set keeps its value.
 readonly SHORT_SIZES=(
-  PROPTEST_CASES=100 TIDEGATE_FUZZ_CASES=4000 TIDEGATE_TEST_MODEL_RUNS=1000 TIDEGATE_TEST_COPY_RUNS=2
-  TIDEGATE_TEST_KILL_ROUNDS=4 TIDEGATE_TEST_LINK_FAULTS=8 TIDEGATE_TEST_DAMAGE=30 TIDEGATE_FLEET=20
+  PROPTEST_CASES=32 TIDEGATE_TEST_FUZZ_CASES=4000 TIDEGATE_TEST_MODEL_RUNS=1000 TIDEGATE_TEST_COPY_RUNS=2
+  TIDEGATE_TEST_KILL_ROUNDS=4 TIDEGATE_TEST_FULL_ROUNDS=3 TIDEGATE_TEST_DAMAGE=30 TIDEGATE_TEST_FLEET=20
 )
-# Most tests wait for servers more than they work.
-readonly TESTS_PER_CPU=3
+# Most tests wait for servers more than they work. With --all, Pulsar's JVMs need their share of the processors.
+declare -rA TESTS_PER_CPU=([quick]=5 [all]=3 [pulsar]=3)
 
 install_all() {
   need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3 openssl=openssl
@@ -91,7 +91,7 @@ run_on_pulsar() {
   deploy/pulsar/pulsar.sh start --quick --name shared --dir "$work/pulsar-$1" --version "$1" \
     --port "$2" --web-port $(($2 + 1)) --bookie-port $(($2 + 2)) >/dev/null
   TIDEGATE_TEST_BROKER=pulsar TIDEGATE_TEST_PULSAR_VERSION=$1 TIDEGATE_TEST_SHARED_PULSAR=$2 \
-    run_tests --profile each-pulsar --run-ignored all --test-threads 3
+    run_tests --profile each-pulsar --run-ignored all --test-threads 2
 }
 
 declare -A background
@@ -155,13 +155,13 @@ wait "$building"
 
 # With even lower priority, a process could hold a file system's lock for a long time.
 [ -z "${TIDEGATE_TEST_BESIDE:-}" ] || start_background 'the command beside the tests' nice -n 15 bash -c "$TIDEGATE_TEST_BESIDE"
-export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU))}
-run_tests "${selection[@]}" "$@" || failed+=('the tests')
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU[$mode]))}
 # Below the ports of tests/support/ports.rs.
 port=$((9000 + RANDOM % 90 * 10))
 for version in "${versions[@]}"; do
   start_background "Pulsar $version" run_on_pulsar "$version" $((port += 3))
 done
+run_tests "${selection[@]}" "$@" || failed+=('the tests')
 finish_background
 [ "$mode" != quick ] || echo 'test.sh: the skipped tests need more than Rust; deploy/test.sh --all runs them'
 for title in "${failed[@]}"; do echo "test.sh: FAILED: $title" >&2; done

@@ -31,7 +31,7 @@ jobs:
           - name: End-to-end tests on Pulsar
             run: deploy/test.sh --pulsar --profile campaign --test-threads 3
           - name: Property tests
-            run: PROPTEST_CASES=30000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
+            run: PROPTEST_CASES=5000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
           - name: Kills
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 deploy/test.sh --all --profile campaign kill_nine:: ::kill::

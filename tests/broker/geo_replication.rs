@@ -62,6 +62,7 @@ async fn arrives_once_and_in_order_per_key(way_in: &mut impl WayIn, from: &Broke
 }
 
 #[test]
+#[ignore = "needs Pulsar"]
 fn provisioned_geo_replication_delivers_each_event_once_to_other_cluster() {
     let [east, west] =
         ["east", "west"].map(|name| Broker::pulsar_with(Options { name: Some(name), ..Options::default() }));

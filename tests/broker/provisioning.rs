@@ -187,6 +187,7 @@ fn provisioning_reports_auto_created_topic_and_leaves_it_unchanged() {
 }
 
 #[test]
+#[ignore = "needs Pulsar"]
 fn provisioning_reports_wrong_address_with_remedy() {
     // Only Pulsar has a service port that can be mistaken for the admin port.
     let broker = Broker::pulsar_with(Options { name: Some("shared"), ..Options::default() });
@@ -278,6 +279,7 @@ fn guarded(dir: &Path) -> Broker {
 }
 
 #[test]
+#[ignore = "needs Pulsar"]
 fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
     let dir = tempfile::tempdir().unwrap();
     let broker = guarded(dir.path());

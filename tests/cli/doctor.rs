@@ -136,6 +136,7 @@ fn doctor_detects_world_readable_secret_and_wrong_configuration() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn doctor_queries_running_gateway_without_disturbing_it() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

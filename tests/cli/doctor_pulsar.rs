@@ -67,6 +67,7 @@ impl SecuredBroker {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn doctor_names_each_broken_step_of_the_pulsar_connection() {
     let secured = SecuredBroker::start();
     nothing_is_provisioned_yet(&secured);

@@ -57,6 +57,7 @@ const RELOADED: &str = "configuration reloaded";
 const WRONG: &str = "the configuration file is invalid; keeping the previous configuration";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn reload_changes_lanes_mappings_and_uplink_without_dropping_connections() {
     let broker = Broker::shared();
     let tenant = "reload";
@@ -116,6 +117,7 @@ async fn reload_changes_lanes_mappings_and_uplink_without_dropping_connections()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mosquitto"]
 async fn reload_changes_log_level_and_adds_and_removes_bridge() {
     let mosquitto = Mosquitto::start();
     let mut edge = start("[log]\nlevel = \"warn\"\n");

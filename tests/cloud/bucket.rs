@@ -15,6 +15,7 @@ const ROUNDS: u64 = 6;
 const EVENTS: u64 = 5_000;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and Maven"]
 async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
     let (broker, mut server) = (Broker::shared(), S3::start());
     broker.create_namespace("bucket/telemetry");

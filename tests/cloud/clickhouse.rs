@@ -24,6 +24,7 @@ fn counted(cloud: &Cloud, name: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse"]
 async fn standby_cloud_shows_active_audit_and_takes_over_clickhouse_cleanly() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
     broker.create_namespace("clickhouse-pair/telemetry");
@@ -49,6 +50,7 @@ async fn standby_cloud_shows_active_audit_and_takes_over_clickhouse_cleanly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse"]
 async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     let (broker, mut database) = (Broker::shared(), ClickHouse::start());
     broker.create_namespace("clickhouse/telemetry");

@@ -107,6 +107,7 @@ async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Pulsar"]
 async fn entries_skipped_at_subscription_handover_are_stored_in_order() {
     // The embedded broker skips nothing.
     let broker = Broker::pulsar();

@@ -134,6 +134,7 @@ async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn files_and_postgres_store_each_event_once_across_kills() {
     let (broker, mut database) = (Broker::start(), Postgres::start());
     // A common setting: unless a client overrides it, a crash can undo acknowledged commits.
@@ -236,6 +237,7 @@ fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
     const EVENTS: usize = 3000;
     // Few locks, so that a commit that holds one for each row runs out of them.
@@ -258,6 +260,7 @@ async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgres_with_unsuitable_encoding_is_rejected_with_remedy() {
     let (dir, database) = (tempfile::tempdir().unwrap(), Postgres::start());
     database.sql("create database ascii encoding 'SQL_ASCII' template template0");

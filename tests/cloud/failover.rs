@@ -111,6 +111,7 @@ fn post(url: &str, events: u64, next: &AtomicU64) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn two_cloud_processes_store_each_event_once_across_kills() {
     let events = crate::support::setting("TIDEGATE_TEST_PAIR_EVENTS", EVENTS_IN_CI);
     let mut random = Random::from_environment();

@@ -226,6 +226,7 @@ async fn assert_tables_recover(stored_lane: &mut StoredLane<'_>, sink: &str, sql
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn postgres_restored_while_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), Postgres::start());
     let mut stored_lane = StoredLane::start(&broker, "old-postgres", &database.sink());
@@ -233,6 +234,7 @@ async fn postgres_restored_while_in_use_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse"]
 async fn clickhouse_restored_while_in_use_catches_up() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
     let mut stored_lane = StoredLane::start(&broker, "old-clickhouse", &database.sink());
@@ -240,6 +242,7 @@ async fn clickhouse_restored_while_in_use_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn table_partitioned_by_time_stores_redelivered_events_once() {
     let (broker, database) = (Broker::shared(), Postgres::start());
     let mut stored_lane = StoredLane::start(&broker, "partitioned", &database.sink());
@@ -300,11 +303,13 @@ async fn assert_restored_broker_costs_no_event(is_cloud_running: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn restarted_cloud_loses_no_event_when_message_ids_are_reused() {
     assert_restored_broker_costs_no_event(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn running_cloud_loses_no_event_when_message_ids_are_reused() {
     assert_restored_broker_costs_no_event(true).await;
 }

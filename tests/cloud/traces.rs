@@ -25,6 +25,7 @@ const UNRECORDED: &str = "00-55555555555555555555555555555555-6666666666666666-0
 const EVENTS: [(&str, &str); 4] = [("header", HTTP), ("own", OWN), ("mqtt", MQTT), ("unrecorded", UNRECORDED)];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn event_keeps_one_trace_from_device_to_sink_file() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
     setup::provision(Path::new(env!("CARGO_BIN_EXE_tidegate")), dir.path(), &broker, 4);

@@ -40,6 +40,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn good_document_commits_and_bad_one_reverts_while_device_posts() {
     let mut site = start_site("trial-kept", "6s", "").await;
     let device = site.gateways[0].device();
@@ -107,6 +108,7 @@ async fn good_document_commits_and_bad_one_reverts_while_device_posts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn config_trial_survives_kill_at_every_step() {
     let mut site = start_site("trial-killed", "20s", "").await;
     let device = site.gateways[0].device();
@@ -265,6 +267,7 @@ async fn cloud_command_reaches_its_device_and_result_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn document_that_locks_out_all_active_devices_is_reverted() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = dir.path().join("nobody.toml");

@@ -56,6 +56,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn events_are_not_sent_to_an_unverified_cluster() {
     let other = tokio::task::spawn_blocking(Broker::start);
     let mut site = start_site("places-two", "30s", "").await;
@@ -96,6 +97,7 @@ async fn events_are_not_sent_to_an_unverified_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn committed_document_is_reverted_when_its_broker_address_dies() {
     let mut site = start_site("places-dead", "20s", "lost_after = \"5s\"\n").await;
     let device = site.gateways[0].device();

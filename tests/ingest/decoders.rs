@@ -86,6 +86,7 @@ async fn missed_sparkplug_birth_triggers_one_rebirth_request() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn bridge_decodes_sparkplug_and_influx_and_keeps_aliases_across_kill() {
     let broker = Mosquitto::start();
     let mut gateway = start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
@@ -228,6 +229,7 @@ async fn compressed_sparkplug_flood_blocks_no_other_client() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn bridged_compressed_sparkplug_flood_blocks_no_client() {
     let (broker, payload) = (Mosquitto::start(), many_fields());
     let mut gateway = with_one_thread(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));

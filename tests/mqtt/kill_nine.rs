@@ -85,6 +85,7 @@ impl Gateway {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     let mut random = Random::from_environment();

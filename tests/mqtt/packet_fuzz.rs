@@ -1,6 +1,6 @@
 //! Fuzzes the MQTT decoder: it must not panic or hang, and may only accept packets that the standards allow.
 //!
-//! `TIDEGATE_FUZZ_CASES` sets the number of cases. A failure prints the seed and case number that reproduce it.
+//! `TIDEGATE_TEST_FUZZ_CASES` sets the number of cases. A failure prints the seed and case number that reproduce it.
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ impl Drop for CaseGuard {
         if std::thread::panicking() {
             let Self(seed, number) = self;
             eprintln!(
-                "case {number} of seed {seed}, alone: TIDEGATE_TEST_SEED={seed} TIDEGATE_FUZZ_FIRST={number} TIDEGATE_FUZZ_CASES=1"
+                "case {number} of seed {seed}, alone: TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_FUZZ_FIRST={number} TIDEGATE_TEST_FUZZ_CASES=1"
             );
         }
     }
@@ -45,7 +45,7 @@ impl Drop for CaseGuard {
 #[test]
 fn mutated_mqtt_packets_are_rejected_or_valid() {
     let seed = Random::from_environment().seed();
-    let (first, cases) = (setting("TIDEGATE_FUZZ_FIRST", 0), setting("TIDEGATE_FUZZ_CASES", 200_000));
+    let (first, cases) = (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", 200_000));
     let begun = Instant::now();
     let (mut accepted, mut refused, mut reasons) = (0u64, 0u64, std::collections::BTreeMap::new());
     for number in first..first + cases {

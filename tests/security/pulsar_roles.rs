@@ -81,6 +81,7 @@ fn is_refused(edge: &Tidegate) -> bool {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn gateway_role_has_required_pulsar_permissions_until_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let secured = Secured::shared();

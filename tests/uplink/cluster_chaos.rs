@@ -83,6 +83,7 @@ fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
 }
 
 #[test]
+#[ignore = "needs Pulsar"]
 fn each_event_is_stored_once_while_primary_cluster_flaps() {
     let rounds = crate::support::setting("TIDEGATE_TEST_FAIL_OVERS", 2);
     let mut random = Random::from_environment();

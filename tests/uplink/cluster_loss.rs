@@ -16,6 +16,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and Pulsar"]
 async fn events_held_only_by_lost_cluster_reach_database_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.

@@ -110,6 +110,7 @@ async fn limit_messages(broker: &Broker, topic: &str, bytes: u64) {
 const DROPPED: (u64, u64) = (u64::MAX, u64::MAX);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn pulsar_acknowledges_but_drops_batch_overlapping_stored_events() {
     let broker = Broker::shared();
     broker.create_namespace("trap/telemetry");
@@ -129,6 +130,7 @@ async fn pulsar_acknowledges_but_drops_batch_overlapping_stored_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
     let broker = Broker::shared();
     broker.create_namespace("rule/telemetry");
@@ -167,6 +169,7 @@ fn dead(edge: &InProcessUplink, words: &[&str]) -> String {
 /// Once the broker stores a later message, deduplication prevents resending a rejected one. The size limit is per
 /// topic, so clients do not learn it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn event_over_topic_size_limit_is_dead_lettered_preserving_order() {
     const TOPIC: &str = "limit/telemetry/telemetry";
     let (broker, within) = (Broker::shared(), std::time::Duration::from_secs(60));

@@ -11,6 +11,7 @@ use tidegate_config::edge::Compression;
 const TOPIC: &str = "telemetry/telemetry";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn uplink_delivers_attributes_and_resends_nothing_after_restart() {
     let broker = Broker::shared();
     broker.create_namespace("plain/telemetry");

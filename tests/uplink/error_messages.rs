@@ -63,6 +63,7 @@ async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Pulsar"]
 async fn uplink_reports_wrong_addresses_and_tries_the_next() {
     // Only Pulsar has an admin port that can be mistaken for the service port.
     let broker = Broker::pulsar();
@@ -112,6 +113,7 @@ async fn gateway_switches_producer_name_when_its_own_stays_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn event_over_broker_size_limit_is_dead_lettered_without_blocking() {
     let broker = Broker::shared();
     broker.create_namespace("large/telemetry");

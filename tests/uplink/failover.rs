@@ -33,6 +33,7 @@ async fn settled(edge: &InProcessUplink, cluster: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn events_fail_over_to_standby_cluster_while_primary_is_down() {
     let (east, west) = (Broker::start(), Broker::start());
     for broker in [&east, &west] {
@@ -75,6 +76,7 @@ async fn events_fail_over_to_standby_cluster_while_primary_is_down() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn control_link_follows_uplink_failover() {
     let binary = Path::new(env!("CARGO_BIN_EXE_tidegate"));
     let (east, west, dir) = (Broker::start(), Broker::start(), tempfile::tempdir().unwrap());

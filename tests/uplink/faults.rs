@@ -13,6 +13,7 @@ const EVENTS: u64 = 200_000;
 const CUTS: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     let proxy = broker.proxy();
@@ -56,6 +57,7 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn silent_uplink_connection_is_detected_and_replaced() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     let proxy = broker.proxy();

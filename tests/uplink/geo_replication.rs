@@ -15,6 +15,7 @@ use crate::support::witness::{Witness, arrivals};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 #[test]
+#[ignore = "needs Pulsar"]
 fn gateway_events_arrive_once_at_the_replicated_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (west, east) = (Broker::pulsar(), Broker::pulsar());

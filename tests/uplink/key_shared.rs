@@ -31,6 +31,7 @@ fn post(gateway: &Tidegate, node: u64, numbers: std::ops::Range<u64>) {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     let broker = Broker::shared();
     broker.create_namespace("workers/telemetry");

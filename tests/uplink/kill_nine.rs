@@ -23,12 +23,14 @@ const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
 
 #[test]
+#[ignore = "needs Python"]
 fn acknowledged_events_survive_kills_of_gateway_and_broker() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 0));
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", EMBEDDED_ROUNDS_IN_CI);
     campaign(&Broker::embedded(), rounds, |_, random| (random.below(4) > 0, true));

@@ -183,6 +183,7 @@ impl FaultInjector {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn events_arrive_once_and_in_order_despite_link_faults() {
     let faults = crate::support::setting("TIDEGATE_TEST_LINK_FAULTS", FAULTS_IN_CI);
     let random = Random::from_environment();

@@ -16,6 +16,7 @@ async fn says(edge: &InProcessUplink, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
@@ -66,6 +67,7 @@ async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn uplink_authenticates_with_certificate_name_as_role() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);

@@ -42,26 +42,31 @@ fn run(broker: &Broker, deduplication: bool, cases: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_client_receives_every_message_kind_unchanged_from_broker() {
     run(&Broker::shared(), false, &["metadata", "batches", "compression", "chunking", "schemas", "partitioned"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_consumers_share_topic_according_to_subscription_type() {
     run(&Broker::shared(), false, &["exclusive", "shared", "failover", "key_shared"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_client_reads_seeks_and_acknowledges() {
     run(&Broker::shared(), false, &["readers", "seek", "cumulative", "negative"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_producer_is_deduplicated_across_repeats_and_broker_kill() {
     run(&Broker::start(), true, &["deduplication", "reconnect"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_client_gets_error_not_timeout_for_non_persistent_topic() {
     let log = run(&Broker::embedded(), false, &["unsupported"]);
     assert!(log.contains("does not support non-persistent topics"), "{log}");

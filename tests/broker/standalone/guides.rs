@@ -51,6 +51,7 @@ fn assert_shows(output: &str, samples: &[String]) {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn readme_quick_start_delivers_its_first_event() {
     let readme = fs::read_to_string("README.md").unwrap();
     let section = readme.split("\n## ").find(|section| section.starts_with("See your first event")).unwrap();
@@ -63,6 +64,7 @@ fn readme_quick_start_delivers_its_first_event() {
 }
 
 #[test]
+#[ignore = "needs curl and zstd"]
 fn get_started_guide_works_as_written() {
     let (page, workspace) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Workspace::new());
     let [http, mqtt, broker, console] = workspace.ports;

@@ -99,6 +99,7 @@ fn restored_standalone_stores_new_events_in_another_directory() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn restored_standalone_stores_new_events_in_postgresql() {
     let postgres = Postgres::start();
     restore_with(&postgres.sink(), || {

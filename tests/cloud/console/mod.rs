@@ -20,6 +20,7 @@ const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
 const REBOUND: &str = "evil.example";
 
 #[test]
+#[ignore = "needs Chromium"]
 fn console_shows_live_state_and_ignores_cross_site_requests() {
     let site = site::start_site();
     let browser = Browser::start(REBOUND);

@@ -7,6 +7,7 @@ use super::site::{document, plan, start_site};
 use crate::support::openapi;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn cloud_responses_conform_to_openapi_description() {
     let site = start_site("openapi", 1, "");
     let fleet = FakeGateways::start(&site);

@@ -45,6 +45,7 @@ fn restart(site: &mut Site) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn gateway_key_reset_survives_cloud_restart() {
     let mut site = start_site("key-reset", 1, "");
     site.wait_ready(0);

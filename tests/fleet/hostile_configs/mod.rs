@@ -39,6 +39,7 @@ fn hostile_config_library_is_large_and_has_unique_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
     let mut random = Random::from_environment();
     let times = setting("TIDEGATE_TEST_HOSTILE", 0);

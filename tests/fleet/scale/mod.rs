@@ -1,7 +1,7 @@
 //! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
 //! Prints the time and resource usage of each stage (see docs/reference/rollouts.md), but asserts no timings.
-//! `TIDEGATE_FLEET` sets the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (10).
+//! `TIDEGATE_TEST_FLEET` sets the number of gateways (50), and `TIDEGATE_TEST_FLEET_CONFIRM` the trial timeout in seconds (10).
 //! 2,000 gateways need an optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet::scale --
 //! --nocapture`
 
@@ -21,8 +21,8 @@ fn share(percent: usize, of: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn good_push_reaches_whole_fleet_and_bad_push_stops_early() {
-    let size = usize::try_from(setting("TIDEGATE_FLEET", 50)).unwrap();
-    let confirm = setting("TIDEGATE_FLEET_CONFIRM", 10);
+    let size = usize::try_from(setting("TIDEGATE_TEST_FLEET", 50)).unwrap();
+    let confirm = setting("TIDEGATE_TEST_FLEET_CONFIRM", 10);
     let mut fleet = SimulatedFleet::start(size, confirm);
 
     let stage = fleet.begin("start");

@@ -17,6 +17,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "needs Node.js"]
 fn dapr_sdk_publishes_to_pulsar_and_stores_state() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::shared();

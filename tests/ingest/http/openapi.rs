@@ -9,6 +9,7 @@ use crate::support::process::Tidegate;
 use crate::support::python::python;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn gateway_responses_conform_to_openapi_description() {
     let server = HttpServer::start(|_| {});
     let command = r#"{"name":"reboot","id":"1"}"#;
@@ -21,6 +22,7 @@ async fn gateway_responses_conform_to_openapi_description() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn openapi_describes_command_stream_and_duration_and_name_formats() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

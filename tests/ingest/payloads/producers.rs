@@ -33,6 +33,7 @@ fn stored(cloud: &Cloud) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn every_python_pulsar_message_kind_becomes_one_event() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "python-kinds", &dir);

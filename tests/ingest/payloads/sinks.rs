@@ -10,6 +10,7 @@ use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::postgres::Postgres;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse and PostgreSQL"]
 async fn every_sink_stores_text_as_text_and_a_valid_time() {
     let (broker, postgres, clickhouse) = (Broker::shared(), Postgres::start(), ClickHouse::start());
     broker.create_namespace("payloads/telemetry");

@@ -42,11 +42,13 @@ fn wrong_password(version: &str) {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_3_bridge_reports_wrong_password_and_recovers() {
     wrong_password("3.1.1");
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_5_bridge_reports_wrong_password_and_recovers() {
     wrong_password("5.0");
 }
@@ -83,11 +85,13 @@ fn wrong_authority(version: &str) {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_3_bridge_reports_wrong_ca_and_recovers() {
     wrong_authority("3.1.1");
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_5_bridge_reports_wrong_ca_and_recovers() {
     wrong_authority("5.0");
 }
@@ -99,6 +103,7 @@ fn bridge_reports_unresolvable_host() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_connects_to_broker_that_starts_later() {
     let mut gateway = start_bridge(&format!("mqtt://127.0.0.1:{}", free_port()), "", "");
     last_error(&mut gateway, &["cannot connect", "refused", "check that the broker is running"]);
@@ -112,6 +117,7 @@ fn bridge_connects_to_broker_that_starts_later() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_warns_about_downgraded_or_denied_subscription() {
     let broker = Mosquitto::with("allow_anonymous true\nmax_qos 0\n");
     let mut gateway = start_bridge(&broker.url(), "topics = [\"open/#\", \"shut/a\"]", "");
@@ -122,6 +128,7 @@ fn bridge_warns_about_downgraded_or_denied_subscription() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_reconnects_after_remote_broker_hangs() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "keep_alive = \"5s\"", "");

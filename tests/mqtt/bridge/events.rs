@@ -7,6 +7,7 @@ use super::harness::{PATIENCE, extension, start_bridge};
 use crate::support::mosquitto::Mosquitto;
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn bridged_message_becomes_event_according_to_its_topic() {
     let broker = Mosquitto::start();
     let mapping = "[[mapping]]\ntopic = \"plants/{plant}/{device}/#\"\ntype = \"{topic}.{client}\"\n\
@@ -32,6 +33,7 @@ async fn bridged_message_becomes_event_according_to_its_topic() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn bridge_reads_mqtt_5_cloudevents_and_keeps_invalid_ones_as_data() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "version = \"5.0\"", "");
@@ -59,11 +61,13 @@ async fn bridge_reads_mqtt_5_cloudevents_and_keeps_invalid_ones_as_data() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_3_bridge_stores_retained_message_once() {
     retained("3.1.1").await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_5_bridge_stores_retained_message_once() {
     retained("5.0").await;
 }
@@ -99,6 +103,7 @@ async fn retained(version: &str) {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_with_local_option_delivers_to_local_subscribers() {
     let broker = Mosquitto::start();
     let port = crate::support::ports::free_port();

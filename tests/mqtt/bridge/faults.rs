@@ -22,37 +22,44 @@ const DEVICES: u64 = 4;
 const BURST: u64 = 200;
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_3_bridge_loses_no_qos_1_messages_under_faults() {
     campaign("version = \"3.1.1\"", 1, true).await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_5_bridge_loses_no_qos_1_messages_under_faults() {
     campaign("version = \"5.0\"", 1, true).await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_3_bridge_loses_no_qos_2_messages_under_faults() {
     campaign("qos = 2", 2, true).await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_5_bridge_loses_no_qos_2_messages_under_faults() {
     campaign("qos = 2\nversion = \"5.0\"", 2, true).await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_3_bridge_duplicates_no_qos_2_messages_without_gateway_crash() {
     campaign("qos = 2", 2, false).await;
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mqtt_5_bridge_duplicates_no_qos_2_messages_without_gateway_crash() {
     campaign("qos = 2\nversion = \"5.0\"", 2, false).await;
 }
 
 /// On a graceful stop, the gateway's acknowledgments for all stored messages reach mosquitto.
 #[test]
+#[ignore = "needs mosquitto"]
 fn graceful_stops_under_load_cause_no_bridge_duplicates() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "", "");

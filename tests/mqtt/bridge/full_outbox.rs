@@ -37,6 +37,7 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
     let pulsar = Broker::start();
     let mosquitto = Mosquitto::start();
@@ -67,6 +68,7 @@ fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
 /// With its default limit, mosquitto drops outgoing packets beyond 1000 unread ones, even with QoS 1 and 2, and
 /// considers them sent.
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_recovers_messages_mosquitto_dropped_while_outbox_was_full() {
     let mosquitto = Mosquitto::with("allow_anonymous true\nmax_queued_messages 1000\n");
     let sections = "[outbox]\nmax_bytes = \"16MiB\"\n[[mapping]]\ntopic = \"unstored/#\"\nupstream = false\n";
@@ -84,6 +86,7 @@ fn bridge_recovers_messages_mosquitto_dropped_while_outbox_was_full() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn short_backpressure_does_not_make_bridge_reconnect() {
     let mosquitto = Mosquitto::start();
     let mut gateway = start_bridge(&mosquitto.url(), "in_flight = 1", "");

@@ -31,6 +31,7 @@ fn both_ways(theirs: &str, ours: &str) -> Gateway {
 
 /// mosquitto identifies itself as a bridge with a bit that is not part of MQTT 3.1.1.
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_3_bridge_does_not_loop_messages() {
     let gateway = both_ways("mqttv311", "3.1.1");
     assert_eq!(gateway.bridge_counter("looped"), 0);
@@ -38,6 +39,7 @@ fn mqtt_3_bridge_does_not_loop_messages() {
 
 /// With MQTT 5.0, mosquitto does not identify itself as a bridge, but forwards user properties.
 #[test]
+#[ignore = "needs mosquitto"]
 fn mqtt_5_bridge_does_not_loop_messages() {
     let gateway = both_ways("mqttv50", "5.0");
     assert_eq!(gateway.bridge_counter("looped"), 5);

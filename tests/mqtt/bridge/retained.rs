@@ -38,6 +38,7 @@ async fn stored(gateway: &mut Gateway) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn retained_replay_is_marked_and_stored_once_across_restarts() {
     for version in ["3.1.1", "5.0"] {
         let broker = Mosquitto::start();
@@ -63,6 +64,7 @@ async fn retained_replay_is_marked_and_stored_once_across_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn retained_replay_is_stored_once_across_kill() {
     let broker = Mosquitto::start();
     retain(&broker, "t/old", "1");
@@ -75,6 +77,7 @@ async fn retained_replay_is_stored_once_across_kill() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn mapping_can_skip_retained_replays_and_keep_live_messages() {
     let broker = Mosquitto::start();
     retain(&broker, "skip/a", "1");
@@ -96,6 +99,7 @@ async fn retained_locally(address: SocketAddr) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn bridge_updates_and_clears_local_retained_value() {
     for version in ["3.1.1", "5.0"] {
         let broker = Mosquitto::start();
@@ -119,6 +123,7 @@ async fn bridge_updates_and_clears_local_retained_value() {
 }
 
 #[tokio::test]
+#[ignore = "needs mosquitto"]
 async fn repeated_values_from_mosquitto_bridge_are_not_dropped() {
     let port = free_port();
     let mut broker = Mosquitto::with(&format!(

@@ -29,6 +29,7 @@ fn audit_log(gateway: &mut Gateway, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn dollar_topics_are_stored_and_reach_explicit_subscribers() {
     let topics = ["$aws/things/a/shadow/update", "$iothub/twin/PATCH/properties/reported/?$rid=1", "plain"];
     for mappings in ["", "[[mapping]]\ntopic = \"#\""] {
@@ -47,6 +48,7 @@ fn dollar_topics_are_stored_and_reach_explicit_subscribers() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn bridge_stores_dollar_topics_and_reports_reserved_ones() {
     let broker = Mosquitto::start();
     let topics = r#"["$aws/#", "$SYS/broker/version"]"#;
@@ -59,6 +61,7 @@ fn bridge_stores_dollar_topics_and_reports_reserved_ones() {
 
 /// By default, mosquitto's bridge has a will below `$SYS`.
 #[test]
+#[ignore = "needs mosquitto"]
 fn mosquitto_bridge_connects_with_default_settings() {
     for version in ["mqttv31", "mqttv311"] {
         let mut gateway = open_gateway("");
@@ -77,6 +80,7 @@ fn mosquitto_bridge_connects_with_default_settings() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
     let deep = ["a"; 129].join("/");
     let dropped = [
@@ -107,6 +111,7 @@ fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn token_works_as_user_name_without_leaking_to_logs_or_events() {
     let mut gateway = closed_gateway();
     let message = ["-t", "devices/sensor/t", "-m", "1", "-q", "1"];
@@ -129,6 +134,7 @@ fn token_works_as_user_name_without_leaking_to_logs_or_events() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn queued_messages_have_no_dup_flag_after_restart() {
     let mut gateway = open_gateway("");
     let session = ["-d", "-i", "reader", "-c", "-q", "1", "-t", "queue"];
@@ -142,6 +148,7 @@ fn queued_messages_have_no_dup_flag_after_restart() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn mqtt_session_may_last_90_days_by_default() {
     const PAHO: &str = "
 import sys, queue, paho.mqtt.client as mqtt

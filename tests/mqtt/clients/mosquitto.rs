@@ -59,6 +59,7 @@ fn got(said: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mosquitto_clients_deliver_and_store_every_qos_level() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
@@ -85,6 +86,7 @@ fn mosquitto_clients_deliver_and_store_every_qos_level() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn mosquitto_clients_receive_retained_queued_and_will_messages() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
@@ -117,6 +119,7 @@ fn mosquitto_clients_receive_retained_queued_and_will_messages() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn shared_subscription_delivers_each_message_once_to_mosquitto_clients() {
     let mut gateway = open_gateway("");
     for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {

@@ -6,6 +6,7 @@ use super::harness::{STORY, open_gateway, succeeds};
 use crate::support::nodejs::modules;
 
 #[test]
+#[ignore = "needs Node.js"]
 fn mqttjs_works_in_both_versions_over_tcp_tls_and_websocket() {
     let mut gateway = open_gateway("");
     let mut stored = 0;
@@ -30,6 +31,7 @@ fn mqttjs_works_in_both_versions_over_tcp_tls_and_websocket() {
 }
 
 #[test]
+#[ignore = "needs Node.js"]
 fn mqttjs_works_with_mqtt_3_1() {
     let mut gateway = open_gateway("");
     let mut command = Command::new("node");

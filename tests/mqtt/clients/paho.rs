@@ -6,6 +6,7 @@ use super::harness::{STORY, open_gateway, succeeds};
 use crate::support::python::python;
 
 #[test]
+#[ignore = "needs Python"]
 fn paho_works_in_both_versions_and_over_tls() {
     let mut gateway = open_gateway("");
     let mut stored = 0;
@@ -25,6 +26,7 @@ fn paho_works_in_both_versions_and_over_tls() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn paho_works_with_mqtt_3_1() {
     let mut gateway = open_gateway("");
     let mut command = Command::new(python());

@@ -36,6 +36,7 @@ const SENT: [&[&str]; 5] = [
 const STORED: [&str; 4] = ["mqttresponsetopic=replies/7", "mqttcorrelationdata=req-42", "unit=°C", "batchid=b7"];
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn properties_of_published_will_and_bridged_messages_become_attributes() {
     let broker = Mosquitto::start();
     let bridge = format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = [\"#\"]\nversion = \"5.0\"", broker.url());
@@ -66,6 +67,7 @@ fn properties_of_published_will_and_bridged_messages_become_attributes() {
 }
 
 #[test]
+#[ignore = "needs Node.js and Python"]
 fn properties_from_paho_and_mqttjs_become_attributes() {
     const PAHO: &str = "
 import sys, paho.mqtt.client as mqtt
@@ -90,6 +92,7 @@ client.publishAsync('t', 'x', { qos: 1, properties }).then(() => client.end())";
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn payload_format_indicator_sets_missing_content_type() {
     let mut gateway = open_gateway("");
     let (text, bytes) = (&["payload-format-indicator", "1"][..], &["payload-format-indicator", "0"][..]);
@@ -104,6 +107,7 @@ fn payload_format_indicator_sets_missing_content_type() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn user_property_cannot_forge_attribute_or_invalidate_event() {
     let mut gateway = open_gateway("[outbox]\nmax_event = \"64KiB\"");
     let user = |name, value| ["user-property", name, value];

@@ -1,6 +1,6 @@
 //! Fuzzes the whole MQTT ingest path in-process: sockets, connections, broker, journal and outbox.
 //!
-//! `TIDEGATE_FUZZ_CASES` sets the number of cases. A failure prints the seed and case range that reproduce it.
+//! `TIDEGATE_TEST_FUZZ_CASES` sets the number of cases. A failure prints the seed and case range that reproduce it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ fn small(config: &mut EdgeConfig) {
 #[tokio::test(flavor = "multi_thread")]
 async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let seed = Random::from_environment().seed();
-    let (first, cases) = (setting("TIDEGATE_FUZZ_FIRST", 0), setting("TIDEGATE_FUZZ_CASES", CASES_IN_CI));
+    let (first, cases) = (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", CASES_IN_CI));
     let panics = count_panics();
     let server = MqttServer::start(small);
     let lane = server.outbox.status()[0].lane.clone();
@@ -130,7 +130,8 @@ async fn hostile(tcp: SocketAddr, ws: SocketAddr, seed: u64, number: u64) {
 
 /// Asserts that nothing panicked and that the batch left no state behind.
 async fn look(server: &MqttServer, panics: &AtomicU64, seed: u64, first: u64, end: u64) {
-    let replay = format!("TIDEGATE_TEST_SEED={seed} TIDEGATE_FUZZ_FIRST={first} TIDEGATE_FUZZ_CASES={}", end - first);
+    let replay =
+        format!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_FUZZ_FIRST={first} TIDEGATE_TEST_FUZZ_CASES={}", end - first);
     assert_eq!(panics.load(Ordering::Relaxed), 0, "something panicked: {replay}");
     let connections = || server.hub.counts().connections;
     eventually(&format!("only the honest client is left: {replay}"), END_MAX, connections, |n| *n == 1).await;

@@ -68,6 +68,7 @@ fn publish(ca: &str, port: &str, topic: &str, more: &[&str]) -> (bool, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn cli_sets_up_devices_with_token_and_certificate_from_scratch() {
     let dir = tempfile::tempdir().unwrap();
     let (tls, config) = (dir.path().join("tls"), dir.path().join("edge.toml"));
