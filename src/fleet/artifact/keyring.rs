@@ -43,7 +43,8 @@ pub struct Keyring {
     pub issued_at: Timestamp,
     /// Public keys that may sign configuration documents and models, in addition to those in the gateway's local
     /// configuration.
-    #[serde(default)]
+    // Unreleased builds signed the other spelling. Rejecting their keyrings would make revoked keys valid again.
+    #[serde(default, alias = "artefact_keys")]
     pub artifact_keys: Vec<PublicKey>,
     /// Public keys trusted to sign device commands and configuration assignments. They add to the keys in the gateway's
     /// local configuration.

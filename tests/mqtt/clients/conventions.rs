@@ -106,7 +106,7 @@ fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
         let is_logged = |line: &str| line.contains(why) && line.contains(start);
         gateway.process.wait_for("to log the message", PATIENCE, |p| p.log().lines().any(is_logged));
         audit_log(&mut gateway, start);
-        assert_eq!(gateway.stored(), 0);
+        assert_eq!(gateway.status()["lanes"][0]["last_seq"], 0);
     }
 }
 

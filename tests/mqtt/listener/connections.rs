@@ -140,13 +140,13 @@ async fn slow_mqtt_subscriber_does_not_affect_other_clients() {
     let mut publisher = server.connect(Options::new("publisher")).await;
     // 40 MB is more than all buffers on the way to the slow client.
     let payload = vec![b'x'; 100_000];
-    // Waiting for the slow client would make one of these exchanges time out.
+    let begun = Instant::now();
     for _ in 0..MESSAGES {
         publisher.publish_and_wait("t", &payload).await;
         let Reply::Publish { id, .. } = quick.next().await else { panic!("not a message") };
         quick.answer(0x40, id).await;
     }
-
+    assert!(begun.elapsed() < 3 * PATIENCE, "the broker waited for the slow client: {:?}", begun.elapsed());
     let counts = server.hub.counts();
     assert!(counts.dropped.slow > 0, "{counts:?}");
     drop(slow);

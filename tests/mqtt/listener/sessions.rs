@@ -62,7 +62,7 @@ async fn keep_alive_timeout_closes_connection_and_publishes_will() {
         () = pings => {}
     }
     let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(15), "{took:?}");
+    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(8), "{took:?}");
     assert!(silent.ends().await);
     assert_eq!(witness.next().await.payload(), b"w");
     lively.ping().await;

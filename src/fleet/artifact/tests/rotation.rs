@@ -164,6 +164,15 @@ fn keyring_is_applied_before_the_assignment_it_accompanies() {
 }
 
 #[test]
+fn keyring_of_an_unreleased_build_still_revokes_its_keys() {
+    let revoked = key(4).public().id();
+    let ring = Keyring { revoked: vec![revoked], ..keyring(1) };
+    let payload = serde_json::to_string(&ring).unwrap().replace("artifact_keys", "artefact_keys");
+    let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));
+    assert!(trust().with_keyring(envelope).unwrap().is_revoked(revoked));
+}
+
+#[test]
 fn keyring_with_an_unknown_field_is_rejected() {
     let payload = serde_json::to_string(&keyring(1)).unwrap().replace("artifact_keys", "other_keys");
     let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));

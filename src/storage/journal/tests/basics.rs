@@ -69,7 +69,7 @@ async fn journal_syncs_unawaited_records_within_seconds() {
     let mut progress = journal.progress();
     progress.wait_for(|p| p.durable >= position).await.unwrap();
     let took = start.elapsed().as_millis();
-    assert!((500..20_000).contains(&took), "{took} ms");
+    assert!((500..8000).contains(&took), "{took} ms");
 }
 
 /// Waits until the journal has more than `bytes` on disk, and its writer has done all requests and sleeps.
