@@ -148,7 +148,7 @@ fn room_violations(file: &Path, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn cloud_files_are_in_rooms_and_import_only_downward() {
+fn cloud_source_modules_never_import_from_a_higher_layer() {
     let root = Path::new("src/cloud");
     let files = sources(root);
     for room in CLOUD_ROOMS {
@@ -160,7 +160,7 @@ fn cloud_files_are_in_rooms_and_import_only_downward() {
 }
 
 #[test]
-fn room_check_rejects_upward_imports_and_loose_files() {
+fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
     for (file, text, violations) in [
         ("store/lane.rs", "use crate::api::Problem;", 1),
         ("store/lane.rs", "let problem = crate::api::Problem::new();", 1),
@@ -186,7 +186,7 @@ fn room_check_rejects_upward_imports_and_loose_files() {
 /// The `pulsar` crate's client decompresses without a limit and stalls on malformed messages; `tidegate_pulsar::wire`
 /// replaces it.
 #[test]
-fn only_message_types_of_the_pulsar_crate_are_used() {
+fn source_code_imports_only_message_types_from_third_party_pulsar_crate() {
     let mut wrong = Vec::new();
     for path in sources(Path::new("src")) {
         let code = code(&path);
@@ -209,7 +209,7 @@ fn is_marked_pure(path: &Path) -> bool {
 }
 
 #[test]
-fn files_marked_pure_perform_no_io() {
+fn source_files_declared_free_of_io_use_no_io_apis() {
     let pure: Vec<PathBuf> = sources(Path::new("src")).into_iter().filter(|path| is_marked_pure(path)).collect();
     assert!(pure.len() > 200, "{} files are marked pure", pure.len());
     let uses = |path: &PathBuf| {

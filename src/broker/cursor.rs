@@ -73,7 +73,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn broker_cursor_matches_the_set_of_acknowledged_entries(acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)) {
+        fn broker_cursor_yields_correct_backlog_after_acknowledgments_in_any_order(acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)) {
             let (mut cursor, mut is_acknowledged) = (Cursor::at(0), [false; 50]);
             for (start, length) in acks {
                 cursor.acknowledge(start..start + length);

@@ -273,7 +273,7 @@ mod tests {
 
     /// After a power loss, a devices file may be corrupt and a CA certificate may be on a disk that is not mounted yet.
     #[test]
-    fn bad_referenced_file_exits_with_temporary_failure_code() {
+    fn check_command_exits_with_temporary_failure_if_configured_file_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let (config, lost) = (dir.path().join("edge.toml"), dir.path().join("lost"));
         let code = |text: String| {

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn command_data_is_sent_verbatim() {
+    fn cli_sends_json_data_of_device_command_verbatim() {
         assert_eq!(body_of(&args(Some("{\"a\":1.0}"))).unwrap(), r#"{"expires_in":"1h","name":"n","data":{"a":1.0}}"#);
         assert_eq!(body_of(&args(None)).unwrap(), r#"{"expires_in":"1h","name":"n"}"#);
         assert!(body_of(&args(Some("text"))).unwrap_err().message.contains("like this"));

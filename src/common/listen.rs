@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn low_open_file_limit_is_shared_proportionally() {
+    fn listener_connection_limits_shrink_proportionally_under_low_open_file_limit() {
         assert_eq!(share(100_000, 10_240, 20_480), 10_240);
         assert_eq!(share(4096, 10_000, 10_000), 4096 - 512);
         assert_eq!(share(4096, 10_000, 20_000), (4096 - 512) / 2);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn accept_backoff_is_capped_and_ignores_lost_connections() {
+    fn listener_backs_off_up_to_a_cap_when_out_of_file_descriptors() {
         let mut trouble = AcceptBackoff::default();
         let out_of_files = io::Error::from(rustix::io::Errno::MFILE);
         assert_eq!(trouble.pause_after(&out_of_files, "HTTP"), Some(PAUSE_MIN));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn pushed_document_may_reuse_local_files_and_carry_own_secrets() {
+    fn pushed_document_that_reuses_local_files_or_brings_own_secrets_is_accepted() {
         for text in [
             "[log]\nlevel = \"warn\"",
             "[uplink]\npulsar = [\"pulsar+ssl://OWN:6651\"]\ntoken_file = \"/token\"",
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn pushed_document_cannot_repurpose_files_or_redirect_secrets() {
+    fn pushed_document_that_repurposes_local_files_or_redirects_secrets_is_rejected() {
         for (text, key) in [
             (bridge("a", "mqtts://a", "password_file = \"/token\""), "bridge.password_file"),
             (bridge("a", "mqtts://a", "password_file = \"/a/../token\""), "bridge.password_file"),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn local_configuration_can_allow_more_files_and_servers() {
+    fn pushed_document_may_use_files_and_servers_allowed_in_local_configuration() {
         let files = "allowed_files = [\"/next\"]";
         assert_eq!(rejected(files, "uplink.token_file = \"/next\""), [""; 0]);
         assert_eq!(rejected(files, &bridge("c", "mqtts://c", "password_file = \"/next\"")), ["bridge.url"]);
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn offline_document_check_warns_about_files_with_allowed_files_hint() {
+    fn document_check_suggests_allowed_files_setting_when_document_names_a_file() {
         let checked = check_alone(PushedDocument { name: "p", text: "identity.devices_file = \"/d\"" }).unwrap();
         assert!(checked.warnings[0].to_string().contains("add allowed_files = [\"/d\"] to [downlink]"));
     }
 
     /// Fails for a new key whose value type hides a path, a secret or a server from the rules.
     #[test]
-    fn path_secret_and_server_keys_use_the_matching_config_type() {
+    fn every_file_secret_and_server_setting_is_visible_to_pushed_document_checks() {
         let (mut section, mut seen) = ("", 0);
         let generated = crate::generate::edge();
         for line in generated.lines().filter(|line| !line.starts_with("# ")).map(|line| line.trim_start_matches('#')) {

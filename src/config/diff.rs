@@ -329,7 +329,7 @@ mod tests {
 
     /// Neither a reviewer nor a policy may miss any part of a document.
     #[test]
-    fn config_diff_and_policy_input_cover_every_section() {
+    fn config_diff_and_policy_check_input_omit_no_pushable_config_section() {
         let config = EdgeConfig {
             mappings: vec![Mapping::default()],
             bridges: vec![Bridge::default()],

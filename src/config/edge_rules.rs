@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wider_type_pattern_covers_narrower_pattern() {
+    fn event_type_pattern_is_recognized_as_superset_of_narrower_pattern() {
         for (wider, narrower) in
             [("*", "*.alarm"), ("*", "*"), ("*", ""), ("a*", "a*b"), ("*.alarm", "x*.alarm"), ("a", "a")]
         {
@@ -236,7 +236,7 @@ mod tests {
     proptest! {
         /// A pattern matches everything that the patterns it covers match.
         #[test]
-        fn covering_pattern_matches_everything_the_covered_pattern_matches(wider in "[ab*]{0,6}", narrower in "[ab*]{0,6}", fill in "[ab]{0,2}") {
+        fn event_type_matching_a_narrower_pattern_also_matches_the_wider_pattern(wider in "[ab*]{0,6}", narrower in "[ab*]{0,6}", fill in "[ab]{0,2}") {
             if covers(&wider, &narrower) {
                 let event_type = narrower.replace('*', &fill);
                 prop_assert!(covers(&wider, &event_type), "{} {} {}", wider, narrower, event_type);

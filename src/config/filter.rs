@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn multi_level_placeholder_matches_as_few_levels_as_possible() {
+    fn multi_level_mqtt_topic_placeholder_matches_as_few_levels_as_possible() {
         let filter = Filter::new("z/{device...}/set/{key}/#");
         let parts = |topic| filter.find(topic).map(|found| (found.level(1), found.level(3), found.rest()));
         assert_eq!(parts("z/a/set/k"), Some(("a", "k", "")));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_placeholder_is_located_by_its_topic_level() {
+    fn mqtt_topic_filter_returns_the_level_index_of_a_named_placeholder() {
         assert_eq!(level_named("plants/{plant}/{device}/t", "device"), Some(2));
         assert_eq!(level_named("plants/{plant}", "device"), None);
     }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn example_config_files_match_the_key_tables() {
+    fn example_config_files_equal_the_text_generated_from_setting_definitions() {
         compare("edge.toml", &edge());
         compare("cloud.toml", &cloud());
     }

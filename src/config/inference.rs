@@ -212,7 +212,7 @@ mod tests {
     use crate::EdgeConfig;
 
     #[test]
-    fn json_pointers_follow_rfc_6901_and_are_bounded() {
+    fn malformed_or_overlong_json_pointer_in_inference_config_is_rejected() {
         for good in ["/a", "/", "/a/0/b~1c~0d", "/ä b"] {
             assert_eq!(Pointer.parse_text(good).as_deref(), Ok(good));
         }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hour_ranges_may_span_midnight() {
+    fn quiet_hours_range_contains_the_right_times_even_across_midnight() {
         for (text, inside, outside) in
             [("06:00-18:30", 18 * 60 + 29, 18 * 60 + 30), ("22:00-06:00", 5 * 60, 6 * 60), ("18:00-24:00", 1439, 0)]
         {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn config_mode_is_detected_from_sections_then_file_name() {
+    fn config_file_is_recognized_as_gateway_or_cloud_by_sections_then_name() {
         for (name, text, mode) in [
             ("a.toml", "[uplink]\n[http]\n", Some(Mode::Edge)),
             ("a.toml", "[uplnk]\n", Some(Mode::Edge)),

@@ -88,7 +88,7 @@ fn local_only_key_in_pushed_document_is_rejected_with_location() {
 }
 
 #[test]
-fn overlay_errors_point_at_the_file_that_caused_them() {
+fn config_errors_name_pushed_document_or_local_file_as_their_source() {
     for (text, error) in [
         ("[http]\n\nmax_bach = 1", "pushed.toml:3:1: http.max_bach: there is no such key; did you mean \"max_batch\"?"),
         ("[uplnk]\n", "pushed.toml:1:2: uplnk: there is no such section; did you mean [uplink]?"),
@@ -155,7 +155,7 @@ fn environment_variable_overrides_pushed_document_with_warning() {
 
 /// Paths in a document refer to the gateway's file system, so only the gateway checks them.
 #[test]
-fn file_paths_in_document_are_checked_only_on_gateway() {
+fn missing_file_named_in_pushed_document_is_an_error_only_on_gateway() {
     let document =
         PushedDocument { name: "p", text: "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"\n" };
     assert!(check_alone(document).is_ok());
@@ -167,7 +167,7 @@ fn file_paths_in_document_are_checked_only_on_gateway() {
 
 /// A rule that involves both a document key and a local key can only be checked on the gateway.
 #[test]
-fn offline_document_check_only_warns_about_locally_dependent_rules() {
+fn document_check_off_the_gateway_only_warns_when_validity_depends_on_local_config() {
     let alone = |text| check_alone(PushedDocument { name: "p", text });
     let warnings = |text| -> Vec<String> { alone(text).unwrap().warnings.iter().map(ToString::to_string).collect() };
     let says = "unless the gateway's local configuration resolves it: ";
@@ -185,7 +185,7 @@ fn offline_document_check_only_warns_about_locally_dependent_rules() {
 }
 
 #[test]
-fn overlay_rules_cover_every_section_and_address_key() {
+fn every_config_section_has_a_rule_for_what_pushed_documents_may_override() {
     assert_eq!(
         RULES.iter().map(|(section, _)| *section).collect::<BTreeSet<_>>(),
         edge::SECTIONS.into_iter().collect()

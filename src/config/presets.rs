@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_next_to_preset_override_its_upstream_mappings() {
+    fn settings_given_with_a_preset_override_those_of_its_event_mappings() {
         let keys =
             "base_topic = \"{site}/z2m/\"\nsubject = \"{site}.{device}\"\nretained = \"store\"\nlane = \"telemetry\"";
         let mappings = preset("zigbee2mqtt", keys);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn preset_wildcards_match_after_other_presets_and_before_catch_all() {
+    fn wildcard_mappings_of_preset_are_ordered_between_specific_and_catch_all_mappings() {
         let text = "[[mapping]]\npreset = 'shelly'\n[[mapping]]\ntopic = 'zigbee2mqtt/a'\n[[mapping]]\npreset = 'zigbee2mqtt'\n[[mapping]]\ntopic = '#'";
         let mappings = load(text).unwrap().0;
         let topics = ["shellies/+", "zigbee2mqtt/a", "zigbee2mqtt/{device...}", "+/rpc", "{device}/online", "#"];
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn precision_key_applies_to_preset_mappings() {
+    fn timestamp_precision_set_on_preset_is_copied_to_all_its_mappings() {
         assert!(preset("telegraf", "precision = 'ms'").iter().all(|mapping| mapping.precision.0 == 1_000_000));
     }
 
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_sees_expanded_presets_of_pushed_document() {
+    fn policy_check_input_lists_the_mappings_that_a_preset_expands_to() {
         let text = "[[mapping]]\npreset = \"aws-iot\"";
         let pushed = check_alone(PushedDocument { name: "p", text }).unwrap();
         assert_eq!(pushed.config.mappings, preset("aws-iot", ""));

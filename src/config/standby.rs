@@ -52,7 +52,7 @@ mod tests {
     use crate::edge::Uplink;
 
     #[test]
-    fn standby_addresses_with_same_name_form_one_cluster() {
+    fn standby_broker_addresses_are_grouped_by_cluster_name() {
         let standby = ["west pulsar://w1", "north  pulsar+ssl://n:1", "west pulsar://w2:7"];
         let uplink = Uplink {
             cluster: "east".to_owned(),

@@ -313,7 +313,7 @@ table = "events"
 "#;
 
 #[test]
-fn design_example_configuration_loads_without_warnings() {
+fn typical_gateway_and_cloud_configs_load_with_no_warnings() {
     let (config, warnings) = edge(DESIGN_EDGE).unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!(config.lanes.iter().map(|lane| lane.name.as_str()).collect::<Vec<_>>(), ["alarms", "telemetry"]);
@@ -369,7 +369,7 @@ fn all_config_errors_are_reported_together_in_file_order() {
 }
 
 #[test]
-fn defaults_apply_without_a_config_file() {
+fn gateway_and_cloud_use_default_settings_when_there_is_no_config_file() {
     let (config, warnings) = EdgeConfig::load(None, &Env::empty().on_host("press-7.plant")).unwrap();
     assert_eq!(warnings, []);
     assert_eq!(config.node.id, "press-7");
@@ -454,7 +454,7 @@ fn only_unknown_tidegate_environment_variables_cause_warnings() {
 }
 
 #[test]
-fn uplink_credential_problems_cause_warnings_or_errors() {
+fn bad_uplink_token_or_ca_settings_cause_config_warnings_or_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let text = |extra: &str| format!("[uplink]\npulsar = [\"pulsar://broker\"]\n{extra}");

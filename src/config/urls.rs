@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn bucket_url_needs_a_name_and_allows_a_prefix() {
+    fn s3_bucket_url_is_accepted_only_as_http_url_with_bucket_name() {
         for (text, url) in [
             ("https://s3.example/events", "https://s3.example/events"),
             ("http://127.0.0.1:9000/events/plant-7/", "http://127.0.0.1:9000/events/plant-7"),
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn host_name_with_loopback_prefix_is_not_loopback() {
+    fn host_name_that_only_starts_like_a_loopback_address_is_not_loopback() {
         for here in ["pulsar://127.0.0.1:6650", "mqtt://127.1.2.3", "http://LocalHost/a", "http://[::1]:80"] {
             assert!(is_loopback(here), "{here}");
         }

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assignment_numbers_order_by_epoch_and_omit_epoch_zero() {
+    fn assignment_numbers_sort_by_keyring_epoch_before_counter() {
         assert!(
             AssignmentNumber::new(1, 1) > AssignmentNumber::new(0, u64::MAX)
                 && AssignmentNumber::new(1, 2) > AssignmentNumber::new(1, 1)

@@ -191,7 +191,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: cases(4_000), ..ProptestConfig::default() })]
 
         #[test]
-        fn gate_fails_when_bound_is_unreachable_and_passes_with_enough_events(
+        fn rollout_gate_passes_only_with_enough_events_and_measurements_within_limits(
             gates in gates(), m in counts(),
         ) {
             let (min, asked) = (gates.events_min(), m.scored.saturating_add(m.failed));
@@ -211,7 +211,7 @@ mod tests {
         }
 
         #[test]
-        fn worse_measurements_never_pass_a_failed_gate(gates in gates(), m in counts(), more in 0..1_000_u64) {
+        fn failed_rollout_gate_still_fails_when_measurements_get_worse(gates in gates(), m in counts(), more in 0..1_000_u64) {
             let worse = [
                 Measurements { alarms: m.alarms.saturating_add(more).min(m.scored), ..m },
                 Measurements { disagreed: m.disagreed.saturating_add(more).min(m.compared), ..m },

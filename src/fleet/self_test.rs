@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_self_test_shape_or_size_is_named_in_error() {
+    fn model_self_test_with_invalid_dimensions_is_rejected_with_the_reason() {
         assert_eq!(with("missing", json!(0)).check(), Ok(()));
         let long = "y".repeat(OUTPUT_NAME_BYTES_MAX + 1);
         for (key, value, words) in [
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn self_test_tolerance_is_relative_and_nan_never_matches() {
+    fn model_self_test_flags_nan_and_outputs_beyond_relative_tolerance() {
         let differing = |test: &SelfTest, actual: [f32; 4]| -> Vec<(usize, usize, bool)> {
             test.mismatches(&test.outputs["y"], &actual).iter().map(|m| (m.row, m.column, m.has_gap)).collect()
         };
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn self_test_flags_only_known_fields_in_wrong_column() {
+    fn model_self_test_detects_input_fields_configured_in_wrong_order() {
         let test = with("fields", json!(["load", "/motor/rpm"]));
         let pointers = |pointers: [&str; 2]| pointers.map(str::to_owned);
         assert_eq!(test.misplaced_field(&pointers(["/load", "/motor/rpm"])), None);

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn low_connection_limit_does_not_lower_subscription_overlap_limit() {
+    fn low_mqtt_connection_limit_does_not_reduce_allowed_overlapping_subscriptions() {
         let mut config = EdgeConfig::default();
         let by_default = limits(&config).max_matches;
         config.identity.max_connections = 1;
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn maximum_queue_byte_limit_cannot_overflow() {
+    fn largest_mqtt_max_total_bytes_setting_causes_no_integer_overflow() {
         let mut config = EdgeConfig::default();
         config.mqtt.max_total_bytes = u64::MAX;
         let Limits { max_total_bytes, max_packet, .. } = limits(&config);

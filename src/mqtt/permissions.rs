@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_subscription_needs_allowed_group_name_or_own_topics() {
+    fn shared_subscription_is_allowed_only_for_permitted_group_or_devices_own_topics() {
         let r = rights(&[], &["devices/{device}/#", "site/#", "$share/g/jobs/#", "$share/+/all"], &["jobs/x"], &[]);
         for (group, filter) in [("g", "jobs/+"), ("h", "all"), ("h", "devices/a/#")] {
             assert!(r.may_join("a", group, filter), "{group} {filter}");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn open_mode_still_protects_sys_and_denied_topics() {
+    fn unauthenticated_mqtt_client_cannot_publish_to_sys_or_subscribe_to_denied_topics() {
         let r = Permissions::open(["secret/#".to_owned()].into());
         assert!(r.may_publish("", "a/b") && !r.may_publish("", "$SYS/x"));
         assert!(r.may_subscribe("", "$SYS/#") && r.may_subscribe("", "a/+"));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn leading_wildcard_in_permissions_covers_dollar_topics() {
+    fn mqtt_permission_with_leading_wildcard_matches_dollar_topics_except_sys() {
         let r = rights(&["#"], &["#"], &["+/secret"], &[]);
         assert!(r.may_publish("a", "$aws/things/a") && r.may_subscribe("a", "$iothub/twin/res/#"));
         assert!(is_denied(&r.deny_subscribe, "a", "$aws/secret") && !r.may_subscribe("a", "$SYS/#"));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn device_may_use_only_own_or_matching_subjects() {
+    fn device_may_set_event_subject_only_to_own_name_or_permitted_pattern() {
         let r = rights(&[], &[], &[], &["press-7-*", "{device}.*.x", "line*end"]);
         for subject in ["gw", "press-7-a", "press-7-", "gw.1.x", "lineend", "line--end"] {
             assert!(r.may_use_subject("gw", subject), "{subject}");
@@ -329,13 +329,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
         #[test]
-        fn permission_matching_follows_the_mqtt_standard(pattern in filter(), topic in topic()) {
+        fn mqtt_permission_patterns_match_topics_like_standard_topic_filters(pattern in filter(), topic in topic()) {
             prop_assert_eq!(matches(&pattern, "d", &topic), standard(&pattern.replace("{device}", "d"), &topic));
         }
 
         /// If a filter is allowed, every topic that it matches is.
         #[test]
-        fn allowed_filter_matches_only_allowed_topics(pattern in filter(), asked in filter(), topic in topic()) {
+        fn mqtt_filter_permitted_for_subscription_matches_only_permitted_topics(pattern in filter(), asked in filter(), topic in topic()) {
             let asked = asked.replace("{device}", "b");
             if covers(&pattern, "d", &asked) && standard(&asked, &topic) {
                 prop_assert!(matches(&pattern, "d", &topic), "{} covers {} but not {}", pattern, asked, topic);
@@ -344,7 +344,7 @@ mod tests {
 
         /// A filter rejected by a deny rule could never have received a message.
         #[test]
-        fn only_entirely_denied_filter_is_rejected_at_subscribe(
+        fn mqtt_deny_rule_rejects_subscription_only_if_all_its_topics_are_denied(
             given in filter(), denied in filter(), asked in filter(), topic in topic(),
         ) {
             let (r, free) = (rights(&[], &[&given], &[&denied], &[]), rights(&[], &[&given], &[], &[]));
@@ -365,7 +365,7 @@ mod tests {
         }
 
         #[test]
-        fn subject_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
+        fn event_subject_permission_patterns_match_like_reference_glob_implementation(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
             let expected = glob_reference(pattern.as_bytes(), subject.as_bytes());
             prop_assert_eq!(subject_matches(&pattern, "d", &subject), expected, "{} {}", pattern, subject);
         }

@@ -77,7 +77,7 @@ fn admin_redirects_are_limited_and_never_leave_https() {
 }
 
 #[test]
-fn pulsar_admin_responses_are_classified() {
+fn pulsar_admin_client_tells_retryable_responses_from_fatal_ones() {
     let missing = answer("404 Not Found", "", r#"{"reason":"Tenant does not exist"}"#);
     let html = answer("404 Not Found", "", "<html>");
     let busy = answer("503 Service Unavailable", "", r#"{"reason":"try \u001b[31mlater"}"#);

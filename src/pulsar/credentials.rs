@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replaced_token_file_yields_the_new_token() {
+    async fn pulsar_credentials_return_new_token_after_token_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let credentials = Credentials::File(path.clone());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_token_is_reported_from_file_or_configuration() {
+    async fn malformed_pulsar_token_is_rejected_without_revealing_its_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let long = "x".repeat(TOKEN_BYTES_MAX as usize + 1);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn token_file_overrides_inline_token_and_its_key_is_named() {
+    fn pulsar_token_file_setting_overrides_inline_token() {
         let mut pulsar = tidegate_config::CloudConfig::default().pulsar;
         let key = |pulsar: &cloud::Pulsar| Credentials::from(pulsar).token_blocking().unwrap_err().key();
         assert!(Credentials::from(&pulsar).token_blocking().unwrap().is_none());

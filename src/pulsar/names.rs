@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stream_name_round_trips() {
+    fn stream_name_parses_back_into_gateway_run_and_lane() {
         let s = Stream { node: "press-7".into(), run: "00ff".into(), lane: "alarms".into() };
         assert_eq!(s.to_string(), "press-7.00ff.alarms");
         assert_eq!(Stream::parse(&s.to_string()), Some(s));

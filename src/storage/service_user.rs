@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_user_has_primary_and_supplementary_groups() {
+    fn service_user_lookup_returns_primary_and_supplementary_unix_groups() {
         let passwd = "root:x:0:0::/root:/bin/sh\ntidegate:x:990:980::/var/lib/tidegate:/sbin/nologin\n";
         let group = "root:x:0:\nssl-cert:x:101:postgres,tidegate\ndisk:x:6:root,tidegate2\n";
         assert_eq!(groups_of(990, passwd, group), Some(vec![980, 101]));

@@ -48,7 +48,7 @@ fn server_and_standalone_migrate_to_pulsar_with_every_event_once() {
 /// Any cluster serves as the target here, so this test needs no real Pulsar.
 #[test]
 #[ignore = "needs Python"]
-fn migration_completes_and_lists_topics_it_did_not_copy() {
+fn migration_from_embedded_broker_lists_unread_topics_it_did_not_copy() {
     let (server, target) = (Server::new(), Broker::start());
     let mut cloud = server.cloud(EMBEDDED, &SINKS);
     let admin = |method: &str, path: &str, body: &str| {

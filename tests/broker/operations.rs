@@ -132,7 +132,7 @@ async fn only_an_allowed_successor_gets_events(blue: &Broker, green: &Broker) {
 }
 
 #[test]
-fn provisioning_names_a_terminated_partition() {
+fn provisioning_fails_and_names_topic_with_a_terminated_partition() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     broker.create_namespace("terminated/telemetry");
     broker.create_partitioned_topic("terminated/telemetry/telemetry", PARTITIONS);

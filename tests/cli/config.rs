@@ -167,7 +167,7 @@ fn keyring_replaces_stolen_signing_key_remotely() {
 }
 
 #[test]
-fn policy_can_veto_a_document() {
+fn config_check_rejects_document_denied_by_rego_policy() {
     let desk = ConfigWorkspace::new();
     let policy = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/policy.rego");
     fs::copy(policy, desk.path("policy.rego")).unwrap();

@@ -145,7 +145,7 @@ async fn reload_changes_log_level_and_adds_and_removes_bridge() {
 
 /// The old listen address stays in use until a restart, while the default for the new one would admit everyone.
 #[test]
-fn reload_without_identity_mode_does_not_open_running_gateway() {
+fn gateway_still_requires_credentials_after_reload_omits_identity_mode() {
     let mqtt = format!("[mqtt]\nlisten = \"0.0.0.0:{}\"\n", free_port());
     let mut edge = Gateway::builder().sections(&format!("{mqtt}{MARK}[identity]\nmode = \"required\"\n")).start();
     let is_refused = |edge: &Gateway| {

@@ -137,7 +137,7 @@ async fn wrong_api_token_is_throttled_without_locking_out_valid_token() {
 
 /// Sends only requests that are rejected, because accepted ones would wait for Pulsar.
 #[tokio::test(flavor = "multi_thread")]
-async fn cloud_api_enforces_role_permissions() {
+async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("operators.toml");
     let line =

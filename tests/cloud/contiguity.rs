@@ -108,7 +108,7 @@ async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Pulsar"]
-async fn entries_skipped_at_subscription_handover_are_stored_in_order() {
+async fn cloud_stores_in_order_messages_pulsar_skipped_when_switching_consumers() {
     // The embedded broker skips nothing.
     let broker = Broker::pulsar();
     for round in 0..ROUNDS {
@@ -164,7 +164,7 @@ async fn send_unreadable(broker: &Broker, topic: &str) {
 /// While an unreadable message is the last one, the broker reports neither the topic's end nor the acknowledged
 /// position.
 #[tokio::test(flavor = "multi_thread")]
-async fn event_before_an_unreadable_last_message_is_stored() {
+async fn cloud_stores_preceding_events_when_last_pulsar_message_is_unreadable() {
     let broker = Broker::shared();
     broker.create_namespace("last-lane/telemetry");
     broker.create_partitioned_topic("last-lane/telemetry/telemetry", PARTITIONS);
@@ -193,7 +193,7 @@ async fn event_before_an_unreadable_last_message_is_stored() {
 
 /// Each process has its own directory, so only Pulsar knows what the other one has stored.
 #[tokio::test(flavor = "multi_thread")]
-async fn takeover_stores_no_duplicates_despite_unreadable_last_message() {
+async fn cloud_takeover_stores_no_duplicates_when_last_pulsar_message_is_unreadable() {
     let broker = Broker::shared();
     broker.create_namespace("own/telemetry");
     broker.create_partitioned_topic("own/telemetry/telemetry", PARTITIONS);

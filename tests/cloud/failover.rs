@@ -184,7 +184,7 @@ fn sharing(dir: &Path, name: &str, service: &str, lane: &str) -> Cloud {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cloud_process_without_pulsar_yields_its_lane_to_a_standby() {
+async fn cloud_process_cut_off_from_pulsar_hands_its_lane_to_standby_process() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::shared();
     broker.create_namespace("sharing/telemetry");

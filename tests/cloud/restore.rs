@@ -115,7 +115,7 @@ fn restore(backup: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_sink_state_deletes_no_event_the_broker_has_lost() {
+async fn file_sink_with_outdated_state_file_keeps_events_the_broker_has_lost() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "old-state", "");
     let backup = stored_lane.stop_with_old_backup().await;
@@ -167,7 +167,7 @@ async fn sink_loses_no_event_when_restored_while_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sink_backup_between_two_chunks_still_gets_the_whole_message() {
+async fn sink_restored_from_backup_taken_between_chunks_stores_the_whole_message() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "restored-chunks", "");
     let backup = stored_lane.dir.path().join("backup");

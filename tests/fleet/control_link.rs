@@ -68,7 +68,7 @@ async fn write(client: &Client, topic: &str, range: std::ops::Range<usize>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn inbox_delivers_newest_message_first_and_never_older_ones() {
+async fn control_link_skips_to_the_newest_inbox_message_on_connect() {
     let (broker, client) = shared().await;
     write(&client, &inbox("newest"), 0..1001).await;
     let mut node = InProcessLink::connected("newest", &broker.service_url(), "link", 1).await;
@@ -98,7 +98,7 @@ async fn inbox_delivers_newest_message_first_and_never_older_ones() {
 /// Any permitted writer can send such a message. While it is the last one, the broker reports no last message ID, or
 /// one that is never delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn inbox_delivers_newest_readable_message_before_unparsable_one() {
+async fn control_link_reads_newest_valid_inbox_message_when_last_one_is_unparsable() {
     let (broker, client) = shared().await;
     for (name, is_marker) in [("unreadable", false), ("marker", true)] {
         write(&client, &inbox(name), 0..3).await;
@@ -129,7 +129,7 @@ async fn malformed_message_does_not_block_later_control_link_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn control_link_handles_missing_and_unloaded_topics() {
+async fn control_link_keeps_delivering_after_pulsar_unloads_its_topics() {
     let (broker, client) = shared_in(UNLOADED).await;
     let mut node = InProcessLink::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
     node.quiet().await;
@@ -172,7 +172,7 @@ fn figures_in(tenant: &str, broker: &Broker, topic: &str) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn control_link_redelivers_commands_until_accepted() {
+async fn control_link_redelivers_a_command_until_the_gateway_acknowledges_it() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     write(&client, &commands("taker"), 0..40).await;
@@ -215,7 +215,7 @@ async fn control_link_redelivers_commands_until_accepted() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn confirmed_reports_are_stored_with_node_as_key() {
+async fn control_link_writes_reports_to_pulsar_keyed_by_gateway_name() {
     let (broker, _) = shared().await;
     create_namespace(&broker, "reporting");
     let node = InProcessLink::start("reporter");
@@ -243,7 +243,7 @@ async fn confirmed_reports_are_stored_with_node_as_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn control_link_reads_or_rejects_messages_from_other_tools() {
+async fn control_link_keeps_working_after_compressed_batched_or_oversized_messages() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     let mut node = InProcessLink::connected("tools", &url, "link", 1).await;
@@ -286,7 +286,7 @@ async fn control_link_reads_or_rejects_messages_from_other_tools() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicate_gateways_both_report_and_read_the_inbox() {
+async fn two_gateways_with_same_identity_both_send_reports_and_receive_assignments() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     let mut first = InProcessLink::connected("copied", &url, "link", 1).await;
@@ -305,7 +305,7 @@ async fn duplicate_gateways_both_report_and_read_the_inbox() {
 
 /// Cuts, silences and kills a dedicated broker behind a proxy, then switches to the shared broker.
 #[tokio::test(flavor = "multi_thread")]
-async fn control_link_survives_cuts_silence_kills_and_broker_change() {
+async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change() {
     let (other, other_client) = shared().await;
     let options = || Options { proxied: true, ..Options::default() };
     let broker = tokio::task::spawn_blocking(move || Broker::start_with(options())).await.unwrap();
@@ -418,7 +418,7 @@ fn resident_kib() -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_control_links_in_one_process_all_receive_and_report() {
+async fn many_concurrent_control_links_each_read_their_inbox_and_send_reports() {
     let links = crate::support::setting("TIDEGATE_LINKS", 50);
     let (broker, client) = shared_in(MANY).await;
     let names: Vec<String> = (0..links).map(|n| format!("many-{n}")).collect();

@@ -41,7 +41,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn good_document_commits_and_bad_one_reverts_while_device_posts() {
+async fn gateway_loses_no_events_while_committing_and_reverting_pushed_documents() {
     let mut site = start_site("trial-kept", "6s", "").await;
     let device = site.gateways[0].device();
     let two = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n[log]\nlevel = \"debug\"\n";
@@ -178,7 +178,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_command_decides_trial_and_local_configuration_can_run_alone() {
+async fn pushed_document_is_committed_only_if_health_command_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
     let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"1s\"\n");

@@ -57,7 +57,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn events_are_not_sent_to_an_unverified_cluster() {
+async fn uplink_sends_no_events_to_pushed_address_of_a_different_pulsar_cluster() {
     let other = tokio::task::spawn_blocking(Broker::start);
     let mut site = start_site("places-two", "30s", "").await;
     let other = other.await.unwrap();
@@ -138,7 +138,7 @@ async fn committed_document_is_reverted_when_its_broker_address_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pushed_configuration_loads_once_its_directory_becomes_usable() {
+async fn gateway_applies_pushed_document_once_its_storage_directory_is_repaired() {
     let mut site = start_site("places-later", "20s", "").await;
     let committed = site.push_document("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(committed).await.0, Outcome::Committed);
@@ -174,7 +174,7 @@ async fn pushed_configuration_loads_once_its_directory_becomes_usable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unstorable_models_do_not_block_document_and_install_later() {
+async fn gateway_commits_pushed_document_although_models_directory_is_unwritable() {
     let mut site = start_site("places-models", "20s", "").await;
     let models = site.gateways[0].models_dir();
     let away = models.with_extension("away");

@@ -91,7 +91,7 @@ fn gzip_of_zeros(mib: u32) -> Vec<u8> {
 }
 
 #[test]
-fn bad_requests_get_reasons_and_do_not_affect_other_senders() {
+fn gateway_rejects_bad_http_requests_while_storing_other_devices_events() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let fleet = HttpDevices::start(Plan {
@@ -181,7 +181,7 @@ fn ten_thousand_connections_do_not_lock_out_a_device() {
 }
 
 #[test]
-fn http_shares_open_file_limit_with_mqtt_only_when_enabled() {
+fn enabling_mqtt_halves_http_connection_limit_derived_from_open_file_limit() {
     for (mqtt, connections_max) in [("off", 1488), ("127.0.0.1:0", 744)] {
         let dir = tempfile::tempdir().unwrap();
         let limited = dir.path().join("limited");

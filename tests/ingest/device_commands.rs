@@ -81,7 +81,7 @@ fn poll(edge: &Tidegate, device: &str, query: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn command_survives_kill_and_closes_after_result_reaches_pulsar() {
+async fn device_commands_and_their_results_survive_gateway_kills() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
     setup::provision(Path::new(BINARY), dir.path(), &broker, 1);
@@ -149,7 +149,7 @@ fn local_client_without_token_may_send_events_but_no_commands() {
 }
 
 #[test]
-fn command_api_deduplicates_repeats_and_rejects_conflicts_and_overflow() {
+fn command_api_rejects_conflicting_oversized_and_malformed_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "[commands]\nmax_waiting = 3\nmax_bytes = \"64KiB\"\nmax_command = \"20KiB\"\n");
     let command = json!({ "id": "a", "name": "open", "data": 1 });
@@ -236,7 +236,7 @@ fn command_api_responds_only_after_disk_sync() {
 }
 
 #[test]
-fn expired_and_canceled_commands_are_reported_upstream() {
+fn gateway_queues_result_events_for_expired_and_canceled_commands() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = edge(dir.path(), "");
     assert_eq!(send(&edge, "d", &json!({ "id": "short", "name": "n", "expires_in": "300ms" })).status, 201);
@@ -338,7 +338,7 @@ fn command_stream_resumes_after_last_id_and_outlives_header_timeout() {
 }
 
 #[test]
-fn long_poll_ends_on_command_timeout_or_shutdown() {
+fn command_long_poll_returns_on_new_command_or_timeout_or_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let capped = edge(&dir.path().join("capped"), "[commands]\nmax_wait = \"1s\"\n");
     let begun = Instant::now();
@@ -467,7 +467,7 @@ fn cpu_ticks(edge: &Tidegate) -> u64 {
 }
 
 #[test]
-fn command_listeners_leave_connections_for_other_requests() {
+fn gateway_rejects_excess_command_long_polls_to_keep_http_connections_free() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[node]\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n");

@@ -129,7 +129,7 @@ async fn tasmota_shelly_and_chirpstack_samples_keep_their_values() {
 }
 
 #[tokio::test]
-async fn check_lists_preset_mappings_and_earlier_mapping_overrides_one() {
+async fn custom_mapping_overrides_later_preset_mapping_for_the_same_topic() {
     let own = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
     let gateway = start_gateway("", "", &format!("{own}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
     let shown = tidegate(&["check", text(&gateway.path("edge.toml"))]);
@@ -227,7 +227,7 @@ async fn no_preset_lets_a_device_impersonate_another() {
 }
 
 #[tokio::test]
-async fn authorized_sparkplug_node_keeps_its_subject_from_birth_to_death() {
+async fn sparkplug_birth_data_and_death_events_get_the_edge_node_as_subject() {
     let devices = device("n", "publish = [\"spBv1.0/plant/+/n/#\"]\nspeaks_for = [\"plant/n\"]");
     let gateway = start_gateway("mode = \"required\"", &devices, &presets(&["sparkplug-b"]));
     let options = with_token(Options::v311("n"), "n");

@@ -133,7 +133,7 @@ fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_from_every_ingest_path_are_scored_and_alarm_once() {
+async fn model_scores_http_and_mqtt_events_and_raises_no_duplicate_alarms() {
     let mut gateway = start();
     gateway.post_reading("h-1", 1.0, 2.5);
     for _ in 0..3 {
@@ -196,21 +196,21 @@ async fn labels(mut gateway: Gateway, file: &str) -> (Vec<Value>, Vec<Value>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn binary_forest_labels_match_scikit_learn() {
+async fn two_class_random_forest_predicts_same_labels_as_scikit_learn() {
     let (scores, trained) = labels(scoring("forest.onnx", "output = \"label\""), "forest.json").await;
     assert!(trained.contains(&json!(0)) && trained.contains(&json!(1)));
     assert_eq!(scores, trained);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_feature_reaches_missing_value_rule_of_boosted_trees() {
+async fn boosted_tree_model_predicts_as_in_training_when_inputs_are_missing() {
     let gateway = scoring("boosted.onnx", "output = \"label\"\nmissing = \"nan\"");
     let (scores, trained) = labels(gateway, "boosted.json").await;
     assert_eq!(scores, trained);
 }
 
 #[test]
-fn gateway_warns_when_untested_missing_values_reach_a_forest() {
+fn gateway_warns_when_tree_model_has_no_rule_for_missing_inputs() {
     let mut gateway = scoring("gaps-dropped.onnx", "missing = 0");
     gateway.wait_logged("the model has no self-test");
     gateway.wait_logged("the model's trees have no rule for missing values");

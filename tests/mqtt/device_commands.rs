@@ -139,7 +139,7 @@ async fn mqtt_5_command_carries_name_id_content_type_and_expiry() {
 
 /// Regression test: a client that was offline for five restarts got six copies.
 #[tokio::test(flavor = "multi_thread")]
-async fn offline_session_gets_command_and_configuration_once_despite_restarts() {
+async fn offline_mqtt_device_gets_command_and_configuration_once_despite_restarts() {
     let mut edge = Gateway::builder().mqtt("").start();
     let mut device = edge.subscribe_to_commands(Options::new("device").stays()).await;
     device.subscribe("devices/d/config", 1).await;

@@ -328,7 +328,7 @@ fn missing_downstream(ledger: &Ledger, received: &BTreeMap<usize, Vec<u32>>) -> 
 /// The gateway may be killed between creating a session and sending CONNACK. A device that then resumed its old session
 /// would cause duplicates itself.
 #[tokio::test]
-async fn test_device_requests_clean_session_until_connack_confirms_it() {
+async fn simulated_mqtt_device_repeats_clean_session_request_until_it_gets_connack() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let plan = Plan { address, devices: 1, window: 4, forgetful: 1, rate: 10_000, seed: 1, refusable: false };
@@ -367,7 +367,7 @@ async fn sent(stream: &mut TcpStream, read: &mut Vec<u8>) -> (u8, Vec<u8>) {
 }
 
 #[test]
-fn mqtt_delivery_oracle_detects_every_kind_of_fault() {
+fn mqtt_test_checker_detects_missing_duplicate_and_reordered_messages() {
     let judged = |arrived: &[u32]| {
         let mut verdict = Verdict::default();
         verdict.device(0, &[true, true, true, true, false], arrived, |_| 0, |at| at.to_string());

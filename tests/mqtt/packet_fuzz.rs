@@ -43,7 +43,7 @@ impl Drop for CaseGuard {
 }
 
 #[test]
-fn mutated_mqtt_packets_are_rejected_or_valid() {
+fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     let seed = Random::from_environment().seed();
     let (first, cases) = (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", 200_000));
     let begun = Instant::now();

@@ -134,7 +134,7 @@ fn cloud_requires_token_from_remote_clients() {
 }
 
 #[test]
-fn local_proxy_does_not_make_cloud_clients_local() {
+fn cloud_returns_401_to_anonymous_requests_through_a_local_proxy() {
     let cloud = Server::cloud("");
     for path in cloud.private_paths() {
         assert_eq!(cloud.local(&format!("GET {path}"), PROXIED, "").0, 401, "{path}");
@@ -152,7 +152,7 @@ fn cloud_requires_token_locally_when_anonymous_view_is_off() {
 }
 
 #[test]
-fn anonymous_view_exposes_events_but_not_documents() {
+fn anonymous_cloud_viewer_can_read_events_but_not_configuration_documents() {
     let cloud = Server::cloud("anonymous_view = true");
     assert_eq!((cloud.remote("/v1/stream", "").0, cloud.remote("/metrics", "").0), (200, 200));
     let document = format!("GET /v1/documents/{}", Sha256Digest::of(b"it may hold credentials"));
@@ -182,7 +182,7 @@ fn check_warns_about_network_reachable_cloud() {
 }
 
 #[test]
-fn cloud_readiness_shows_reasons_only_to_viewers() {
+fn cloud_readiness_endpoint_hides_failure_details_from_unauthenticated_clients() {
     let mut cloud = Server::cloud(OPERATORS);
     let has_address = |status: Value| status["lanes"].to_string().contains("pulsar://");
     cloud.process.wait_for("to fail", PATIENCE, |process| process.get("/v1/status").is_some_and(has_address));
@@ -222,7 +222,7 @@ fn health_probes_reveal_no_details_of_failing_disk() {
 }
 
 #[test]
-fn cloud_rejects_arrays_for_objects_and_empty_replay_requests() {
+fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
     let cloud = Server::cloud("");
     let orders = [
         ("/v1/replays", "[]", 400),
@@ -287,7 +287,7 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
 }
 
 #[test]
-fn doctor_finds_world_readable_password_of_database_only_cloud() {
+fn doctor_reports_world_readable_clickhouse_password_file() {
     let dir = tempfile::tempdir().unwrap();
     let [file, password, models] = ["cloud.toml", "password", "models"].map(|name| dir.path().join(name));
     fs::write(&password, "secret").unwrap();

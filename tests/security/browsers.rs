@@ -174,7 +174,7 @@ fn dns_rebinding_page_has_no_local_privileges_on_protected_gateway() {
 }
 
 #[test]
-fn devices_and_prometheus_may_use_any_dns_name() {
+fn gateway_accepts_device_and_metrics_requests_with_any_host_header() {
     let (edge, named) = (Server::edge(OPEN), "host: gateway.plant.example:8800\r\n");
     assert_eq!(edge.ask("POST /v1/events", named).0, 202);
     assert_eq!(edge.ask("POST /v1.0/publish/pubsub/t", named).0, 204);
@@ -190,7 +190,7 @@ fn devices_and_prometheus_may_use_any_dns_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn allowed_hosts_admit_browsers_and_restrict_reading() {
+async fn allowed_hosts_setting_denies_status_and_websocket_access_via_unlisted_hosts() {
     let (listed, port) = ("allowed_hosts = [\"*.plant.example\"]\n", free_port());
     let edge = Server::edge(&format!("{listed}[mqtt]\nlisten = \"off\"\nws_listen = \"127.0.0.1:{port}\"\n{OPEN}"));
     let cloud = Server::cloud(listed);

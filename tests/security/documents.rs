@@ -121,7 +121,7 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pushed_bridge_may_use_a_file_only_if_locally_allowed() {
+async fn pushed_bridge_may_read_password_file_only_if_local_configuration_allows_it() {
     let mut site = start_site("confined").await;
     let (fake_cloud, node) = site.fake_cloud_and_gateway();
     let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
@@ -139,7 +139,7 @@ async fn pushed_bridge_may_use_a_file_only_if_locally_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_document_that_names_a_forbidden_file_does_not_run() {
+async fn gateway_does_not_apply_committed_document_that_references_a_forbidden_file() {
     let mut site = start_site("stored").await;
     let (fake_cloud, node) = site.fake_cloud_and_gateway();
     let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
@@ -203,7 +203,7 @@ fn pushed_document_cannot_redirect_password_of_local_bridge() {
 
 /// Fails for a new key with an address until `servers` in the policy lists it.
 #[test]
-fn example_policy_covers_every_address_a_document_can_set() {
+fn example_policy_rejects_foreign_hosts_in_every_document_address_setting() {
     // The gateway never connects to an issuer.
     let keys = examples(|key, value| value.contains("://") && key != "jwt_issuer");
     assert!(keys.len() >= 4, "{keys:?}");
@@ -231,7 +231,7 @@ fn migrated_to(url: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_is_not_sent_to_migration_target_without_tls() {
+async fn gateway_refuses_pulsar_cluster_migration_that_would_send_token_unencrypted() {
     let successor = Server::start(b"");
     let old = Server::start(&migrated_to(&format!("pulsar://{}", successor.address)));
     let downlink = Keys::usual().trusted("80s");

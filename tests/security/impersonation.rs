@@ -95,7 +95,7 @@ async fn wide_publish_permission_does_not_allow_impersonating_another_device() {
 }
 
 #[tokio::test]
-async fn config_lines_suggested_by_check_preserve_legacy_subjects() {
+async fn mapping_with_verify_subject_off_lets_device_publish_under_another_subject() {
     let mappings = mapping("old/#", "subject = \"{client}\"\nverify_subject = false")
         + &mapping("devices/{device}/{rest...}", "type = \"{rest}\"\nverify_subject = false");
     let gateway = start_gateway(REQUIRED, &device("a", "publish = [\"#\"]"), &mappings);
@@ -144,7 +144,7 @@ async fn disabled_device_session_receives_no_shared_group_messages() {
 }
 
 #[tokio::test]
-async fn thingsboard_devices_do_not_receive_calls_of_others_in_open_mode() {
+async fn thingsboard_rpc_messages_do_not_reach_other_anonymous_mqtt_clients() {
     let gateway = start_gateway("mode = \"open\"", "", "[[mapping]]\npreset = \"thingsboard\"");
     let (mut listener, mut caller) = (gateway.client(Options::new("a")).await, gateway.client(Options::new("b")).await);
     listener.subscribe("#", 1).await;

@@ -112,7 +112,7 @@ async fn per_device_connection_limit_shows_in_log_metrics_and_doctor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exceeded_http_limits_are_reported() {
+async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!(
         "max_body = \"4KiB\"\nmax_batch = 2\n[node]\nid = \"gate\"\ndata_dir = {:?}\n[state]\nmax_keys = 1\n\
@@ -138,7 +138,7 @@ async fn exceeded_http_limits_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exceeded_mqtt_limits_are_reported() {
+async fn gateway_reports_each_exceeded_mqtt_limit_with_the_affected_client() {
     let (dir, mqtt) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], free_port())));
     let config = format!(
         "[node]\nid = \"gate\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\nmax_packet = \"4KiB\"\nmax_queued = 1\n\
@@ -192,7 +192,7 @@ async fn each_influx_line_of_an_mqtt_message_counts_toward_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_names_the_connection_limit_that_blocks_doctor_itself() {
+async fn doctor_reports_exhausted_http_connection_limit_although_it_cannot_connect() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config =
@@ -205,7 +205,7 @@ async fn doctor_names_the_connection_limit_that_blocks_doctor_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_without_token_reports_exceeded_cloud_limits() {
+async fn doctor_needs_no_token_to_report_exceeded_cloud_api_limits() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = cloud(dir.path(), "max_listeners = 1");
     let mut subscriber = Http::over(TcpStream::connect(address(&process)).await.unwrap());
@@ -223,7 +223,7 @@ async fn doctor_without_token_reports_exceeded_cloud_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_token_client_does_not_consume_operator_request_quota() {
+async fn cloud_serves_valid_token_while_rate_limiting_client_with_invalid_token() {
     let dir = tempfile::tempdir().unwrap();
     let process = cloud(dir.path(), "max_requests = 3");
     for _ in 0..2 {

@@ -76,7 +76,7 @@ async fn forged_jwt_locks_out_neither_valid_jwts_nor_passwords() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn guessing_many_user_names_causes_few_hashes_and_no_lockout() {
+async fn login_attempts_with_unknown_user_names_trigger_few_password_hashes() {
     let (gateway, _, _dir) = gateway_with_jwt();
     let started = Instant::now();
     for n in 0..24 {

@@ -82,7 +82,7 @@ fn is_refused(edge: &Tidegate) -> bool {
 
 #[test]
 #[ignore = "needs Python"]
-fn gateway_role_has_required_pulsar_permissions_until_revoked() {
+fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let secured = Secured::shared();
     let broker = &secured.broker;
@@ -161,7 +161,7 @@ fn gateway_role_has_required_pulsar_permissions_until_revoked() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface and Python"]
-async fn security_table_holds_after_the_production_checklist() {
+async fn production_configuration_grants_exactly_the_documented_access_rights() {
     let secured = Secured::shared();
     access_table::check_production(&secured.broker, &secured.ca).await;
 }

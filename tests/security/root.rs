@@ -88,7 +88,7 @@ fn outbox_commands_as_root_follow_no_symlinks_and_keep_ownership() {
 
 #[test]
 #[ignore = "needs root"]
-fn model_rollback_as_root_creates_no_file_through_symlink() {
+fn model_rollback_run_as_root_refuses_symlinked_models_directory() {
     let machine = Machine::new();
     machine.link("data/models", "private");
     let (code, out) = machine.run(&["model", "rollback", "anomaly"]);
@@ -97,7 +97,7 @@ fn model_rollback_as_root_creates_no_file_through_symlink() {
 
 #[test]
 #[ignore = "needs root"]
-fn root_only_secret_is_not_sent_as_local_token() {
+fn cli_run_as_root_refuses_token_file_symlinked_to_root_only_secret() {
     let mut machine = Machine::new();
     fs::rename(machine.path("data/local.token"), machine.path("private/secret")).unwrap();
     machine.link("data/local.token", "private/secret");

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn delivery_oracle_detects_every_kind_of_fault() {
+    fn test_checker_detects_missing_duplicate_reordered_and_altered_events() {
         let clean = judge(&ledger(), arrivals(&[(1, 11), (2, 12), (3, 13)]));
         assert!(clean.is_clean() && clean.delivered == 3);
         assert_eq!(judge(&ledger(), arrivals(&[(1, 11), (2, 12), (3, 13), (4, 14)])).uncertain_delivered, 1);

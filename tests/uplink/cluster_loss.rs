@@ -17,7 +17,7 @@ const WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL and Pulsar"]
-async fn events_held_only_by_lost_cluster_reach_database_once() {
+async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.
     let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));

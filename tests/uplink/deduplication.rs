@@ -111,7 +111,7 @@ const DROPPED: (u64, u64) = (u64::MAX, u64::MAX);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn pulsar_acknowledges_but_drops_batch_overlapping_stored_events() {
+async fn pulsar_acknowledges_but_drops_whole_batch_that_starts_with_duplicates() {
     let broker = Broker::shared();
     broker.create_namespace("trap/telemetry");
     broker.create_partitioned_topic("trap/telemetry/telemetry", 1);

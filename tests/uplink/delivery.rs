@@ -12,7 +12,7 @@ const TOPIC: &str = "telemetry/telemetry";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn uplink_delivers_attributes_and_resends_nothing_after_restart() {
+async fn uplink_delivers_each_event_once_and_unaltered_with_every_compression_type() {
     let broker = Broker::shared();
     broker.create_namespace("plain/telemetry");
     broker.create_partitioned_topic(&format!("plain/{TOPIC}"), 4);

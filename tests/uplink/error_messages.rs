@@ -64,7 +64,7 @@ async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Pulsar"]
-async fn uplink_reports_wrong_addresses_and_tries_the_next() {
+async fn uplink_reports_unusable_pulsar_address_and_delivers_through_the_next() {
     // Only Pulsar has an admin port that can be mistaken for the service port.
     let broker = Broker::pulsar();
     broker.create_namespace("address/telemetry");
@@ -90,7 +90,7 @@ async fn uplink_reports_wrong_addresses_and_tries_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gateway_switches_producer_name_when_its_own_stays_busy() {
+async fn duplicate_gateway_connects_to_pulsar_and_reports_the_identity_conflict() {
     let broker = Broker::shared();
     broker.create_namespace("twin/telemetry");
     broker.create_partitioned_topic("twin/telemetry/telemetry", 2);
@@ -136,7 +136,7 @@ async fn event_over_broker_size_limit_is_dead_lettered_without_blocking() {
 }
 
 #[test]
-fn outage_logs_one_line_per_address_not_per_attempt() {
+fn uplink_logs_each_unreachable_pulsar_address_once_despite_retries() {
     let (dir, [one, other]) = (tempfile::tempdir().unwrap(), crate::support::ports::free_ports());
     let config = format!(
         "[node]\nid = \"away\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:{one}\", \

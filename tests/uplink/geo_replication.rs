@@ -16,7 +16,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 #[test]
 #[ignore = "needs Pulsar"]
-fn gateway_events_arrive_once_at_the_replicated_cluster() {
+fn gateway_events_reach_geo_replicated_pulsar_cluster_exactly_once() {
     let dir = tempfile::tempdir().unwrap();
     let (west, east) = (Broker::pulsar(), Broker::pulsar());
     setup::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);

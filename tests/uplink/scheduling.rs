@@ -69,7 +69,7 @@ async fn in_some_window(expectation: &str, mut measure: impl AsyncFnMut() -> boo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarms_overtake_backlog_and_rate_limits_hold_on_real_link() {
+async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     broker.create_namespace("slow/telemetry");
     for (lane, partitions) in [("alarms", 1), ("telemetry", 4)] {

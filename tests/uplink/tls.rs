@@ -68,7 +68,7 @@ async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
-async fn uplink_authenticates_with_certificate_name_as_role() {
+async fn uplink_authenticates_to_pulsar_with_tls_client_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
     let admin = token("admin", 3600);

@@ -55,7 +55,7 @@ proptest! {
 }
 
 #[test]
-fn producer_state_is_recovered_from_previous_segment_without_snapshot() {
+fn broker_recovers_producer_sequence_ids_from_older_segment_if_snapshot_is_damaged() {
     let (dir, mut dedup) = (tempfile::tempdir().unwrap(), Dedup::default());
     dedup.store("old", 5, 0);
     let mut segments = [(1, 0), (2, 2)].map(|(ledger, base)| Segment::new(dir.path().into(), 1, ledger, base));

@@ -71,7 +71,7 @@ impl Site {
 }
 
 #[test]
-fn subscription_permits_count_messages_and_partial_batch_acks_are_tracked() {
+fn broker_redelivers_only_unacknowledged_messages_of_partly_acknowledged_batch() {
     let mut site = Site::new(SubType::Exclusive);
     site.join(1, 0, 4).unwrap();
     assert_eq!(site.join(2, 0, 1).unwrap_err().code, ServerError::ConsumerBusy);
@@ -103,7 +103,7 @@ fn failover_subscription_switches_consumers_by_priority() {
 }
 
 #[test]
-fn shared_subscription_alternates_consumers_and_defers_delayed_and_rejected_entries() {
+fn shared_subscription_delivers_delayed_and_redelivered_messages_round_robin() {
     let mut site = Site::new(SubType::Shared);
     (1..=2).for_each(|key| site.join(key, 0, 10).unwrap());
     [7, 0, 0].into_iter().for_each(|deliver_at_ms| site.publish(Metadata { deliver_at_ms, ..Metadata::default() }));

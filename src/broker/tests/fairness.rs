@@ -43,7 +43,7 @@ impl Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stalled_large_frames_of_one_role_do_not_delay_other_roles() {
+async fn stalled_large_frames_from_one_broker_user_do_not_block_other_users() {
     const FRAME_BYTES: usize = 6 << 20; // 22 of these fill the whole memory
     let (site, mut idle) = (Site::with_roles().await, Vec::new());
     for _ in 0..30 {
@@ -61,7 +61,7 @@ async fn stalled_large_frames_of_one_role_do_not_delay_other_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn produce_only_role_cannot_lock_out_other_producers() {
+async fn broker_denies_exclusive_producer_access_to_client_with_only_produce_permission() {
     let site = Site::with_roles().await;
     let mut writer = site.login("writer").await;
     for mode in [Exclusive, WaitForExclusive, ExclusiveWithFencing] {
@@ -73,7 +73,7 @@ async fn produce_only_role_cannot_lock_out_other_producers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broker_role_is_limited_to_half_of_the_catalog() {
+async fn broker_denies_new_topics_only_to_client_that_used_up_its_metadata_quota() {
     let site = Site::with_roles().await;
     let (mut greedy, mut other) = (site.login("a").await, site.login("b").await);
     greedy.subscribe(true).await;
@@ -104,7 +104,7 @@ async fn broker_role_is_limited_to_half_of_the_catalog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledgment_gaps_are_not_saved_in_nearly_full_catalog() {
+async fn broker_omits_out_of_order_acknowledgments_from_nearly_full_metadata_store() {
     let site = Site::start().await;
     let (mut consumer, (mut producer, _)) = (site.consumer().await, site.producer().await.unwrap());
     for owner in 0..24 {

@@ -249,7 +249,7 @@ name = \"gate\"
     }
 
     #[test]
-    fn devices_file_edit_handles_empty_file_and_missing_newline() {
+    fn devices_file_edit_succeeds_on_empty_file_or_missing_final_newline() {
         assert_eq!(DevicesText::new("f", "").unwrap().add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
         let text = DevicesText::new("f", "[[device]]\nname = \"a\"").unwrap();
         let new = text.set("a", "disabled", Some("true")).unwrap();

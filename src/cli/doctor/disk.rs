@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn free_space_check_counts_only_outbox_files_as_available() {
+    fn doctor_counts_existing_outbox_files_but_not_models_as_usable_disk_space() {
         const HAS: u64 = 1 << 40;
         for (part, level) in [("models", Level::Warning), ("outbox", Level::Ok)] {
             let dir = tempfile::tempdir().unwrap();

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn ownership_check_ignores_files_created_by_doctor() {
+    fn doctor_file_ownership_check_ignores_its_own_benchmark_directory() {
         let dir = tempfile::tempdir().unwrap();
         let service = User { uid: 4711, gid: 4711 };
         fs::create_dir(dir.path().join(format!("{BENCH_DIR_PREFIX}7"))).unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn doctor_finds_open_directory_missing_file_and_readable_secret() {
+    fn doctor_reports_world_accessible_directory_or_secret_and_missing_file() {
         let dir = tempfile::tempdir().unwrap();
         chmod(dir.path(), 0o750);
         let token = dir.path().join("token");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn doctor_accepts_open_directory_inside_private_parent() {
+    fn doctor_accepts_world_readable_directory_inside_private_parent() {
         let dir = tempfile::tempdir().unwrap();
         let events = dir.path().join("events");
         fs::create_dir(&events).unwrap();

@@ -68,7 +68,7 @@ fn certificate_renewal_keeps_the_keys_and_the_ca() {
 }
 
 #[test]
-fn keys_command_does_not_overwrite_foreign_files() {
+fn keys_command_does_not_overwrite_files_not_issued_by_its_ca() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     server(&for_host(dir.path()), &clock()).unwrap();
@@ -97,7 +97,7 @@ fn keys_command_does_not_overwrite_foreign_files() {
 }
 
 #[test]
-fn keys_command_rejects_bad_names_clocks_and_ca_files() {
+fn keys_command_rejects_invalid_names_unset_clock_and_missing_or_expired_ca() {
     let dir = tempfile::tempdir().unwrap();
     let e = device(&for_device(dir.path(), "a"), &clock()).unwrap_err().message;
     assert!(e.contains("tidegate keys server --dir"), "{e}");

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn self_test_json_converts_nan_values_to_null_outside_strings() {
+    fn model_self_test_input_converts_nan_to_null_outside_json_strings() {
         assert_eq!(nan_to_null(r#"{"a\"NaN":[NaN,1],"NaN":NaN}"#), r#"{"a\"NaN":[null,1],"NaN":null}"#);
     }
 }

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn exported_event_at_extension_limit_round_trips_without_lane_attribute() {
+    fn outbox_export_round_trips_event_with_maximum_extensions_or_own_lane_attribute() {
         let extension = |name: String| (name, "v".to_owned());
         let full = (0..EXTENSIONS_MAX).map(|i| extension(format!("e{i}"))).collect();
         for extensions in [full, vec![extension(LANE_ATTRIBUTE.to_owned())]] {

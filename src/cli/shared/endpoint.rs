@@ -114,7 +114,7 @@ mod tests {
     use tidegate_common::security::local_token::LocalToken;
 
     #[test]
-    fn local_token_is_sent_only_to_configured_process() {
+    fn cli_sends_local_token_only_to_configured_port_on_loopback() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("edge.toml"), dir.path().join("data"));
         let write = |more: &str| {

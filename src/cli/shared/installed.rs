@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn installed_configuration_of_the_enabled_service_is_preferred() {
+    fn cli_defaults_to_configuration_file_of_the_enabled_systemd_service() {
         let root = tempfile::tempdir().unwrap();
         let file = |name: &str| root.path().join("etc/tidegate").join(name);
         let wants = root.path().join("etc/systemd/system/multi-user.target.wants");

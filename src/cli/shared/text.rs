@@ -52,7 +52,7 @@ mod tests {
     use crate::shared::cloud_client::encode;
 
     #[test]
-    fn cli_formats_document_labels_times_and_url_segments() {
+    fn cli_helpers_produce_expected_document_labels_ages_and_percent_encoding() {
         let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(document_label(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
         assert_eq!(document_label(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");

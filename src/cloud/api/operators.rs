@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_token_grants_unverified_admin_without_operators_file() {
+    fn cloud_api_grants_admin_to_local_token_if_no_operators_are_configured() {
         let dir = tempfile::tempdir().unwrap();
         let operators = Operators::Local(LocalToken::load(dir.path()));
         let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn last_event_id_header_overrides_after_query_parameter() {
+    fn live_stream_resumes_from_last_event_id_header_rather_than_query_parameter() {
         let query = Query::parse("after=00000001-5").unwrap();
         let number = |query, pairs: &[_]| resume_position(query, &headers(pairs)).unwrap().map(|place| place.number);
         assert_eq!(number(&query, &[]), Some(5));

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn dedup_cache_keeps_busy_stream_despite_many_new_streams() {
+    fn deduplication_cache_keeps_busy_stream_despite_flood_of_new_streams() {
         let mut recent = DedupCache::default();
         invent(&mut recent, "good", 1, PROTECTED_FROM);
         invent(&mut recent, "odd", 2 * STREAMS_MAX, 1);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn dedup_cache_keeps_new_stream_while_it_is_active() {
+    fn deduplication_cache_keeps_new_stream_while_it_receives_events() {
         let mut recent = DedupCache::default();
         for seq in 1..=4 {
             invent(&mut recent, &format!("odd{seq}."), STREAMS_MAX / 2, 1);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn dedup_cache_demotes_evicted_protected_stream_to_probation() {
+    fn deduplication_cache_still_detects_duplicates_of_stream_displaced_by_busier_ones() {
         let mut recent = DedupCache::default();
         invent(&mut recent, "good", 1, PROTECTED_FROM);
         let many = recent.protected.streams["good0.b.c"].1.clone();

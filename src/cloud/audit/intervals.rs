@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn interval_set_matches_a_plain_set_of_numbers(numbers in proptest::collection::vec(1u64..60, 0..120)) {
+        fn sequence_number_set_reports_same_counts_and_gaps_as_plain_set(numbers in proptest::collection::vec(1u64..60, 0..120)) {
             let (mut set, mut model) = (Intervals::default(), BTreeSet::new());
             for n in numbers {
                 let expected = if model.insert(n) { Outcome::New } else { Outcome::Known };
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_set_reports_numbers_below_its_floor_as_forgotten() {
+    fn sequence_number_set_reports_oldest_numbers_as_forgotten_after_shrinking() {
         let mut set = Intervals::default();
         for n in 1..=5 {
             set.insert(n * 10);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_set_never_exceeds_its_interval_limit() {
+    fn sequence_number_set_forgets_oldest_ranges_beyond_its_range_limit() {
         let mut set = Intervals::default();
         for n in 1..=(INTERVALS_MAX as u64 + 1000) {
             set.insert(n * 2);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_set_does_not_overflow_at_range_ends() {
+    fn sequence_number_set_holds_largest_u64_without_overflow() {
         let mut set = Intervals::default();
         assert_eq!(set.insert(u64::MAX), Outcome::New);
         assert_eq!(set.insert(u64::MAX), Outcome::Known);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_set_rejects_inconsistent_serialized_parts() {
+    fn sequence_number_set_refuses_to_load_inconsistent_saved_ranges() {
         assert_eq!(Intervals::from_parts(0, 1, [(5, 4)]), None);
         assert_eq!(Intervals::from_parts(0, 2, [(5, 6), (7, 8)]), None);
         assert_eq!(Intervals::from_parts(5, 2, [(5, 6)]), None);

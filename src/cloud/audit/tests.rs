@@ -116,7 +116,7 @@ fn audit_drops_redelivery_without_counting_a_duplicate() {
 
 /// One partition was read far ahead of another, and then the process stopped.
 #[test]
-fn audit_drops_redelivery_of_forgotten_sequence_numbers() {
+fn audit_treats_redelivered_event_too_old_to_check_as_duplicate() {
     let mut audit = LaneAudit::default();
     for gap in 0..super::intervals::INTERVALS_MAX as u64 + 2 {
         audit.observe("a.1.x", 2 * gap + 1, arrival(0));
@@ -129,7 +129,7 @@ fn audit_drops_redelivery_of_forgotten_sequence_numbers() {
 }
 
 #[test]
-fn audit_reports_only_changed_streams_again() {
+fn audit_lists_only_streams_changed_since_they_were_last_listed() {
     let mut audit = LaneAudit::default();
     audit.observe("a.b.c", 1, arrival(0));
     audit.observe("d.e.f", 2, arrival(0));
@@ -141,7 +141,7 @@ fn audit_reports_only_changed_streams_again() {
 }
 
 #[test]
-fn audit_bounds_memory_of_gappy_streams_without_affecting_others() {
+fn audit_at_its_memory_limit_caps_gaps_tracked_for_each_new_stream() {
     let mut audit = LaneAudit::default();
     let leave_gaps = |audit: &mut LaneAudit, stream: &str| {
         (0..100).for_each(|n| assert_eq!(audit.observe(stream, 2 * n + 1, arrival(0)), Verdict::New));

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn document_cache_is_bounded_and_falls_back_to_topic_location() {
+    fn document_evicted_from_full_cache_can_still_be_located_in_pulsar() {
         let mut documents = trusting(1, 9);
         let text = |n: usize| format!("[document]\nversion = {n}\n");
         for n in 1..=CACHED_MAX + 5 {

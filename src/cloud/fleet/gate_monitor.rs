@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn model_success_requires_passed_gates_and_later_violation_fails_it() {
+    fn model_rollout_counts_gateway_as_successful_only_while_it_passes_gates() {
         let gates = Gates { events_min: Some(10), alarms_share_max_ppm: Some(100_000), ..Gates::default() };
         let (rollouts, number) = begun(gates);
         let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_gate_measures_from_first_report_with_the_model_version() {
+    fn rollout_gate_measures_backlog_growth_from_first_report_after_model_activation() {
         let (rollouts, number) = begun(Gates { backlog_growth_max_bytes: Some(100), ..Gates::default() });
         let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
         present(&mut fleet, 1, 0, VersionScores::default());

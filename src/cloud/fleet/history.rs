@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_document_is_remembered_despite_many_model_assignments() {
+    fn assignment_history_keeps_previous_document_despite_many_model_assignments() {
         let mut log = Log::default();
         for (now, before) in [(1, None), (2, document(1))] {
             log.give(now);

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inbox_retry_backs_off_with_lower_cap_for_lost_broker() {
+    fn failed_assignment_send_is_retried_with_capped_exponential_backoff() {
         let (mut later, node, mut now) = (InboxRetryQueue::default(), NodeId::from("press-7"), Instant::now());
         let mut waits = Vec::new();
         for _ in 0..9 {

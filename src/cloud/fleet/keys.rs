@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn key_release_repeats_once_and_only_for_the_matching_mark() {
+    fn replayed_gateway_key_release_takes_effect_once_and_only_if_genuine() {
         let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
         keys.apply(released());
         keys.check(&node, &key(1), 1).unwrap();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn key_pinning_events_round_trip_through_json() {
+    fn gateway_key_pin_and_release_records_round_trip_through_json() {
         for event in [Event::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), key(1))] }, released()] {
             let text = serde_json::to_string(&event).unwrap();
             assert_eq!(serde_json::from_str::<Event>(&text).unwrap(), event, "{text}");

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn assignment_number_conflicts_are_detected_and_cleared_by_new_epoch() {
+    fn cloud_detects_gateways_whose_assignment_numbers_conflict_with_its_own() {
         let mut site = Site::new();
         let node = |name: &str| NodeId::from(name);
         site.event(EventKind::Assigned { nodes: vec![node("a")], target: None });

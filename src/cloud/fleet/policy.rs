@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn example_policy_vetoes_only_the_documented_cases() {
+    fn example_rego_policy_rejects_unsafe_documents_and_accepts_safe_ones() {
         for good in [
             "",
             "[log]\nlevel = \"debug\"\n",
@@ -222,7 +222,7 @@ mod tests {
 
     /// The result for a document does not depend on earlier evaluations.
     #[test]
-    fn policy_result_is_independent_of_earlier_evaluations() {
+    fn rego_policy_gives_same_result_for_document_on_repeated_evaluation() {
         let policy = DocumentPolicy::read("policy.rego", EXAMPLE).unwrap();
         let read = |text| check_alone(PushedDocument { name: "p", text }).unwrap();
         let (bad, good) = (read("[outbox]\nmax_bytes = \"16MiB\""), read("[log]\nlevel = \"warn\""));

@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_are_tracked_per_assignment_number_and_failure_wins() {
+    fn fleet_keeps_reported_assignment_failure_despite_later_success_report() {
         let mut fleet = Fleet::default();
         assert_eq!(fleet.apply(report(4, decided(5, Outcome::Reverted)), 10, at(5)), Ok(()));
         let failure = (5, Verdict::Failure, "code: words".into());
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_reported_number_does_not_hide_verdict_of_current_assignment() {
+    fn gateway_report_with_huge_assignment_number_does_not_hide_later_failure_report() {
         let mut fleet = Fleet::default();
         let ahead = Err(ReportRejection::Ahead { number: u64::MAX, index: 10 });
         assert_eq!(fleet.apply(report(0, decided(u64::MAX, Outcome::Superseded)), 1, at(5)), ahead);
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn fleet_tracks_verdict_for_each_model_of_newest_assignment() {
+    fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
         let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
         let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(1, 4, 1, ModelOutcome::Active));

@@ -301,7 +301,7 @@ mod tests {
     use tidegate_config::CloudConfig;
 
     #[tokio::test]
-    async fn former_leader_resets_its_waiting_inboxes_metric() {
+    async fn cloud_process_resets_unsent_assignments_metric_after_losing_leadership() {
         let (config, metrics) = (CloudConfig::default(), Metrics::default());
         let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
         let mut sender = Sender::new(control.clone());

@@ -47,7 +47,7 @@ fn readings_flatten_event_data_into_named_fields() {
 }
 
 #[test]
-fn hostile_reading_affects_only_its_own_field() {
+fn malformed_field_in_device_reading_leaves_other_fields_intact() {
     let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
     let found = fields(&format!(r#"{{"a":1e999,"b":{deep},"c\u202e":"\n","d":[1,2,3,4,5,6,7,8,9],"e":2}}"#));
     let expected = json!([
@@ -113,7 +113,7 @@ fn flood_of_readings_is_sampled_and_keeps_latest_values() {
 }
 
 #[test]
-fn readings_limit_devices_and_fields_until_old_ones_expire() {
+fn readings_history_omits_excess_devices_and_fields_until_old_ones_expire() {
     let mut store = Store::default();
     for n in 0..=DEVICES_MAX {
         store.record(&sample(&format!("d{n:03}"), "1"), NOW);

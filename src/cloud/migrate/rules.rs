@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn migration_keeps_producer_name_only_for_increasing_gateway_batches() {
+    fn topic_migration_keeps_gateway_producer_name_only_while_sequence_ids_increase() {
         let (mut names, gateway) = (ProducerNames::default(), "press-7.00ff.telemetry@standalone");
         let mut assign = |name: &str, sequence_id, highest, number| {
             let (producer_name, highest_sequence_id) = (name.to_owned(), Some(highest));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn migration_acknowledges_only_entries_known_to_be_handled() {
+    fn topic_migration_acknowledges_copies_only_of_entries_already_consumed_or_stored() {
         let acknowledged = |unacknowledged, stored: Option<u64>, chunk: Option<u64>| {
             let original = |entry| EntryId { ledger: 7, entry };
             let mut subscription = Subscription::new(String::new(), original(unacknowledged), stored.map(original));

@@ -126,7 +126,7 @@ mod tests {
     use crate::audit::EventArrival;
 
     #[test]
-    fn checkpoint_restores_identically_from_whole_or_from_parts() {
+    fn sink_checkpoint_restores_identically_whether_saved_whole_or_per_stream() {
         let mut account = Checkpoint { without_stream: 3, ..Checkpoint::default() };
         let at = |entry| Position::new(EntryId { ledger: 7, entry }, 2, 0xfeed);
         account.through.extend([(0, at(1)), (3, at(9))]);

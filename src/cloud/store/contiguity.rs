@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn contiguity_tracker_accepts_only_contiguous_entries() {
+    fn cloud_consumer_refuses_pulsar_entry_that_follows_a_skipped_entry() {
         assert!(!ContiguityTracker::new(None).accepts(at(7, 0)));
         let mut joint = ContiguityTracker::new(Some(Position::new(at(7, 50), 3, 0)));
         assert!(!joint.accepts(at(7, 52)) && joint.accepts(at(7, 51)));
@@ -156,7 +156,7 @@ mod tests {
 
         /// Only stored entries are acknowledged, wherever the broker resumes.
         #[test]
-        fn entries_skipped_by_the_broker_are_never_acknowledged(log in log(), steps in prop::collection::vec(step(), 0..40)) {
+        fn cloud_never_acknowledges_unstored_entries_that_pulsar_skipped(log in log(), steps in prop::collection::vec(step(), 0..40)) {
             let stored = vec![false; log.len()];
             let joint = ContiguityTracker::new(None);
             let mut world = World { log, joint, taken: Vec::new(), last: 0, stored };

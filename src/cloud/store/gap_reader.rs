@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acknowledged_position_is_parsed_only_from_matching_topic_statistics() {
+    fn first_unacknowledged_entry_is_read_from_pulsar_statistics_of_own_subscription() {
         let stats = |acknowledged: &str| {
             serde_json::json!({
                 "ledgers": [{ "ledgerId": 7, "entries": 51 }, { "ledgerId": 9, "entries": 0 }],

@@ -80,7 +80,7 @@ mod tests {
     use tidegate_common::sys::clock::Clock;
 
     #[test]
-    fn storing_metric_is_set_only_for_the_active_lane_consumer() {
+    fn cloud_storing_metric_is_one_only_while_connected_and_not_on_standby() {
         let (board, metrics) = (LaneMonitor::new("alarms", "files", Clock::set_to(0).0), Metrics::default());
         metrics.register(|r| r.register_collector(Box::new(StoringCollector([board.clone()].into()))));
         let shows = |value: u8| {

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn unstorable_event_time_falls_back_to_publish_time() {
+    fn sink_replaces_invalid_or_ancient_event_time_with_pulsar_publish_time() {
         for time in ["0001-01-01T00:00:00Z", "1753-01-01T00:00:00Z", "yesterday"] {
             let line = value(&message(&[("tg_stream", "n.i.l"), ("tg_seq", "1"), ("ce_time", time)], b""));
             assert_eq!(line["time"], "2023-11-14T22:13:20Z");
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn event_position_requires_valid_stream_and_positive_sequence_number() {
+    fn sink_ignores_event_sequence_number_if_it_or_its_stream_is_invalid() {
         let position = |stream, seq| {
             let payload = message(&[("tg_stream", stream), ("tg_seq", seq)], b"");
             Attributes::of(&payload).position().map(|(_, seq)| seq)
@@ -448,7 +448,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_properties_and_data_produce_one_json_line(
+        fn file_sink_encodes_arbitrary_event_as_one_valid_json_line(
             id in "\\PC{0,20}|[\\x00-\\x1f]{0,9}", name in "[a-z]{1,5}", text in "\\PC{0,40}",
             data in proptest::collection::vec(any::<u8>(), 0..200), kind in "application/json|text/x|x/y",
         ) {
@@ -459,7 +459,7 @@ mod tests {
         }
 
         #[test]
-        fn json_compaction_preserves_the_value(text in "\\PC{0,20}", n in any::<i64>(), f in any::<f64>()) {
+        fn file_sink_preserves_json_value_when_removing_whitespace(text in "\\PC{0,20}", n in any::<i64>(), f in any::<f64>()) {
             let original = json!({&*text: [n, f, {"\n": text}], "": null});
             let pretty = serde_json::to_vec_pretty(&original).unwrap();
             prop_assert_eq!(&typed("application/json", &pretty)["data"], &serde_json::from_slice::<Value>(&pretty).unwrap());

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_filter_compares_data_at_json_path() {
+    fn live_stream_filter_selects_events_by_value_at_json_path() {
         let data = r#"{"a":{"state":"on","state":"o\u0066f"},"list":[1, {"n" : 21.50 }],"a.b":true,"none":null}"#;
         for (path, value) in [
             ("$.a.state", "off"),

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn event_ring_is_bounded_and_counts_skipped_events() {
+    fn full_live_stream_buffer_drops_oldest_events_and_reports_how_many() {
         let mut ring = EventRing::new(1);
         let large = "x".repeat(64 << 10);
         for _ in 0..1000 {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn live_stream_position_round_trips_and_is_valid_for_one_run() {
+    fn live_stream_resume_position_is_valid_only_in_process_that_issued_it() {
         let mut ring = EventRing::new(7);
         ring.push(event("1"));
         let place: StreamPosition = ring.end().to_string().parse().unwrap();

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn channel_is_marked_closed_before_waiters_see_connection_loss() {
+    async fn pulsar_connection_is_marked_closed_before_pending_requests_fail() {
         let (ours, theirs) = tokio::io::duplex(1 << 10);
         let (channel, work) = MultiplexedConnection::new(Connection::from_io(ours));
         let told = Arc::new(OpenOnWakeProbe(channel.clone(), AtomicBool::new(true)));

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn chunk_without_start_or_buffer_capacity_is_passed_through() {
+    fn pulsar_chunk_is_passed_on_alone_if_its_message_cannot_be_reassembled() {
         let mut joiner = ChunkJoiner::default();
         assert_eq!(joiner.join(at(0), chunk("ab", 1)), Some(chunk("ab", 1)));
         let mut huge = chunk("ab", 0);

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn subscribing_succeeds_regardless_of_last_message_in_topic() {
+    async fn pulsar_consumer_subscribes_even_if_last_message_in_topic_is_unreadable() {
         let (cluster, speaks) = broker(Vec::new()).await;
         let (opened, _stream) =
             tokio::join!(Consumer::open(&cluster, "topic", CommandSubscribe::default(), 1000), speaks);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fetch_fails_promptly_when_its_topic_moves() {
+    async fn fetching_pulsar_entry_fails_when_broker_closes_the_consumer() {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
         let (cluster, speaks) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
         let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), speaks);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn consumer_requests_no_redelivery_while_an_entry_is_arriving() {
+    async fn pulsar_consumer_requests_no_redelivery_while_an_entry_is_partly_received() {
         let (mut consumer, pump, mut broker) = subscribed();
         let entry = delivered(0, 1 << 10);
         let (beginning, rest) = entry.split_at(100);

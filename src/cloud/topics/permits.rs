@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flow_permits_never_run_out_despite_false_batch_sizes() {
+    fn pulsar_consumer_keeps_requesting_messages_despite_false_batch_sizes() {
         let (mut permits, mut broker) = (Permits::new(1000), 0_i32);
         for count in [1000, 1, i32::MAX, i32::MIN, -5, i32::MAX, i32::MAX, i32::MIN + 1, 0, 5000, -1000] {
             while let Some(more) = permits.more() {

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unpacking_small_entry_cannot_exhaust_memory() {
+    fn pulsar_batch_decoder_rejects_batch_with_too_many_messages_or_properties() {
         // Properties of two bytes each.
         let single = b"\x0a\x00".repeat(1 << 20);
         let one = [&(single.len() as u32 + 2).to_be_bytes()[..], &single, b"\x18\x00"].concat();
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn unpacking_leaves_message_chunk_unchanged() {
+    fn pulsar_batch_decoder_returns_chunk_of_large_message_unchanged() {
         let metadata = MessageMetadata { num_chunks_from_msg: Some(2), ..Default::default() };
         let piece = Payload { metadata, data: Bytes::from_static(b"x") };
         assert_eq!(messages(piece.clone()), Ok(vec![piece]));

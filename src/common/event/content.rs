@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn content_fingerprint_covers_every_sender_attribute() {
+    fn deduplication_fingerprint_changes_with_every_attribute_set_by_sender() {
         let text = || Some("x".to_owned());
         let later = Timestamp::from_unix_ms(sample("1").time.unix_ms() + 1);
         let events = [
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn content_fingerprint_ignores_gateway_and_per_attempt_attributes() {
+    fn deduplication_fingerprint_ignores_attributes_that_vary_between_retries() {
         let first = sample("1");
         for name in VARIABLE {
             assert_eq!(fed(&Content::of(&with(name, "x"))), fed(&Content::of(&first)), "{name}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_event_matches_fingerprint_of_retry_with_or_without_time() {
+    fn deduplication_fingerprint_of_stored_event_equals_that_of_its_retry() {
         let mut bytes = Vec::new();
         record::encode(&sample("1"), &mut bytes);
         let stored = Content::of_stored(&record::decode(&bytes).unwrap().0);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn event_limit_errors_name_the_attribute() {
+    fn event_validation_error_identifies_the_invalid_attribute_or_exceeded_limit() {
         let refused = |e: Event| e.check().unwrap_err();
         assert!(refused(Event { id: String::new(), ..sample("") }).contains("\"id\""));
         assert!(refused(Event { source: "x".repeat(1025), ..sample("1") }).contains("1025"));

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn star_pattern_matches_any_substring() {
+    fn asterisk_in_wildcard_pattern_matches_any_run_of_characters() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("a*c", "abbc", true),
@@ -56,7 +56,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pattern_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", text in "[ab]{0,8}") {
+        fn wildcard_pattern_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", text in "[ab]{0,8}") {
             prop_assert_eq!(matches(&pattern, &text), by_definition(pattern.as_bytes(), text.as_bytes()));
         }
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn maximum_record_length_is_not_mistaken_for_short_record() {
+    fn event_record_decoder_reports_truncation_for_maximum_length_field() {
         assert!(peek_len(&[0xff; 4]).unwrap() >= u32::MAX as usize);
         assert_eq!(decode(&[0xff; 64]), Err(RecordError::Short));
     }

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_gateway_dollar_topics_are_reserved() {
+    fn mqtt_topics_under_sys_share_and_dapr_are_reserved_unlike_other_dollar_topics() {
         for topic in ["$SYS", "$SYS/broker/uptime", "$SYS/broker/connection/a", "$share/g/a", "$dapr/pubsub/orders"] {
             assert!(is_reserved(topic), "{topic}");
         }

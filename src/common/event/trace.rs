@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn tracestate_is_merged_truncated_or_dropped_if_invalid() {
+    fn tracestate_headers_are_normalized_to_one_valid_bounded_value_or_dropped() {
         let read = |states: &[&str]| context(&[PARENT], states).unwrap().tracestate;
         assert_eq!(read(&["a=1 2 , b@c=x", "", " ,e=5"]).as_deref(), Some("a=1 2,b@c=x,e=5"));
         let many = (0..33).map(|i| format!("k{i}=v")).collect::<Vec<_>>();

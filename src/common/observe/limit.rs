@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_named_after_config_key_mentions_it_in_remedy() {
+    fn remedy_text_of_each_configurable_limit_names_its_configuration_key() {
         for info in TABLE.iter().filter(|info| info.name.contains('.')) {
             assert!(info.remedy.contains(info.name), "{info:?}");
         }

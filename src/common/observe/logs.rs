@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_is_selected_with_or_without_the_name_of_its_crate() {
+    fn log_filter_matches_module_name_with_or_without_crate_prefix() {
         assert!(selects("outbox", "tidegate_storage::outbox::lane"));
         assert!(selects("storage::outbox", "tidegate_storage::outbox::lane"));
         assert!(!selects("storage::outbox", "tidegate_storage::journal"));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_of_a_gateway_crate_overrides_the_level_of_edge_in_any_order() {
+    fn log_level_for_uplink_overrides_level_for_edge_in_either_order() {
         for level in ["tidegate::edge=debug,tidegate::uplink=warn", "tidegate::uplink=warn,tidegate::edge=debug"] {
             let filter = filter(level).unwrap();
             assert!(filter.would_enable("tidegate_identity::reload", &Level::DEBUG), "{level}");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn every_crate_of_the_workspace_is_selected_by_its_name() {
+    fn log_filter_matches_every_workspace_crate_by_its_short_name() {
         let manifest = include_str!("../../../Cargo.toml");
         let crates =
             manifest.lines().filter_map(|line| line.strip_prefix("tidegate-")?.split_once(" = { path = \"src/"));

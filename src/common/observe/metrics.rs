@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_table_registers_plain_and_labeled_metrics() {
+    fn declared_metrics_appear_in_prometheus_text_with_values_and_labels() {
         let metrics = Metrics::default();
         RequestMetrics::new(&metrics).open.set(2);
         let cars = AllCars::new(&metrics);

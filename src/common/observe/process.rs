@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_work_metric_shows_unfinished_work() {
+    fn oldest_work_metric_reports_seconds_since_unfinished_operation_started() {
         let work = WatchedWork::new("shown in the metrics");
         let _piece = work.start();
         std::thread::sleep(Duration::from_millis(50));

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejection_flood_is_fully_counted_with_bounded_logs_and_memory() {
+    fn flood_of_rejected_clients_is_fully_counted_but_logs_few_lines() {
         let mut tally = Tally::default();
         assert_eq!((0..1000).filter(|_| tally.add("press-7", 1)).count(), 1);
         assert!(tally.add("press-8", 2), "one client does not hide another");

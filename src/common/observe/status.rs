@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_status_is_stored_per_lane_name() {
+    fn uplink_status_updates_for_one_lane_accumulate_in_its_snapshot() {
         let links = Links::default();
         links.clone().update("alarms", |l| l.state = LinkState::Up);
         links.update("alarms", |l| l.in_flight = 3);

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn earliest_certificate_expiry_counts_and_each_warning_is_logged_once() {
+    fn certificate_warning_escalates_as_earliest_expiry_in_chain_approaches() {
         let chain = [certificate((2024, 1, 22)), certificate((2024, 1, 11))];
         let expiry = Expiry::of(Path::new("a.pem"), &chain).unwrap();
         assert_eq!(expiry.not_after_s, 1_704_931_200);

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_clock_accepts_valid_certificates_and_rejects_expired_or_forged() {
+    fn tls_verifier_accepts_not_yet_valid_certificates_but_not_expired_or_forged() {
         let ours = authority();
         let mut roots = RootCertStore::empty();
         roots.add(ours.as_ref().der().clone()).unwrap();

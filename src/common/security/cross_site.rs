@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn browser_must_use_private_or_allowed_host_name() {
+    fn browser_request_is_rejected_unless_host_header_is_private_or_allowed() {
         let browses = |host: &str, allowed: &[&str]| {
             let read = passes(THERE, &format!("GET|host: {host}|accept-language: "), Audience::Monitors, allowed);
             let post = passes(THERE, &format!("POST|host: {host}|origin: http://{host}"), Audience::Devices, allowed);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn host_name_check_applies_to_local_reads_without_browser_headers() {
+    fn http_get_from_loopback_with_unlisted_host_header_is_rejected() {
         let (bare, proxied) = ("GET|host: gw.example:8800", "GET|host: gw.example:8800|x-forwarded-for: 10.0.0.9");
         assert!(!passes(HERE, bare, Audience::Devices, &[]));
         assert!(!passes(THERE, bare, Audience::Devices, &["a.example"]));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn proxy_headers_can_only_remove_local_privileges() {
+    fn http_request_with_proxy_header_is_never_treated_as_local() {
         let is_local = |peer, head: &str| with(peer, head, |source| source.is_local());
         assert!(is_local(HERE, "GET|host: localhost") && is_local("::ffff:127.0.0.1", "GET|host: [::1]"));
         assert!(!is_local(HERE, "GET|host: gw.example"));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrently_starting_processes_share_one_local_token() {
+    fn concurrently_starting_processes_load_the_same_local_access_token() {
         let dir = tempfile::tempdir().unwrap();
         let load = || LocalToken::load(dir.path()).hash.unwrap();
         let hashes =
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn unwritable_local_token_matches_nothing() {
+    fn local_access_token_that_cannot_be_saved_authenticates_nobody() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();

@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn future_server_certificate_is_activated_once_valid() {
+    fn not_yet_valid_server_certificate_is_loaded_once_it_becomes_valid() {
         let dir = tempfile::tempdir().unwrap();
         let [certificate, key] = ["server.pem", "server.key"].map(|file| dir.path().join(file));
         let pair = KeyPair::generate().unwrap();
@@ -417,7 +417,7 @@ mod tests {
 
     /// With the clock at 1970, no certificate is valid yet. A certificate that starts in 2080 simulates this.
     #[tokio::test]
-    async fn slow_clock_does_not_reject_device_certificates() {
+    async fn tls_server_accepts_device_certificate_that_is_not_yet_valid() {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, "an authority");

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_clock_follows_corrections_but_not_implausible_backward_jumps() {
+    fn clock_for_expiry_checks_never_falls_behind_last_signed_timestamp() {
         const DAY_MS: i64 = 86_400_000;
         let (clock, hand) = Clock::set_to(0);
         let day_at = |wall_ms: i64| {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_future_time_does_not_expire_credentials() {
+    fn signed_timestamp_from_the_future_does_not_advance_credential_expiry_clock() {
         let (right_ms, wrong_ms) = (EARLIEST_MS + 1000, 2 * EARLIEST_MS);
         let (clock, hand) = Clock::set_to(0);
         clock.observe_signed(wrong_ms);

@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fair_share_leaves_a_remainder_for_other_clients() {
+    fn per_client_limit_stops_one_client_from_taking_a_whole_shared_resource() {
         let taken = |share: FairShare| (1..=100_u64).take_while(|held| share.allows(*held, 100 - held)).count();
         assert_eq!((taken(FairShare(3)), taken(FairShare(7))), (75, 87));
         assert_eq!((FairShare(7).min_free(700), FairShare(7).min_free(701), FairShare(7).min_free(0)), (100, 101, 0));

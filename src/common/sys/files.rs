@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_lock_holder_is_identified_without_locking() {
+    fn directory_lock_query_reports_the_holding_process_or_nobody() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let file = dir.path().join("file");
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn bounded_file_reads_stop_at_their_limit() {
+    fn size_limited_file_read_truncates_or_refuses_a_longer_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         fs::write(&path, "abcd").unwrap();

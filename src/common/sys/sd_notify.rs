@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_watchdog_applies_only_to_the_named_process() {
+    fn systemd_watchdog_is_disabled_when_watchdog_pid_names_another_process() {
         let of = |micros: &str, pid: Option<&str>| watchdog_of(Some(micros.into()), pid.map(Into::into), 7);
         assert_eq!(of("60000000", None), Some(Duration::from_secs(60)));
         assert_eq!(of("60000000", Some("7")), Some(Duration::from_secs(60)));

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn contained_task_panic_does_not_stop_the_group() {
+    async fn panic_in_request_task_does_not_stop_other_tasks() {
         let tasks = Tasks::new();
         tasks.spawn_contained("one request", async { panic!("only here") });
         tokio::task::yield_now().await;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn child_task_group_stops_separately_and_propagates_failures() {
+    async fn stopping_child_task_group_leaves_parent_and_sibling_groups_running() {
         let sleeps = |tasks: &Tasks| {
             let stop = tasks.stopping().clone();
             tasks.spawn("sleeps", async move {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stopping_tasks_returns_after_its_timeout() {
+    async fn task_group_shutdown_gives_up_on_hung_task_after_timeout() {
         let tasks = Tasks::new();
         tasks.spawn("sleeps", async {
             std::future::pending::<()>().await;

@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn control_and_bidirectional_characters_are_escaped() {
+    fn text_escaping_replaces_control_and_bidirectional_unicode_characters() {
         let text = "ä\n\r\t\u{1b}\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}";
         assert_eq!(escape(text), r"ä\n\u000d\u0009\u001b\u007f\u009b\u2028\u202e\u2066");
         assert_eq!(escape_lines(text), "ä\n \t\\u001b\\u007f\\u009b\\u2028\\u202e\\u2066");
     }
 
     #[test]
-    fn truncation_never_splits_a_character() {
+    fn text_truncation_never_splits_a_utf8_character() {
         assert_eq!([0, 1, 2, 3, 4].map(|bytes_max| truncate("aä", bytes_max)), ["", "a", "a", "aä", "aä"]);
     }
 }

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_attributes_long_disk_wait_to_the_disk() {
+    fn watchdog_reports_long_disk_wait_as_disk_stall_not_deadlock() {
         let seen = course(|_| Some(1));
         assert!(seen[2..].iter().all(|health| matches!(health, Liveness::DiskStalled(..))), "{seen:?}");
         // The disk wait ends, but the work stays stuck on something else.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn watched_work_is_in_progress_until_dropped() {
+    fn watchdog_sees_work_as_in_progress_until_its_guard_is_dropped() {
         let work = WatchedWork::new("of the test");
         let is_oldest = || {
             ALL.lock()
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_wait_is_parsed_from_thread_status() {
+    fn watchdog_recognizes_disk_sleep_in_proc_thread_status() {
         let status = |state| {
             format!(
                 "Name:\tD (x)\nState:\t{state}\nTgid:\t1\nvoluntary_ctxt_switches:\t41\nnonvoluntary_ctxt_switches:\t5\n"

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn start_with_unset_clock_resumes_from_saved_time() {
+    async fn gateway_started_with_unset_clock_checks_expiry_against_last_saved_time() {
         const NOW_MS: i64 = 1_800_000_000_000;
         let (dir, stopped) = (tempfile::tempdir().unwrap(), CancellationToken::new());
         let start_in_1970 = || {

@@ -35,7 +35,7 @@ fn answer(core: &mut CommandQueue, now: Millis, device: &str, id: &str, status: 
 }
 
 #[test]
-fn repeated_command_is_idempotent_and_different_content_conflicts() {
+fn reused_command_id_is_accepted_only_with_identical_content() {
     let mut core = CommandQueue::new(LIMITS);
     let (added, record) = core.add(5, new("d", "a", "open", 1)).unwrap();
     let AddResult::New(first) = added else { panic!("{added:?}") };
@@ -51,7 +51,7 @@ fn repeated_command_is_idempotent_and_different_content_conflicts() {
 }
 
 #[test]
-fn command_queue_enforces_limits_and_evicts_closed_commands() {
+fn full_command_queue_rejects_new_commands_unless_finished_ones_can_be_evicted() {
     let mut core = CommandQueue::new(LIMITS);
     assert!(matches!(
         core.add(0, new("d", "a", "n", 1001)),
@@ -76,7 +76,7 @@ fn command_queue_enforces_limits_and_evicts_closed_commands() {
 }
 
 #[test]
-fn commands_are_ordered_per_device_and_resumable_by_position() {
+fn command_queue_lists_device_commands_in_order_after_a_given_command() {
     let mut core = CommandQueue::new(LIMITS);
     for (device, id) in [("d", "z"), ("e", "m"), ("d", "a"), ("d", "k")] {
         core.add(0, new(device, id, "n", 1)).unwrap();
@@ -106,7 +106,7 @@ fn first_of_concurrent_command_results_wins() {
 }
 
 #[test]
-fn command_result_can_be_replaced_after_definite_storage_failure() {
+fn command_result_can_be_replaced_only_if_it_was_certainly_not_stored() {
     let mut core = CommandQueue::new(LIMITS);
     core.add(0, new("d", "a", "n", 1)).unwrap();
     for (doubtful, expected) in [(false, Status::Failed), (true, Status::Done)] {
@@ -121,7 +121,7 @@ fn command_result_can_be_replaced_after_definite_storage_failure() {
 }
 
 #[test]
-fn late_device_result_overrides_gateway_expiry_or_cancellation() {
+fn late_device_result_replaces_the_unreported_cancellation_of_its_command() {
     let mut core = CommandQueue::new(LIMITS);
     for id in ["a", "b"] {
         core.add(0, new("d", id, "n", 1)).unwrap();
@@ -156,7 +156,7 @@ fn closed_commands_are_forgotten_by_age_and_count() {
 
 /// Pulsar redelivers commands to a new subscription, for example on the standby cluster after a failover.
 #[test]
-fn answered_command_is_not_executed_again_before_expiry() {
+fn answered_command_redelivered_before_its_expiry_is_recognized_as_duplicate() {
     const YEAR: Millis = 365 * REMEMBERED_MS;
     let mut core = CommandQueue::new(Limits { bytes_max: u64::MAX, ..LIMITS });
     let order = |id: &str, expires_in| NewCommand { expires_in, ..new("d", id, "open", 0) };
@@ -196,7 +196,7 @@ fn commands_of_revoked_sender_are_canceled_even_after_restart() {
 }
 
 #[test]
-fn command_published_flag_survives_restart_and_compaction() {
+fn command_queue_remembers_published_commands_across_restart_and_compaction() {
     let mut core = CommandQueue::new(LIMITS);
     let mut records = Vec::new();
     for id in ["a", "b", "c"] {
@@ -223,7 +223,7 @@ fn command_published_flag_survives_restart_and_compaction() {
 }
 
 #[test]
-fn newest_device_configuration_wins_and_changes_its_tag() {
+fn changed_device_configuration_replaces_the_old_one_and_gets_new_version() {
     let mut core = CommandQueue::new(LIMITS);
     let set = |core: &mut CommandQueue, text: &'static str| {
         core.configure(1, "d".into(), Some("text/plain".into()), Bytes::from_static(text.as_bytes())).unwrap()

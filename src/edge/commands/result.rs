@@ -86,7 +86,7 @@ mod tests {
     use crate::command::{DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 
     #[test]
-    fn command_result_is_parsed_or_rejected() {
+    fn command_result_parser_accepts_done_or_failed_and_rejects_malformed_bodies() {
         let read = |text: &str| parse(text.as_bytes());
         for done in ["", " \n", "{}", r#"{"status":"done"}"#, r#"{"status":"done","detail":null}"#] {
             assert_eq!(read(done).unwrap().status, Status::Done, "{done}");

@@ -161,7 +161,7 @@ async fn command_stays_open_until_its_result_is_stored() {
 }
 
 #[tokio::test]
-async fn command_watcher_is_notified_and_removed_on_drop() {
+async fn command_subscriber_is_notified_only_of_commands_for_its_device() {
     let site = Site::new(|_| {});
     let mut watch = site.now().subscribe("d");
     let mut other = site.now().subscribe("e");
@@ -178,7 +178,7 @@ async fn command_watcher_is_notified_and_removed_on_drop() {
 }
 
 #[tokio::test]
-async fn expired_and_canceled_commands_are_eventually_reported() {
+async fn expired_and_canceled_commands_are_reported_despite_storage_failure_and_restart() {
     let mut site = Site::new(|_| {});
     site.sink.refuse.store(true, Ordering::SeqCst);
     let short = Request { expires_in: Some(Duration::from_millis(80)), ..request("d", "short") };
@@ -217,7 +217,7 @@ async fn expired_and_canceled_commands_are_eventually_reported() {
 }
 
 #[tokio::test]
-async fn command_results_are_stored_upstream_concurrently() {
+async fn stalled_write_of_one_command_result_does_not_block_other_results() {
     let site = Site::new(|_| {});
     site.sink.hang.store(true, Ordering::SeqCst);
     for id in ["a", "b", "c"] {

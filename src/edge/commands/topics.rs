@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_owns_command_topics_and_devices_own_result_topics() {
+    fn mqtt_command_topics_are_reserved_for_gateway_and_result_topics_for_device() {
         let topics = topics("devices/{device}/commands");
         for (topic, speaker) in [
             ("devices/d/commands/1/result", TopicOwner::Device("d")),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_device_placeholder_in_topic_must_match_same_name() {
+    fn command_topic_with_two_device_placeholders_matches_only_equal_names() {
         let topics = topics("{device}/x/{device}");
         assert_eq!(topics.result("d/x/d/1/result"), Some(("d".into(), "1".into())));
         assert_eq!(topics.result("d/x/e/1/result"), None);

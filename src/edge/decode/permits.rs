@@ -74,7 +74,7 @@ mod tests {
     const COSTLY: usize = INLINE_COST_MAX + 1;
 
     #[tokio::test]
-    async fn flooding_sender_shares_decode_permits_with_other_senders() {
+    async fn payload_decoding_serves_other_senders_before_a_flooding_sender_finishes() {
         let permits = DecodePermits::default();
         let busy = permits.global.acquire_many(2).await.unwrap();
         let order = Mutex::new(Vec::new());
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn costly_decoding_delays_no_other_sender() {
+    async fn slow_payload_decoding_for_one_sender_does_not_delay_other_senders() {
         let (permits, tasks) = (Arc::new(DecodePermits::default()), Tasks::new());
         let ((started, has_started), (finish, may_finish)) = (tokio::sync::oneshot::channel(), mpsc::channel::<()>());
         let shared = permits.clone();

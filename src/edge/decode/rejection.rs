@@ -320,7 +320,7 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn rejection_kinds_have_unique_slugs_and_error_statuses() {
+    fn every_request_rejection_kind_has_unique_name_and_http_error_status() {
         let slugs: HashSet<_> = RejectionKind::ALL.iter().map(|k| k.info().slug).collect();
         assert_eq!(slugs.len(), RejectionKind::ALL.len());
         assert!(RejectionKind::ALL.iter().all(|k| (400..600).contains(&k.info().status)));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_message_includes_the_event_position() {
+    fn event_rejection_message_starts_with_the_offending_line_number() {
         let refusal = Rejection::new(RejectionKind::InvalidEvent, "no id").at(Some(ItemPosition::Line(3)));
         assert_eq!(refusal.to_string(), "line 3: no id");
         assert_eq!(refusal.clone().at(None), refusal);

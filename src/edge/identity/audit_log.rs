@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_log_stays_bounded_without_flushes() {
+    fn audit_log_bounds_memory_and_written_lines_even_if_never_flushed() {
         let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
         let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
         for n in 0..3 * KEYS_MAX {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_log_flush_limits_the_number_of_summaries() {
+    fn audit_log_flush_writes_limited_summary_lines_and_counts_the_rest_as_lost() {
         let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
         let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
         for n in 0..KEYS_MAX {

@@ -105,7 +105,7 @@ mod tests {
     const KEY: Key = Key { reason: "bad-credential", source: None, device: None };
 
     #[test]
-    fn audit_sampler_logs_first_rejection_and_counts_repeats() {
+    fn audit_log_writes_first_access_denial_and_only_counts_repeats() {
         let mut l = AuditSampler::default();
         assert!(l.record(KEY, Duration::ZERO));
         assert!((0..5).all(|_| !l.record(KEY, Duration::from_secs(9))));
@@ -121,7 +121,7 @@ mod tests {
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]
-        fn audit_sampler_logs_or_counts_every_rejection(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
+        fn audit_log_either_writes_or_counts_every_access_denial(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
             let mut l = AuditSampler::default();
             let (mut now, mut written, mut left_out) = (Duration::ZERO, 0, 0);
             for (who, pause) in &steps {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_sampler_grants_summary_in_window_after_flood() {
+    fn audit_log_rate_limit_allows_summary_lines_again_after_a_flood() {
         let mut sampler = AuditSampler::default();
         let key = || Key { reason: "publish", source: None, device: None };
         sampler.record(key(), Duration::ZERO);

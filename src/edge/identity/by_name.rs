@@ -149,7 +149,7 @@ mod tests {
     const COMMAND: &str = "devices/valve/commands/open";
 
     #[test]
-    fn offline_client_permissions_are_looked_up_by_name() {
+    fn disconnected_client_has_the_permissions_currently_configured_for_its_name() {
         let dir = tempfile::tempdir().unwrap();
         let (devices, key) = (dir.path().join("devices.toml"), dir.path().join("jwt.pem"));
         let wide = "publish = [\"devices/#\"]\nrole = \"operator\"";

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn each_certificate_field_can_name_the_device() {
+    fn device_name_is_read_from_certificate_common_name_dns_name_or_uri() {
         let der = certificate(|_| {});
         for (which, expected) in [
             (CertificateName::CommonName, "press-7"),
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_clock_accepts_current_device_certificate_and_rejects_expired_one() {
+    fn device_certificate_check_with_clock_at_1970_accepts_current_and_rejects_expired() {
         let der = certificate(|p| p.not_before = date_time_ymd(2026, 6, 1));
         assert_eq!(name(&der, CertificateName::CommonName, 0).unwrap(), "press-7");
         let der = certificate(|p| p.not_after = date_time_ymd(2025, 6, 1));

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_larger_than_quota_bucket_leaves_a_debt() {
+    fn batch_above_device_quota_is_admitted_but_delays_later_events() {
         let mut meter = DeviceQuota::new(Rates { events: 100, bytes: 0 }, Duration::ZERO);
         admit(&mut meter, None, Duration::ZERO, 1000, 0).unwrap();
         let wait = admit(&mut meter, None, Duration::ZERO, 1, 0).unwrap_err();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn total_quota_rejection_does_not_consume_device_quota() {
+    fn event_rejected_by_gateway_wide_quota_does_not_consume_device_quota() {
         let mut device = DeviceQuota::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
         let mut total = DeviceQuota::new(Rates { events: 1, bytes: 0 }, Duration::ZERO);
         admit(&mut device, Some(&mut total), Duration::ZERO, 1, 0).unwrap();

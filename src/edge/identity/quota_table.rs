@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn quota_table_evicts_unused_device_names() {
+    fn device_quota_table_stays_bounded_by_dropping_unused_entries() {
         let meters = QuotaTable::new(Rates::default());
         let held: Vec<SharedQuota> =
             (0..100).map(|n| meters.get_or_insert(&format!("held-{n}").into(), Rates::default())).collect();

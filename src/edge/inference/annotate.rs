@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn scores_are_written_as_attributes_senders_cannot_forge() {
+    fn inference_replaces_forged_score_attribute_with_the_model_scores() {
         let mut event = sample("1");
         event.extensions.push((SCORE.to_owned(), "0.0".to_owned()));
         strip(&mut event);

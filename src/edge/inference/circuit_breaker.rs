@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn late_result_does_not_extend_circuit_breaker_beyond_maximum_cooldown() {
+    fn model_circuit_breaker_retries_within_maximum_cooldown_despite_late_results() {
         let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
         let first: Vec<BreakerTicket> = (0..LATE_MAX).map(|_| breaker.try_acquire(now).unwrap()).collect();
         assert!(first.into_iter().any(|asked| breaker.record(asked, false, now)));

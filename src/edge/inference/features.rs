@@ -138,7 +138,7 @@ mod tests {
 
         /// Any payload yields either a row of finite numbers with the right width or an error.
         #[test]
-        fn feature_rows_are_complete_and_finite(data in prop_oneof![
+        fn model_feature_extraction_yields_full_row_of_finite_numbers_or_an_error(data in prop_oneof![
             prop::collection::vec(any::<u8>(), 0..64),
             "[{}\\[\\]\",:a-c0-9eE.+-]{0,64}".prop_map(String::into_bytes),
             (any::<f64>(), any::<i64>()).prop_map(|(a, b)| format!("{{\"a\":{a},\"b\":[{b}]}}").into_bytes()),

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn device_activity_keeps_newest_names_and_flags_truncation() {
+    fn full_list_of_recently_seen_devices_drops_the_oldest_names() {
         let heard = DeviceActivity::default();
         (0..3 * DEVICES_MAX).for_each(|n| heard.record(&format!("device-{n}")));
         heard.record(&"x".repeat(NAME_BYTES_MAX + 1));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_budget_caps_one_sender_across_all_its_reservations() {
+    fn ingest_memory_budget_limits_the_total_held_by_one_sender() {
         let budget = MemoryBudget::new(800, Gauge::default());
         let mut hog: Vec<_> = (0..100).map(|_| budget.reserve_for("hog")).collect();
         assert_eq!(hog.iter_mut().filter_map(|lease| lease.grow(10).ok()).count(), 70);

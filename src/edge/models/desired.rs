@@ -399,7 +399,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: crate::tests::cases(1_000), ..ProptestConfig::default() })]
 
         #[test]
-        fn every_assigned_model_version_is_decided_exactly_once(ops in ops()) {
+        fn assigned_model_version_on_trial_is_never_forgotten_before_its_outcome(ops in ops()) {
             let (mut desired, mut newest, mut told) = (DesiredModels::default(), 0, 0);
             // Activated versions whose health is not known yet.
             let mut on_trial: BTreeSet<ModelName> = BTreeSet::new();
@@ -464,7 +464,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_desired_models_record_is_rejected(at in any::<prop::sample::Index>(), flip in 1_u8..) {
+        fn saved_list_of_assigned_models_is_rejected_when_corrupted(at in any::<prop::sample::Index>(), flip in 1_u8..) {
             let mut desired = DesiredModels::default();
             desired.assign(3.into(), &[model(1, 2, 0)], |_| true);
             let mut bytes = desired.encode();
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn desired_models_record_without_start_count_is_readable() {
+    fn saved_list_of_assigned_models_loads_when_starts_field_is_missing() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
         let text = String::from_utf8(desired.encode()).unwrap();
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn assignment_keeps_unlisted_models_and_reports_active_ones_again() {
+    fn new_assignment_keeps_installed_models_that_it_does_not_list() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0), model(2, 5, 0)], |_| false);
         for _ in 0..4 {

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn model_scheduler_prioritizes_unfinished_trials_and_new_assignments() {
+    fn model_scheduler_finishes_a_trial_before_starting_another_download() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &models(2, &[0, 2]), |_| false);
         let mut turns = ModelScheduler::default();

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_allowlist_compares_normalized_addresses() {
+    fn uplink_address_allowlist_matches_scheme_host_and_explicit_or_default_port() {
         let only =
             |urls: &[&str]| AddressAllowlist::Only(urls.iter().map(|url| Address::parse(url).unwrap()).collect());
         let ours = only(&["pulsar://a", "pulsar+ssl://b:7000"]);

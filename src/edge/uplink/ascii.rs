@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn ascii_formatting_handles_extreme_and_round_values() {
+    fn uplink_formats_extreme_timestamps_and_integers_same_as_standard_formatter() {
         for ns in [i64::MIN, i64::MAX, 0, -1, 1, 1_000, 1_000_000, 1_000_000_000, 951_782_400_000_000_000] {
             same(Timestamp::from_unix_ns(ns));
         }
@@ -104,13 +104,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ascii_timestamp_formatting_matches_display(ns in any::<i64>(), unit in 0u32..4) {
+        fn uplink_formats_any_timestamp_same_as_standard_formatter(ns in any::<i64>(), unit in 0u32..4) {
             let step = 1000i64.pow(unit);
             same(Timestamp::from_unix_ns(ns / step * step));
         }
 
         #[test]
-        fn ascii_number_formatting_matches_display(n in any::<u64>(), shift in 0u32..64) {
+        fn uplink_formats_any_integer_same_as_standard_formatter(n in any::<u64>(), shift in 0u32..64) {
             let n = n >> shift;
             let text = n.to_string();
             prop_assert!(decimal(n).as_bytes() == text.as_bytes());

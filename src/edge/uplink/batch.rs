@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_batch_is_sent_immediately_unless_under_load() {
+    fn uplink_sends_partial_batch_immediately_only_when_few_are_in_flight() {
         let mut open = OpenBatch::default();
         assert!(!open.should_send(0, &LIMITS));
         open.add(1, 1);

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_lane_does_not_mask_backlog_of_other_lanes() {
+    fn uplink_is_not_idle_while_any_unpaused_lane_has_backlog() {
         use LinkState::{Down, Paused, Up};
         for (lanes, idle) in [
             ([(Up, false), (Up, false)], true),

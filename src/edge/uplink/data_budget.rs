@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn daily_data_limit_resets_without_date_despite_nightly_restarts() {
+    fn uplink_daily_data_usage_resets_despite_unset_clock_and_nightly_restarts() {
         let (start, mut used) = (Instant::now(), DataUsage { day_bytes: 100, ..DataUsage::default() });
         for _ in 0..2 {
             let mut budget = DataBudget { limits: DataLimits::default(), used };
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_hours_apply_only_when_the_time_is_known() {
+    fn quiet_hours_pause_the_uplink_only_when_the_clock_is_set() {
         let quiet = vec![Hours::parse("22:00-06:00").unwrap()];
         let budget = DataBudget { limits: DataLimits { quiet, ..DataLimits::default() }, used: DataUsage::default() };
         let held = budget.remaining(at(1, 1, 23 * 60)).unwrap_err().to_string();

@@ -455,7 +455,7 @@ mod tests {
 
     /// The only blocking thread is kept busy after the first read, so a second read would never finish.
     #[test]
-    fn receipt_does_not_cancel_a_pending_outbox_read() {
+    fn pulsar_receipt_does_not_cancel_the_uplinks_pending_outbox_read() {
         let (_dir, config) = testing::config(&["a"]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
@@ -495,7 +495,7 @@ mod tests {
 
     /// The clock is paused, so it advances only by the pauses of `feed`.
     #[tokio::test(start_paused = true)]
-    async fn uplink_reading_pauses_only_after_catching_up_with_many_events() {
+    async fn uplink_delays_next_outbox_read_only_after_draining_a_large_backlog() {
         for (events, pause) in [(LINGER_EVENTS - 1, Duration::ZERO), (LINGER_EVENTS, LINGER), (10_000, LINGER)] {
             let (_dir, config) = testing::config(&["a"]);
             let outbox = testing::open(&config);

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn migration_target_that_is_a_standby_cluster_keeps_its_name() {
+    fn uplink_redirected_to_standby_cluster_by_migration_uses_its_configured_name() {
         let cluster = |name: &str| Cluster { name: name.to_owned(), urls: vec![format!("pulsar://{name}")] };
         let clusters = [cluster("east"), cluster("west")];
         let name = |url| cluster_name(&clusters, &clusters[0], Address::parse(url).ok().as_ref());

@@ -239,7 +239,7 @@ async fn uplink_backs_off_from_cluster_that_is_not_ready() {
 
 /// One of two addresses may reject forever while the broker at the other is intermittently available.
 #[tokio::test]
-async fn only_consecutive_rejections_lengthen_lane_backoff() {
+async fn uplink_retry_delay_grows_only_with_consecutive_producer_rejections() {
     let error = |attempt: usize| match attempt % 3 {
         2 => ServerError::ProducerBusy,
         _ => ServerError::ServiceNotReady,

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_size_errors_are_blamed_on_the_event() {
+    fn uplink_treats_only_pulsar_message_size_errors_as_oversized_event() {
         let not_allowed = ServerError::NotAllowedError as i32;
         assert!(is_too_large(not_allowed, "Exceed maximum message size"));
         assert!(!is_too_large(not_allowed, "Cannot send messages to a shadow topic"));

@@ -531,7 +531,7 @@ fn after(core: &mut Resume, input: Input) -> Vec<Effect> {
 }
 
 #[test]
-fn resume_sends_possible_duplicates_singly_and_new_events_batched() {
+fn reconnected_uplink_sends_possible_duplicates_singly_and_batches_new_events() {
     let mut core = Resume::new(4, LIMITS);
     core.opened(Some(6));
     assert_eq!(core.next(), 5);
@@ -548,7 +548,7 @@ fn resume_sends_possible_duplicates_singly_and_new_events_batched() {
 }
 
 #[test]
-fn new_events_dropped_as_duplicates_are_not_confirmed() {
+fn uplink_does_not_confirm_new_events_that_pulsar_drops_as_duplicates() {
     for highest in [1, 2] {
         let mut core = Resume::new(0, LIMITS);
         core.opened(None);
@@ -563,7 +563,7 @@ fn new_events_dropped_as_duplicates_are_not_confirmed() {
 }
 
 #[test]
-fn one_probe_detects_broker_without_deduplication_state() {
+fn uplink_detects_disabled_pulsar_deduplication_after_the_first_receipt() {
     let mut core = Resume::new(0, LIMITS);
     core.opened(None);
     after(&mut core, Input::Event { seq: 1, bytes: 10 });

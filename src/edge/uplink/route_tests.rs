@@ -10,7 +10,7 @@ fn ids(last: Seq, then: u64) -> SequenceIds {
 }
 
 #[test]
-fn sequence_id_from_a_copied_outbox_is_detected() {
+fn uplink_detects_pulsar_sequence_id_written_by_a_cloned_outbox() {
     let (original, restored, clone) = (ids(250, 2), ids(50, 3), ids(50, 4));
     assert_eq!(restored.verify(original.id(50)), Ok(50));
     assert_eq!(restored.verify(original.id(51)), Err(CopyTrace(51)));
@@ -20,7 +20,7 @@ fn sequence_id_from_a_copied_outbox_is_detected() {
 }
 
 #[test]
-fn sequence_ids_increase_and_fit_signed_64_bits() {
+fn pulsar_sequence_ids_increase_and_fit_signed_64_bit_integers() {
     for last in [9, (1 << 42) - 1, 1 << 42, (1 << 43) + 5, 1 << 62] {
         let ids = ids(last, u64::MAX);
         let seqs = [last - 8, last, last + 1, last + (1 << 40)];
@@ -44,7 +44,7 @@ fn stream_keeps_its_partition_when_partitions_are_added() {
 }
 
 #[test]
-fn route_tracks_first_event_missing_on_each_cluster() {
+fn uplink_tracks_per_cluster_the_first_event_not_yet_stored_there() {
     let mut routes = Routes::default();
     assert_eq!(routes.select("east", 1).first_absent(Some(50)), Some(51));
     assert_eq!(routes.select("east", 251).first_absent(None), Some(1));

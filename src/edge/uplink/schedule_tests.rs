@@ -248,7 +248,7 @@ proptest! {
     }
 
     #[test]
-    fn uplink_rate_limit_is_respected_fully_used_and_shared(rate in 2_000u64..1_000_000, part in 1.0f64..3.0) {
+    fn saturated_uplink_sends_at_its_configured_rate_limit(rate in 2_000u64..1_000_000, part in 1.0f64..3.0) {
         let mut world = World::new(20_000_000, 5, &[(1, flood(rate, part)), BACKLOG]);
         world.schedule.configure(30, Some(rate));
         world.run(9);
@@ -291,7 +291,7 @@ fn uplink_scheduler_adapts_to_increased_latency() {
 }
 
 #[test]
-fn lanes_share_bandwidth_by_weight_within_their_own_limits() {
+fn lanes_get_bandwidth_proportional_to_weight_up_to_their_rate_limits() {
     let mut world = World::new(1_000_000, 5, &[BACKLOG, BACKLOG, BACKLOG]);
     world.schedule.set_share(1, LaneShare { priority: 9, weight: 3, rate: None });
     world.schedule.set_share(2, LaneShare { priority: 1, weight: 3, rate: Some(20_000) });
@@ -312,7 +312,7 @@ enum ScheduleInput {
 proptest! {
     /// No combination of lane changes and varying response times may cause a panic.
     #[test]
-    fn uplink_scheduler_always_grants_a_turn_for_any_input_order(
+    fn uplink_scheduler_grants_nonzero_batch_size_after_any_link_activity(
         said in prop::collection::vec((0..3usize, 0..2_000u64, prop_oneof![
             Just(ScheduleInput::Lost), (0..3_000u64).prop_map(ScheduleInput::Pong), (0..3_000u64).prop_map(ScheduleInput::Receipt),
             (0..100_000usize).prop_map(ScheduleInput::Sent),
@@ -347,7 +347,7 @@ proptest! {
 
 /// Covers a response that is still valid but faster than every sample in the current link estimate.
 #[test]
-fn uplink_scheduler_tolerates_receipt_faster_than_its_estimate() {
+fn uplink_scheduler_does_not_panic_on_receipt_faster_than_estimated_latency() {
     let (ms, start) = (Duration::from_millis, Instant::now());
     let two = || {
         let mut schedule = Schedule::default();

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_usage_survives_restart_and_limit_spares_top_priority_lane() {
+    fn monthly_data_limit_reached_across_restart_pauses_all_but_top_priority_lane() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
         config.node.data_dir = dir.path().to_owned();

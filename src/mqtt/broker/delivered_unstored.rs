@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delivered_but_unstored_messages_are_remembered_once_and_bounded() {
+    fn mqtt_broker_recognizes_resend_of_delivered_but_unstored_message_once() {
         let mut handed = DeliveredUnstored::default();
         let (a, b): (ClientName, ClientName) = (("a".into(), "c".into()), ("b".into(), "c".into()));
         let id = |n| PacketId::new(n).unwrap();

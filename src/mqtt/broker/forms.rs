@@ -147,7 +147,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn filter_shape_count_bounds_matches_for_any_topic(
+        fn mqtt_filter_overlap_estimate_never_undercounts_filters_matching_a_topic(
             filters in prop::collection::btree_set(filter(), 1..40),
             topic in prop::collection::vec(select(&["a", "b", ""][..]), 2..6),
         ) {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_of_same_shape_count_once_and_deep_filters_more() {
+    fn mqtt_filter_overlap_estimate_counts_filters_with_same_wildcard_positions_once() {
         let mut forms = Forms::default();
         for device in 0..20_000 {
             forms.add(parse(&format!("tele/{device}/+")));

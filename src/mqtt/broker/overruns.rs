@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limit_overruns_of_many_clients_are_counted_in_bounded_entries() {
+    fn mqtt_limit_violations_of_many_clients_are_all_counted_in_bounded_memory() {
         let mut overruns = Overruns::default();
         (0..1000).for_each(|n| overruns.add(Limit::MqttQueue, &n.to_string().into()));
         assert_eq!(overruns.0.iter().map(|overrun| overrun.count).sum::<u64>(), 1000);

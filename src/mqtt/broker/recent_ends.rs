@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recently_ended_sessions_are_bounded_by_count_and_age() {
+    fn mqtt_broker_forgets_ended_sessions_beyond_count_or_age_limit() {
         let mut ended = RecentlyEndedSessions::default();
         let name = |n: usize| Arc::from(n.to_string());
         for n in 0..=ENDED_MAX {

@@ -181,7 +181,7 @@ fn from_hex(hex: &str) -> Vec<u8> {
 
 /// These bytes never change. A later format adds its own test and must still pass this one.
 #[test]
-fn golden_records_are_read_and_written() {
+fn mqtt_session_records_keep_their_fixed_byte_format() {
     for (record, hex) in golden() {
         assert_eq!(decode(&from_hex(hex)), Ok(record.clone()), "{hex}");
         assert_eq!(encode(&record), from_hex(hex), "{record:?}");
@@ -189,7 +189,7 @@ fn golden_records_are_read_and_written() {
 }
 
 #[test]
-fn golden_record_with_a_publisher_is_read_and_written() {
+fn retained_message_record_with_publisher_keeps_its_fixed_byte_format() {
     let message = Arc::new(AppMessage {
         topic: "t".into(),
         qos: QoS::AtLeastOnce,

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_group_is_identified_by_name_and_filter() {
+    fn mqtt_shared_subscriptions_form_one_group_per_share_name_and_filter() {
         let mut tree = Subscriptions::new();
         for (key, text) in
             [(2, "$share/g/a/+"), (1, "$share/g/a/+"), (1, "$share/g/a/b"), (1, "$share/h/a/b"), (3, "a/b")]
@@ -459,7 +459,7 @@ mod tests {
 
     /// Threads have 2 MiB of stack. In a test build, where frames are largest, this runs in 64 KiB but not in 48 KiB.
     #[test]
-    fn deepest_topic_filter_needs_little_stack() {
+    fn subscription_tree_matches_deepest_topic_filter_without_stack_overflow() {
         let work = || {
             let text = vec!["+"; TOPIC_LEVELS_MAX].join("/");
             let mut tree = Subscriptions::new();

@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn subscription_tree_matches_reference_list(steps in steps()) {
+    fn subscription_tree_finds_same_subscribers_as_a_linear_search(steps in steps()) {
         let mut tree = Subscriptions::new();
         let mut list: BTreeMap<(String, Key), u32> = BTreeMap::new();
         for step in steps {
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn retained_message_tree_matches_reference_list(
+    fn retained_message_lookup_finds_same_topics_as_a_linear_search(
         changes in prop::collection::vec((topic(), prop::option::weighted(0.8, 0_usize..1000)), 0..80),
         patterns in prop::collection::vec(pattern(), 1..10),
         steps_max in 1_usize..20,

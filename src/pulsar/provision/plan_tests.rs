@@ -193,7 +193,7 @@ fn one_observed(me: String, names: Vec<String>) -> impl Strategy<Value = Observe
 
 proptest! {
     #[test]
-    fn provisioning_converges_within_two_rounds_from_any_state(
+    fn provisioning_needs_at_most_two_passes_from_any_conflict_free_cluster_state(
         (clusters, mut seen) in (1..4usize).prop_flat_map(|n| (Just(n), observed((0..n).map(|i| format!("c{i}")).collect()))),
         partitions in 1..8u32,
     ) {
@@ -275,7 +275,7 @@ fn provisioning_reports_all_conflicts_together() {
 }
 
 #[test]
-fn provisioning_waits_for_every_replicator() {
+fn provisioning_waits_until_geo_replication_has_begun_on_every_partition() {
     let desired = DesiredSetup::from_config(&config(2, 2)).unwrap();
     let mut seen = fresh(&desired);
     let first = plan(&desired, &seen).unwrap();
@@ -330,7 +330,7 @@ fn provisioning_rejects_inconsistent_configuration() {
 }
 
 #[test]
-fn retention_is_rounded_up_and_shown_human_readable() {
+fn pulsar_retention_is_rounded_up_to_whole_minutes_and_megabytes() {
     use std::time::Duration;
     let of = |seconds, bytes| Retention::new(Duration::from_secs(seconds), bytes);
     assert_eq!(of(61, (1 << 20) + 1), Retention { minutes: 2, megabytes: 2 });
@@ -363,7 +363,7 @@ fn replicated_topic_cannot_gain_partitions_before_pulsar_3() {
 }
 
 #[test]
-fn scalable_topic_conflicts_unless_it_belongs_to_another_program() {
+fn provisioning_rejects_pulsar_scalable_topics_only_under_names_tidegate_uses() {
     let desired = DesiredSetup::from_config(&config(1, 2)).unwrap();
     let mut seen = provisioned(1);
     let [lane, reports, other] =

@@ -39,7 +39,7 @@ async fn asked(request: BaseCommand, answers: Vec<BaseCommand>) -> Result<BaseCo
 
 /// A topic can move to another broker while it is still loading.
 #[tokio::test]
-async fn producer_or_consumer_closed_while_opening_is_an_error() {
+async fn pulsar_request_fails_if_broker_closes_its_producer_or_consumer_first() {
     let producer = || requests::producer("topic-1", 1, 1, "me", ProducerAccessMode::Shared);
     let opened = |request_id| BaseCommand {
         r#type: base_command::Type::ProducerSuccess as i32,
@@ -164,7 +164,7 @@ async fn pulsar_connection_tolerates_slow_frames_but_not_silence() {
 
 /// A slow store keeps sending acknowledgements while the broker has nothing to send.
 #[tokio::test(start_paused = true)]
-async fn silent_broker_is_not_declared_dead_without_a_ping() {
+async fn idle_pulsar_broker_is_not_declared_dead_before_being_pinged() {
     let (ours, theirs) = duplex(1 << 10);
     let [mut connection, mut other] = [ours, theirs].map(Connection::from_io);
     let answers = async { while other.next().await.is_ok() {} };

@@ -212,7 +212,7 @@ mod tests {
 
     /// The error texts come from a Pulsar 4.0.7 broker.
     #[test]
-    fn broker_limit_and_policy_errors_get_the_matching_remedy() {
+    fn pulsar_limit_and_policy_error_messages_suggest_the_matching_fix() {
         use ServerError as E;
         let twin = "another process uses this gateway's identity";
         for (code, message, way_out) in [

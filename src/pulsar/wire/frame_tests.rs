@@ -129,7 +129,7 @@ proptest! {
 }
 
 #[test]
-fn unreadable_metadata_is_distinguished_from_checksum_failure() {
+fn pulsar_decoder_distinguishes_malformed_metadata_from_checksum_failure() {
     let mut good = with_key(b"caf");
     assert!(next_entry(&mut good).unwrap().payload.is_ok());
     assert!(next_entry(&mut with_key(b"caf\xe9")).unwrap().payload.unwrap().metadata.partition_key_b64_encoded());
@@ -159,7 +159,7 @@ fn pulsar_message_without_checksum_is_accepted() {
 }
 
 #[test]
-fn batch_count_is_extracted_from_otherwise_invalid_metadata() {
+fn pulsar_decoder_reads_batch_message_count_even_from_malformed_metadata() {
     for count in [None, Some(0), Some(1000), Some(i32::MAX), Some(-1), Some(i32::MIN)] {
         let says = MessageMetadata { num_messages_in_batch: count, ..metadata() }.encode_to_vec();
         let odd = [&b"\x72\x01\xe9"[..], &says, b"\x72\x01\xe9"].concat();

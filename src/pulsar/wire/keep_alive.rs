@@ -83,7 +83,7 @@ mod tests {
     const SILENCE_MAX: Duration = Duration::from_secs(20);
 
     #[test]
-    fn keep_alive_fails_only_on_silence_after_a_ping() {
+    fn pulsar_connection_is_declared_dead_only_after_an_unanswered_ping() {
         let start = Instant::now();
         let mut state = KeepAlive::new(start);
         let mut check = |seconds: u64, received: bool| {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn write_progress_counts_as_keep_alive() {
+    fn pulsar_connection_is_not_declared_dead_while_writes_make_progress() {
         let start = Instant::now();
         let mut state = KeepAlive::new(start);
         for second in 1..100 {

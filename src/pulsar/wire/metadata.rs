@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latin1_key_becomes_base64_and_latin1_property_stays_readable() {
+    fn pulsar_decoder_converts_non_utf8_key_and_property_instead_of_failing() {
         let single = of_batched(b"\x0a\x08\x0a\x01u\x12\x03a\xb0C\x12\x04caf\xe9\x18\x07\x30\x00").unwrap();
         assert_eq!((single.partition_key.as_deref(), single.partition_key_b64_encoded), (Some("Y2Fm6Q=="), Some(true)));
         assert_eq!((single.properties[0].value.as_str(), single.payload_size), ("a\u{fffd}C", 7));

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeline_converts_to_current_clock_without_jumping() {
+    fn stored_deadline_keeps_its_remaining_time_when_wall_clock_jumps() {
         let (clock, hand) = Clock::set_to(1000);
         let line = RunningTimeline::resume(&TimelineState::default(), &clock);
         let at = line.now() + 5000;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_samples_the_clocks_periodically() {
+    fn expiry_clock_samples_wall_clock_only_when_a_sample_is_due() {
         let (clock, _) = Clock::set_to(1_800_000_000_000);
         let line = RunningTimeline::resume(&TimelineState::default(), &clock);
         assert!(line.sample_if_due().is_some_and(|r| r.wall_ms == 1_800_000_000_000));

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_equals_unix_time_across_restarts_with_correct_clock() {
+    fn expiry_clock_equals_unix_time_across_restarts_if_wall_clock_is_correct() {
         let line = Timeline::start(&TimelineState::default(), NOW);
         assert_eq!((line.at(5), line.downtime_ms()), (NOW as u64 + 5, 0));
         let off = 3 * HOUR;
@@ -128,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn timeline_resumes_from_saved_time_when_clock_is_unset() {
+    fn expiry_clock_resumes_from_saved_time_when_wall_clock_is_unset() {
         let line = Timeline::start(&restored(&[(NOW as u64, NOW)]), 12_345);
         assert_eq!((line.at(10), line.downtime_ms()), (NOW as u64 + 10, 0));
     }
 
     #[test]
-    fn first_boot_with_unset_clock_expires_nothing_after_correction() {
+    fn expiry_clock_does_not_jump_when_unset_wall_clock_is_corrected() {
         let line = Timeline::start(&TimelineState::default(), 5_000);
         let last = line.at(HOUR);
         assert_eq!(Timeline::start(&restored(&[(last, 5_000 + HOUR as i64)]), NOW).at(0), last);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_ignores_backward_clock_jump() {
+    fn expiry_clock_ignores_backward_wall_clock_jump_across_restart() {
         let line = Timeline::start(&restored(&[(NOW as u64, NOW)]), NOW - HOUR as i64);
         assert_eq!(line.at(0), NOW as u64);
         let mut known = restored(&[(10, NOW)]);
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn timeline_is_monotonic_for_any_wall_clock(
+        fn expiry_clock_never_runs_backward_for_any_wall_clock_readings(
             runs in prop::collection::vec((any::<i64>(), prop::collection::vec((0..1u64 << 40, any::<i64>()), 0..5)), 1..20)
         ) {
             let mut known = TimelineState::default();

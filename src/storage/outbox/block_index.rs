@@ -6,7 +6,7 @@
 //!
 //! Opening the database would need disk space, modify the directory, and panic on many flipped bytes. It would also
 //! *zero* everything after one, because sled treats the first unreadable message as the end of its log (see the test
-//! `sled_recovery_destroys_data_after_a_flipped_byte`).
+//! `sled_database_recovery_fails_or_discards_data_after_one_corrupted_byte`).
 
 use std::collections::BTreeMap;
 use std::fs::File;

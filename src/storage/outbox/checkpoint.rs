@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn torn_checkpoint_falls_back_to_the_previous_one() {
+    fn outbox_uses_previous_checkpoint_when_latest_is_partly_written() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, read) = CheckpointFile::open(dir.path()).unwrap();
         assert_eq!(read, None);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_is_exact_after_reboot_only_if_closed_cleanly() {
+    fn outbox_checkpoint_counts_as_current_after_reboot_only_if_closed_cleanly() {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, _) = CheckpointFile::open(dir.path()).unwrap();
         file.boot = [b'x'; 36];

@@ -240,7 +240,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn decryption_requires_the_same_key_and_position() {
+    fn outbox_decryption_fails_with_wrong_key_or_storage_position() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         add_key(&old).unwrap();

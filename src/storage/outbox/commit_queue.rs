@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_queue_waits_until_timeout_or_full_group() {
+    fn outbox_delays_commit_until_timeout_or_batch_is_full() {
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, GROUP_BYTES_MAX / 2).unwrap());
         assert_eq!(queue.take(None).map(|group| group.len()), Some(2), "a whole group does not wait");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_queue_flush_affects_only_appends_already_waiting() {
+    fn outbox_flush_skips_commit_delay_only_for_appends_already_queued() {
         let begun = Instant::now();
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, 1).unwrap());
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_waits_for_expected_senders_unless_it_is_large() {
+    fn outbox_commit_waits_for_concurrent_appends_unless_batch_is_already_large() {
         let (queue, begun) = (Queue::default(), Instant::now());
         let gather = Some(Gather { appends: 3, timeout: Duration::from_secs(20) });
         for (sizes, expected) in [(&[1, 1, 1][..], 3), (&[1, GATHER_BYTES_MAX], 2)] {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_group_is_bounded_by_bytes() {
+    fn outbox_group_commit_takes_appends_only_up_to_its_byte_limit() {
         let queue = Queue::default();
         for _ in 0..5 {
             assert_eq!(push(&queue, GROUP_BYTES_MAX / 2), Ok(()));

@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lane_cursor_is_monotonic_and_counts_the_backlog(
+        fn confirmed_position_of_a_lane_never_moves_backward(
             last in 1..60u64,
             steps in proptest::collection::vec((any::<bool>(), 0..70u64, 0..8u64), 0..40),
         ) {

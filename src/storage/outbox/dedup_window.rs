@@ -212,7 +212,7 @@ mod tests {
     const SPAN: Duration = Duration::from_millis(100);
 
     #[test]
-    fn fingerprint_does_not_confuse_source_and_id() {
+    fn deduplication_hash_differs_when_characters_move_between_event_source_and_id() {
         let f = Fingerprints::default();
         assert_eq!(f.of("a", "bc"), f.of("a", "bc"));
         assert_ne!(f.of("a", "bc"), f.of("ab", "c"));
@@ -280,7 +280,7 @@ mod tests {
     proptest! {
         /// Compares the window with a plain list of all past events.
         #[test]
-        fn deduplication_window_matches_reference_model(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
+        fn deduplication_window_recognizes_same_repeats_as_a_linear_search(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
             let f = Fingerprints::default();
             let mut window = DedupWindow::new(SPAN, max);
             let mut model: Vec<(i64, u8, Seq)> = Vec::new();

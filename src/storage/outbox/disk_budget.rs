@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn free_ratio_is_limited_by_budget_and_file_system() {
+    fn outbox_free_space_ratio_is_capped_by_disk_budget_and_file_system() {
         let budget = DiskBudget::new(std::env::temp_dir(), 100);
         budget.add(25);
         assert_eq!(budget.free_ratio(), 0.75);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn lane_yields_space_only_as_policy_and_priority_allow() {
+    fn lane_is_evicted_for_another_only_if_policy_and_priority_allow() {
         let [refuse, drop, thin] = [OnFull::Refuse, OnFull::DropOldest, OnFull::Thin];
         for (of, by, yields) in [
             (policy(refuse, 9), policy(refuse, 1), false),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn thinning_covers_older_half_before_dropping_oldest_segment() {
+    fn eviction_thins_older_half_of_lane_before_dropping_oldest_segment() {
         let thin = |halvings: &[u8]| {
             let offers: Vec<EvictionCandidate> =
                 halvings.iter().zip(1..).map(|(halvings, first)| offer(first, *halvings)).collect();

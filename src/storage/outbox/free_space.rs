@@ -75,7 +75,7 @@ mod tests {
     const KEEP: u64 = 16 << 20;
 
     #[test]
-    fn free_space_is_cached_only_while_far_from_full() {
+    fn outbox_caches_free_disk_space_only_while_far_from_full() {
         let start = Instant::now();
         let mut room = FreeSpaceCache::default();
         let mut asked = 0;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_free_space_query_allows_write_and_is_retried() {
+    fn outbox_allows_write_when_free_disk_space_query_fails() {
         let now = Instant::now();
         let mut room = FreeSpaceCache::default();
         assert_eq!(room.reserve(1, KEEP, now, || None), Ok(()));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn free_space_estimate_includes_unreserved_writes() {
+    fn outbox_subtracts_unreserved_writes_from_its_free_disk_space_estimate() {
         let now = Instant::now();
         let mut room = FreeSpaceCache::default();
         assert_eq!(room.reserve(10, KEEP, now, || Some(KEEP + MARGIN_BYTES + 100)), Ok(()));
@@ -142,7 +142,7 @@ mod tests {
     proptest! {
         /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
         #[test]
-        fn space_reservations_never_cross_the_free_space_watermark(
+        fn outbox_space_reservations_always_leave_the_minimum_free_disk_space(
             free in (0..(1_u64 << 30)),
             steps in prop::collection::vec(step(), 1..300),
         ) {

@@ -137,7 +137,7 @@ mod tests {
 
     /// After a power failure, the next run knows every imported event except those of the last group.
     #[tokio::test]
-    async fn import_syncs_fingerprints_of_each_group_before_the_next() {
+    async fn outbox_import_syncs_its_list_of_imported_events_after_each_batch() {
         let (_dir, config) = config(&["a"]);
         let mut import = Import::start(&config).unwrap();
         faults::watch(import.hash_file.metadata().unwrap().ino());
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unsupported_list_of_imported_events_stops_an_import() {
+    async fn outbox_import_refuses_to_start_if_import_history_has_unknown_format() {
         let (_dir, config) = config(&["a"]);
         Import::start(&config).unwrap().close().await;
         fs::write(config.node.data_dir.join(DIR).join("imported"), [0; HASH_BYTES]).unwrap();

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn legacy_loss_log_reason_is_read_as_damaged_range() {
+    fn loss_log_reads_old_free_text_reason_as_disk_damage() {
         let line = r#"{"first":3,"last":7,"reason":"the store that held them is missing","at_ms":5}"#;
         let mut ledger = LossLog::default();
         ledger.add(serde_json::from_str(line).unwrap());

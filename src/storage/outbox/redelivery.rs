@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn redelivery_window_is_empty_by_default() {
+    fn outbox_keeps_no_confirmed_events_for_redelivery_by_default() {
         let mut again = RedeliveryWindow::default();
         again.confirmed(10, Instant::now());
         assert!(!again.needs(10));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn events_being_redelivered_survive_disabling_the_window() {
+    fn outbox_redelivery_in_progress_continues_when_retention_is_set_to_zero() {
         let mut again = RedeliveryWindow::default();
         again.set_retention(KEEP);
         again.confirmed(10, Instant::now());
@@ -144,7 +144,7 @@ mod tests {
 
     /// Confirmation times from before the restart are unknown, so everything on disk is within the window.
     #[test]
-    fn redelivery_window_covers_all_stored_events_after_restart() {
+    fn outbox_redelivery_after_restart_begins_at_oldest_stored_event() {
         let mut again = RedeliveryWindow::default();
         again.set_retention(KEEP);
         assert!(again.needs(1));

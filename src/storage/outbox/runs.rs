@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn outbox_run_records_its_predecessor() {
+    fn outbox_links_each_gateway_run_to_the_previous_run() {
         let runs = two_runs();
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1))]);
         assert_eq!([0, 50, 51].map(|seq| runs.at(seq).map(|run| run.id.0)), [None, Some(1), Some(2)]);
@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn outbox_run_without_events_is_dropped() {
+    fn outbox_omits_runs_without_events_from_its_run_history() {
         let runs = Runs::start(two_runs().to_save(true), &[], 50, RunId(3), "a");
         assert_eq!(outline(&runs), [(1, 1, None), (3, 51, Some(1))]);
     }
 
     #[test]
-    fn segments_override_a_stale_run_list() {
+    fn outbox_prefers_run_ids_in_segments_over_outdated_saved_run_history() {
         let segments = [(1, RunId(1)), (51, RunId(7)), (90, RunId(7)), (120, RunId(8))];
         let runs = Runs::start(two_runs().to_save(false), &segments, 130, RunId(9), "a");
         assert_eq!(outline(&runs), [(1, 1, None), (7, 51, Some(1)), (8, 120, Some(7)), (9, 131, Some(8))]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_missing_from_saved_list_are_recovered_from_segments() {
+    fn outbox_recovers_run_ids_missing_from_saved_history_from_its_segments() {
         let (mut saved, mut segments) = (Vec::new(), Vec::new());
         for n in 1..=100 {
             saved = Runs::start(saved, &segments, n - 1, RunId(n), "a").to_save(false);

@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     #[ignore = "runs in its own process, because the outboxes of other tests release the threads"]
-    fn child_process_counts_woken_sled_threads() {
+    fn helper_process_counts_sled_database_threads_woken_by_writes() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
         park_surplus(&db);
@@ -82,9 +82,12 @@ mod tests {
     }
 
     #[test]
-    fn writes_wake_one_sled_thread_until_second_lane_exists() {
-        let arguments =
-            ["--exact", "outbox::sled_threads::tests::child_process_counts_woken_sled_threads", "--ignored"];
+    fn single_lane_outbox_wakes_only_one_database_thread_for_writes() {
+        let arguments = [
+            "--exact",
+            "outbox::sled_threads::tests::helper_process_counts_sled_database_threads_woken_by_writes",
+            "--ignored",
+        ];
         let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");
     }

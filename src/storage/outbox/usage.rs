@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_sampling_approximates_the_actual_bytes() {
+    fn sampled_outbox_disk_usage_stays_close_to_actual_bytes_written() {
         for bytes in [1, 7, 100, 4_000, 1_000_000] {
             let mut sampler = Sampler::new(1 << 20);
             let events = 50_000_000 / bytes;
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_usage_tracks_a_bounded_number_of_names() {
+    fn outbox_segment_tracks_disk_usage_for_a_bounded_number_of_devices() {
         let (holders, held) = (LaneUsage::default(), SegmentUsage::default());
         (0..1000).for_each(|n| held.charge(&holders, Some("collector"), &n.to_string(), 1));
         held.charge(&holders, Some("collector"), "0", 1000);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_tracking_truncates_long_names() {
+    fn outbox_disk_usage_accounting_truncates_long_sender_and_device_names() {
         let (holders, held, long) = (LaneUsage::default(), SegmentUsage::default(), "ä".repeat(100));
         held.charge(&holders, Some(&long), &long, 7);
         assert_eq!((holders.used_by(&long), truncate_name(&long).len(), truncate_name("press-7")), (7, 64, "press-7"));

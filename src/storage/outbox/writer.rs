@@ -254,7 +254,7 @@ mod tests {
 
         /// Replacing any subset of events leaves the others unchanged and preserves the order.
         #[test]
-        fn replacing_events_in_a_batch_preserves_order(replaced in prop::collection::vec(any::<bool>(), 1..20), bytes in 0_usize..50) {
+        fn replacing_events_in_an_outbox_batch_preserves_event_order(replaced in prop::collection::vec(any::<bool>(), 1..20), bytes in 0_usize..50) {
             let hung = HungLane::new("a");
             let mut batch = hung.writer().batch();
             let of = |i: usize| sample(&i.to_string());
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_or_misplaced_replacement_leaves_batch_unchanged() {
+    fn outbox_batch_ignores_replacement_event_that_is_oversized_or_out_of_range() {
         let mut batch = HungLane::new("a").writer().batch();
         (0..3).for_each(|i| batch.push(&sample(&i.to_string())).unwrap());
         let huge = Event { data: vec![0; 5 << 20].into(), ..sample("0") };

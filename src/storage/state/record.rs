@@ -144,7 +144,7 @@ mod tests {
 
     /// These records were written by version 1, and every later version must read them.
     #[test]
-    fn golden_state_records_round_trip() {
+    fn key_value_store_records_keep_their_version_1_byte_format() {
         let names = "070070726573732d37 010073";
         let golden = [
             format!(

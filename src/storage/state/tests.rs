@@ -192,14 +192,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn state_table_matches_reference_model_under_random_operations(steps in steps()) {
+    fn key_value_store_agrees_with_simple_model_under_random_operations(steps in steps()) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
     }
 }
 
 #[test]
-fn overfull_state_table_still_allows_shrinking_writes() {
+fn overfull_key_value_store_still_allows_deletes_and_smaller_values() {
     let mut core = StateTable::new(Limits { keys_max: 9, bytes_max: 1 << 20, ..LIMITS });
     let set = |name, len: usize| Write {
         key: key(name),
@@ -216,7 +216,7 @@ fn overfull_state_table_still_allows_shrinking_writes() {
 }
 
 #[test]
-fn one_credential_leaves_state_capacity_for_others() {
+fn one_program_cannot_fill_the_whole_key_value_store() {
     let write = |app: &str, name: usize| Write {
         key: Key { app: app.into(), store: "s".into(), name: name.to_string().into() },
         condition: Condition::Always,
@@ -246,7 +246,7 @@ fn one_credential_leaves_state_capacity_for_others() {
 
 /// The journal limits the record size, and keys deleted only in memory would return after a restart.
 #[test]
-fn state_deletion_too_large_for_one_record_is_rejected_atomically() {
+fn key_value_store_rejects_oversized_bulk_delete_and_keeps_every_key() {
     let (keys, long) = (11_000, Arc::<str>::from("n".repeat(NAME_BYTES_MAX)));
     let write = |n: usize, action| Write {
         key: Key { app: long.clone(), store: long.clone(), name: format!("{n:0>NAME_BYTES_MAX$}").into() },
@@ -299,7 +299,7 @@ async fn acknowledged_state_writes_survive_restart() {
 
 /// A completed write is not enough, because the power may fail before the sync.
 #[tokio::test]
-async fn unsynced_state_write_is_neither_acknowledged_nor_readable() {
+async fn key_value_store_write_is_neither_acknowledged_nor_readable_if_sync_fails() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(dir.path(), 1 << 20);
     state.write(vec![set(1, b"1".to_vec(), None)]).await.unwrap();

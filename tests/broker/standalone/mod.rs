@@ -120,7 +120,7 @@ impl Drop for Workspace {
 }
 
 #[test]
-fn standalone_prints_five_lines_and_other_commands_need_no_options() {
+fn cli_commands_work_against_running_standalone_without_any_options() {
     let mut workspace = Workspace::new();
     workspace.start("standalone");
     let [http, _, broker, console] = workspace.ports;
@@ -289,7 +289,7 @@ fn standalone_data_directory_is_movable_and_either_config_file_works() {
 }
 
 #[test]
-fn standalone_doctor_avoids_false_findings_and_names_start_command() {
+fn doctor_advises_starting_standalone_when_it_is_not_running() {
     let mut workspace = Workspace::new();
     fs::write(workspace.path("secret"), [7; 32]).unwrap();
     workspace.env.push(("TIDEGATE_BROKER_SECRET_FILE", "secret".into()));

@@ -18,7 +18,7 @@ fn tidegate(line: &str) -> String {
 }
 
 #[test]
-fn server_manages_gateway_over_tls_and_denies_other_tokens() {
+fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     let temporary = temporary_dir();
     let (dir, [plain, tls]) = (temporary.path().display(), free_ports());
     tidegate(&format!("keys server --name localhost --dir {dir}/tls"));

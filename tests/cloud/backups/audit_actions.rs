@@ -21,7 +21,7 @@ fn wait_audit(site: &AuditedSite, code: i32, text: &str) {
 }
 
 #[test]
-fn operator_accepts_forged_audit_gap_and_closes_invented_stream() {
+fn operator_can_clear_audit_failures_caused_by_forged_events() {
     let mut site = AuditedSite::start();
     site.add_machine("press", None);
     site.post(0, 5);

@@ -68,7 +68,7 @@ fn gateway_restored_from_a_snapshot_delivers_every_new_event() {
 }
 
 #[test]
-fn gateway_loses_no_event_when_restored_over_newer_files() {
+fn gateway_loses_no_event_when_backup_is_restored_over_newer_files() {
     let mut site = site_with_50_events();
     let backup = site.copy_gateway(0);
     site.post(0, 20);
@@ -168,14 +168,14 @@ fn server_backup_before_200_events() -> (AuditedSite, PathBuf, PathBuf) {
 }
 
 #[test]
-fn gateway_resends_events_to_restored_server() {
+fn running_gateway_resends_events_lost_by_restoring_server_backup() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.restore_server(Some(&broker), Some(&sink));
     site.wait_complete();
 }
 
 #[test]
-fn restarted_gateway_still_has_events_for_a_restored_server() {
+fn restarted_gateway_resends_events_lost_by_restoring_server_backup() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
     site.restore_server(Some(&broker), Some(&sink));
@@ -192,7 +192,7 @@ fn broker_redelivers_events_to_restored_sink() {
 }
 
 #[test]
-fn restored_server_shows_audit_gap_after_next_gateway_report() {
+fn audit_reports_events_lost_in_server_restore_once_gateway_reconnects() {
     let (mut site, broker, sink) = server_backup_before_200_events();
     site.gateways[0].stop();
     remove_segments(&site.gateways[0].data_dir());
@@ -214,7 +214,7 @@ fn remove_segments(data: &Path) {
 }
 
 #[test]
-fn running_cloud_reads_reports_after_its_broker_is_restored() {
+fn running_cloud_receives_gateway_status_reports_after_broker_is_restored() {
     let mut site = site_with_50_events();
     let backup = site.copy_broker();
     // Each start of the broker begins new ledgers, so the cloud's position gets far ahead of the backup.

@@ -107,7 +107,7 @@ fn is_named_missing(run: &Value, seq: u64) -> bool {
 }
 
 #[test]
-fn copy_oracle_accepts_absent_event_only_with_a_reason() {
+fn backup_test_checker_fails_when_an_event_is_absent_without_explanation() {
     use serde_json::json;
 
     let acknowledged = [1, 2].map(|seq| Identity { node: "a".into(), run: "r".into(), seq });

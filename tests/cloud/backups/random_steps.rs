@@ -19,7 +19,7 @@ const STEPS: usize = 20;
 const GATEWAYS_MAX: usize = 3;
 
 #[test]
-fn random_copies_and_restores_never_drop_an_event_silently() {
+fn real_processes_lose_no_event_silently_under_random_clones_and_restores() {
     let first = setting("TIDEGATE_TEST_SEED", 1);
     for seed in (first..).take(usize::try_from(setting("TIDEGATE_TEST_COPY_RUNS", RUNS_IN_CI)).unwrap()) {
         println!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_COPY_RUNS=1 repeats this run");

@@ -375,7 +375,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(usize, usize), String> {
 }
 
 #[test]
-fn no_copy_or_restore_drops_an_event_silently() {
+fn simulated_clones_and_backup_restores_never_lose_an_event_silently() {
     let runs = crate::support::setting("TIDEGATE_TEST_MODEL_RUNS", 10_000);
     let outcomes = (0..runs).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     let (events, gone) = outcomes.fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
@@ -384,7 +384,7 @@ fn no_copy_or_restore_drops_an_event_silently() {
 }
 
 #[test]
-fn copy_simulation_detects_each_injected_bug() {
+fn backup_restore_simulation_detects_each_injected_bug() {
     for bug in [Bug::OneRun, Bug::NoTrace, Bug::NoProgressReports, Bug::NoResend] {
         let found = (0..10_000).find_map(|seed| run(seed, Some(bug)).err());
         println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} was not found")));

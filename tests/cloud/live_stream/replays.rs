@@ -146,7 +146,7 @@ async fn replay_can_be_paused_resumed_and_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replay_copy_continues_when_target_topic_moves() {
+async fn replay_into_a_topic_copies_every_event_despite_topic_unloads() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "moves", dir.path(), "").await;
     send(&mut gateway, 1..500).await;
@@ -171,7 +171,7 @@ async fn replay_copy_continues_when_target_topic_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_gateway_clock_hides_no_other_events_from_replay() {
+async fn replay_finds_all_events_in_time_range_despite_gateways_with_wrong_clocks() {
     const HOUR_MS: u64 = 3_600_000;
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, _gateway) = site(&broker, "clocks", dir.path(), "").await;

@@ -49,7 +49,7 @@ async fn standby_cloud_streams_live_events_and_takes_over_storing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_one_cloud_process_stores_a_lane_with_separate_directories() {
+async fn only_one_of_two_cloud_processes_with_separate_directories_stores_a_lane() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, mut gateway) = site(&broker, "apart", &dir.path().join("first"), "").await;
     let mut other = Cloud::start(&broker, "apart", &["telemetry"], &dir.path().join("second"));
@@ -64,7 +64,7 @@ async fn only_one_cloud_process_stores_a_lane_with_separate_directories() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_cloud_serves_device_readings_on_demand() {
+async fn standby_cloud_process_serves_device_readings_through_its_api() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (cloud, mut gateway) = site(&broker, "standby-values", &dir.path().join("first"), "").await;
     let (service, second) = (format!("service = \"{}\"", broker.service_url()), dir.path().join("second"));

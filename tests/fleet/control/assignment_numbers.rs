@@ -44,7 +44,7 @@ fn runs(site: &Site, version: u64) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn push_succeeds_after_raising_numbers_following_control_log_loss() {
+async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_lost() {
     let mut site = start_site("numbers-log", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
@@ -86,7 +86,7 @@ async fn push_succeeds_after_raising_numbers_following_control_log_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn higher_epoch_keyring_recovers_from_stolen_controller_key() {
+async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_theft() {
     let mut site = start_site("numbers-stolen", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");

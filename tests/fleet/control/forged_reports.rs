@@ -32,7 +32,7 @@ pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forged_report_is_ignored_and_new_key_needs_operator_reset() {
+async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key() {
     let mut site = start_site(TENANT, 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -112,7 +112,7 @@ async fn forged_report_is_ignored_and_new_key_needs_operator_reset() {
 const TALKERS: usize = 400;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_list_paginates_large_gateway_reports() {
+async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large() {
     let tenant = "talkers";
     let site = start_site(tenant, 1, "");
     site.wait_ready(0);

@@ -37,7 +37,7 @@ async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn terminated_inbox_does_not_block_sending_to_other_inboxes() {
+async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "many");
     let nodes = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
@@ -71,7 +71,7 @@ async fn terminated_inbox_does_not_block_sending_to_other_inboxes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn inbox_message_is_sent_promptly_after_idle_period() {
+async fn cloud_sends_message_to_gateway_topic_after_idle_period_or_connection_cut() {
     let conf = vec!["keepAliveIntervalSeconds=1".to_owned()];
     let broker = Broker::start_with(Options { conf, proxied: true, ..Options::default() });
     let (_, cluster) = ready(&broker, "quiet");
@@ -90,7 +90,7 @@ async fn inbox_message_is_sent_promptly_after_idle_period() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn abandoned_inbox_message_does_not_block_the_next_one() {
+async fn canceled_send_to_gateway_topic_does_not_block_the_next_send() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "left");
     let (tasks, written) = (Tasks::new(), Notify::new());

@@ -64,7 +64,7 @@ async fn document_with_revoked_key_can_be_signed_again_and_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controller_key_can_be_revoked_after_inboxes_are_signed_again() {
+async fn controller_key_can_be_revoked_only_after_cloud_switches_to_a_new_key() {
     let mut site = start_site("keys-controller", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);

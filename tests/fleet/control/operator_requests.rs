@@ -68,7 +68,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rollout_requests_are_idempotent_logged_and_rejected_with_reasons() {
+async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     let mut site = start_site("orders-rollouts", 1, "");
     site.wait_ready(0);
     let text = document(1, "max_batch = 5");

@@ -16,7 +16,7 @@ const WRITERS: usize = 64;
 
 /// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end fleet::control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
-async fn cloud_reads_whole_control_log_before_reporting_caught_up() {
+async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_history() {
     let entries = usize::try_from(setting("TIDEGATE_TEST_LOG", 2_000)).unwrap();
     let mut site = start_site("startup", 1, "");
     site.wait_ready(0);

@@ -60,7 +60,7 @@ pub fn texts(entries: &[Entry]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topic_readers_see_same_order_across_broker_kill() {
+async fn pulsar_topic_readers_see_same_message_order_before_and_after_broker_kill() {
     let broker = Broker::start();
     let (_, cluster) = ready(&broker, "order");
     let topic = names::rollouts_topic("order");
@@ -96,7 +96,7 @@ async fn topic_readers_see_same_order_across_broker_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reader_of_trimmed_topic_catches_up_immediately() {
+async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "trimmed");
     let topic = names::rollouts_topic("trimmed");
@@ -150,7 +150,7 @@ async fn malformed_message_does_not_block_topic_reader() {
 /// The broker reports no last message ID if it cannot parse that message, and an ID that it never delivers if the
 /// message looks like one of its markers.
 #[tokio::test(flavor = "multi_thread")]
-async fn topic_reader_reaches_end_despite_unparsable_last_message() {
+async fn pulsar_topic_reader_catches_up_despite_unparsable_last_message() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "ends");
     let topic = names::reports_topic("ends");
@@ -178,7 +178,7 @@ async fn topic_reader_reaches_end_despite_unparsable_last_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_exclusive_and_passes_on_when_leader_leaves() {
+async fn cloud_leader_election_picks_second_candidate_only_after_leader_stops() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "lead");
     let compete = || {

@@ -32,7 +32,7 @@ fn created(site: &Site) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rejected_pushes_leave_no_rollouts_and_rollback_is_always_admitted() {
+async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
     let site = start_site("no-room", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
@@ -101,7 +101,7 @@ async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rollback_ignores_offline_gateways_and_late_ones_get_previous_document() {
+async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_ones() {
     let site = start_site("rollbacks", 1, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);

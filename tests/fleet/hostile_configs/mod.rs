@@ -32,7 +32,7 @@ const TENANT: &str = "hostile";
 const STARTING_MAX: usize = 2;
 
 #[test]
-fn hostile_config_library_is_large_and_has_unique_names() {
+fn hostile_configuration_fixtures_have_at_least_80_uniquely_named_entries() {
     let all = library::all();
     let names: BTreeSet<&str> = all.iter().map(|entry| entry.name).collect();
     assert!(names.len() == all.len() && names.len() >= 80, "{} entries, {} names", all.len(), names.len());

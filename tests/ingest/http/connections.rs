@@ -24,7 +24,7 @@ async fn slow_request_header_and_idle_connection_are_closed() {
 }
 
 #[tokio::test]
-async fn client_sending_at_timeout_interval_keeps_its_connection() {
+async fn http_connection_stays_open_when_idle_slightly_longer_than_header_timeout() {
     let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(200));
     let mut device = server.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;

@@ -30,7 +30,7 @@ async fn plain_json_body_becomes_data_of_one_event() {
 }
 
 #[tokio::test]
-async fn plain_json_without_device_is_attributed_to_the_node() {
+async fn http_json_post_naming_no_device_gets_the_gateway_as_event_source() {
     let server = HttpServer::start(|_| {});
     assert_eq!(server.post("/v1/events", JSON, "17.5").await.status, 202);
     assert_eq!(server.post("/v1/events?subject=a+b%2Bc&source=urn:s", JSON, "[]").await.status, 202);
@@ -59,7 +59,7 @@ async fn structured_event_keeps_attributes_and_exact_data_bytes() {
 }
 
 #[tokio::test]
-async fn non_json_data_of_structured_event_is_decoded() {
+async fn gateway_decodes_text_and_base64_data_of_structured_cloudevents() {
     let server = HttpServer::start(|_| {});
     let event =
         |id: usize, rest: &str| format!(r#"{{"specversion":"1.0","id":"{id}","source":"s","type":"t",{rest}}}"#);
@@ -107,7 +107,7 @@ async fn repeated_http_event_gets_original_response_and_is_stored_once() {
 
 /// Some senders have a fixed `ce-id` header. The trace context that the gateway adds differs for each attempt.
 #[tokio::test]
-async fn readings_with_fixed_id_are_deduplicated_by_content() {
+async fn http_events_with_same_id_are_deduplicated_only_if_their_data_matches() {
     let server = HttpServer::start(|_| {});
     let post = async |value: &str, attempt: u8| {
         let headers = format!(
@@ -155,7 +155,7 @@ async fn http_binary_mode_accepts_any_bytes_and_decodes_headers() {
 }
 
 #[tokio::test]
-async fn json_with_ce_headers_uses_binary_mode() {
+async fn http_json_post_takes_event_type_from_cloudevents_header() {
     let server = HttpServer::start(|_| {});
     let headers = format!("{JSON}ce-type: x.alarm\r\n");
     assert_eq!(server.post("/v1/devices/d/events", &headers, "{\"specversion\":1}").await.status, 202);

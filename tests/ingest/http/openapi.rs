@@ -23,7 +23,7 @@ async fn gateway_responses_conform_to_openapi_description() {
 
 #[test]
 #[ignore = "needs Python"]
-fn openapi_describes_command_stream_and_duration_and_name_formats() {
+fn openapi_formats_match_what_the_gateway_accepts_and_returns() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[node]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");

@@ -44,7 +44,7 @@ async fn one_invalid_event_rejects_the_batch_and_is_named() {
 }
 
 #[tokio::test]
-async fn subject_differing_from_path_device_returns_400() {
+async fn http_event_whose_subject_differs_from_device_in_url_returns_400() {
     let server = HttpServer::start(|_| {});
     let mut other = event("1", "t");
     other["subject"] = "b".into();
@@ -164,7 +164,7 @@ async fn decompression_bomb_returns_413_and_gateway_stays_healthy() {
 }
 
 #[tokio::test]
-async fn client_reading_only_after_huge_upload_still_gets_413() {
+async fn http_client_gets_413_even_if_it_reads_only_after_uploading_oversized_body() {
     let server = HttpServer::start(|_| {});
     let mut client = server.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}content-length: 100000000\r\n\r\n")).await;
@@ -177,7 +177,7 @@ async fn client_reading_only_after_huge_upload_still_gets_413() {
 }
 
 #[tokio::test]
-async fn body_over_memory_limit_returns_503_while_small_ones_pass() {
+async fn full_http_memory_budget_rejects_large_body_with_503_but_accepts_small_one() {
     let server = HttpServer::start(|c| c.http.max_memory = 100_000);
     let mut hog = server.connect().await;
     hog.write(&request("/v1/events", JSON, vec![b'1'; 60_000])[..50_000]).await;

@@ -61,7 +61,7 @@ async fn metrics_endpoint_serves_openmetrics_with_request_counts() {
 }
 
 #[tokio::test]
-async fn status_page_is_served_without_embedded_gateway_data() {
+async fn gateway_status_page_html_does_not_contain_the_gateway_name() {
     let server = HttpServer::start(|_| {});
     let page = server.get("/").await;
     assert_eq!((page.status, page.headers["content-type"].as_str()), (200, "text/html; charset=utf-8"));

@@ -96,7 +96,7 @@ fn empty_cloudevents_batch_is_accepted() {
 }
 
 #[test]
-fn zero_value_timestamp_does_not_reject_the_batch() {
+fn gateway_replaces_out_of_range_event_times_with_arrival_time() {
     let mut gateway = start();
     let times = ["0001-01-01T00:00:00Z", "2026-01-31T12:00:00Z", "0001-01-01T00:00:00", "9999-12-31T23:59:59Z"];
     let batch =
@@ -120,7 +120,7 @@ fn event_attribute_named_data_is_rejected() {
 }
 
 #[tokio::test]
-async fn import_accepts_stored_attribute_named_data() {
+async fn outbox_import_renames_event_attribute_named_data_instead_of_rejecting_it() {
     let mut old = start();
     old.kill9();
     let mut config = EdgeConfig::default();

@@ -34,7 +34,7 @@ fn stored(cloud: &Cloud) -> Vec<Value> {
 
 #[test]
 #[ignore = "needs Python"]
-fn every_python_pulsar_message_kind_becomes_one_event() {
+fn cloud_stores_each_kind_of_python_pulsar_client_message_as_one_event() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "python-kinds", &dir);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ingest/payloads/producer.py");
@@ -71,7 +71,7 @@ fn every_python_pulsar_message_kind_becomes_one_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn binary_message_key_names_the_device() {
+async fn cloud_decodes_base64_pulsar_message_key_into_event_subject() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, topic) = start(&broker, "byte-keys", &dir);
     let mut producer = RawProducer::open(&broker, &topic).await;

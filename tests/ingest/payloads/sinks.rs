@@ -11,7 +11,7 @@ use crate::support::postgres::Postgres;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs ClickHouse and PostgreSQL"]
-async fn every_sink_stores_text_as_text_and_a_valid_time() {
+async fn every_sink_keeps_text_payloads_readable_and_replaces_invalid_timestamps() {
     let (broker, postgres, clickhouse) = (Broker::shared(), Postgres::start(), ClickHouse::start());
     broker.create_namespace("payloads/telemetry");
     broker.create_partitioned_topic("payloads/telemetry/telemetry", PARTITIONS);

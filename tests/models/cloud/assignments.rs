@@ -37,7 +37,7 @@ fn wait(site: &Site, node: &str, models: &[(&str, u64, &str)]) -> Assignment {
 }
 
 #[test]
-fn published_model_version_can_be_assigned_with_signature() {
+fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() {
     let site = start_site("models-assigning", "");
     for (name, version) in [("press", 1), ("press", 2), ("saw", 1)] {
         let file = weights(50_000, version);

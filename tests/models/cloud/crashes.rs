@@ -12,7 +12,7 @@ use crate::support::site::operator_request;
 const KILLS: &str = "TIDEGATE_TEST_KILLS";
 
 #[test]
-fn killed_model_publication_stays_invisible_and_resumes() {
+fn model_publication_interrupted_by_cloud_kill_resumes_when_retried() {
     let mut site = start_site("models-killing", "");
     let kills = setting(KILLS, 2);
     let (mut resumed, mut version) = (0, 0);

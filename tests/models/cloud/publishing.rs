@@ -10,7 +10,7 @@ use crate::support::site::Site;
 const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 
 #[test]
-fn model_versions_publish_incrementally_and_survive_cloud_replacement() {
+fn publishing_a_new_model_version_sends_only_changed_parts_to_pulsar() {
     let mut site = start_site("models-publishing", "");
     let bytes = usize::try_from(setting(SIZE, 4)).unwrap() * 1_000_000;
     let first = weights(bytes, 1);

@@ -158,7 +158,7 @@ fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
 
 #[cfg(feature = "inference")]
 #[test]
-fn gate_stops_model_that_disagrees_or_alarms_too_often() {
+fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one() {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     let scoring = "[[inference]]\nmodel = \"press\"\ntypes = [\"*.telemetry\"]\nfields = [\"/a\", \"/b\"]\nalarm_above = 10\n\

@@ -84,7 +84,7 @@ impl Pipeline {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn model_update_is_published_or_rejected_and_sender_is_notified() {
+async fn cloud_tells_sender_whether_its_model_update_was_published_or_rejected() {
     let sources = tempfile::tempdir().unwrap();
     let extra = format!("sources = [\"file://{}/\"]\n", sources.path().display());
     let mut site = tokio::task::block_in_place(|| start_site("models-updates", &extra));
@@ -136,7 +136,7 @@ async fn model_update_is_published_or_rejected_and_sender_is_notified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn malformed_message_neither_blocks_model_updates_nor_exhausts_memory() {
+async fn cloud_publishes_next_model_update_after_malformed_pulsar_messages() {
     let site = tokio::task::block_in_place(|| start_site("models-odd", ""));
     let mut pipeline = Pipeline::start(&site).await;
     let good = ("published".to_owned(), String::new());

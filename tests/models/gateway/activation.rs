@@ -130,7 +130,7 @@ impl Follower {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reverted_model_keeps_rollback_target_and_notifies_mqtt_subscribers() {
+async fn gateway_announces_active_model_over_mqtt_after_activation_and_rollback() {
     let model = "[[model]]\nname = \"anomaly\"\ntopic = \"plant/models/anomaly\"\n\
                  health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"1s\"\n";
     let mut site = start_site("models-followed", model).await;

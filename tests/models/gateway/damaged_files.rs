@@ -11,7 +11,7 @@ use crate::support::models::{messages_out, noise};
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_model_is_deactivated_reported_and_partially_refetched() {
+async fn gateway_repairs_damaged_model_file_by_downloading_only_damaged_parts() {
     let mut site = start_site("models-damaged", "").await;
     let one = site.version("anomaly", 1, noise(400, MIB), &[]);
     let two = site.version("anomaly", 2, noise(401, 2 * MIB), &[&one]);

@@ -13,7 +13,7 @@ use crate::support::pulsar_client::client;
 const RATE: u64 = 512 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn model_download_respects_rate_limit_and_spans_two_ledgers() {
+async fn model_download_stays_within_configured_rate_limit() {
     let mut site = start_site("models-rate", "[models]\nrate = \"512KiB\"\n").await;
     let name = site.gateways[0].name.clone();
     // The broker closes a topic's ledger when the topic moves, and begins another.

@@ -7,7 +7,7 @@ use super::site::{active, start_site};
 use crate::support::models::noise;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn model_is_reverted_when_its_hook_crashes_or_hangs() {
+async fn gateway_reverts_model_when_its_activation_script_crashes_or_hangs() {
     // Model name, hook behavior for even versions, and the expected report.
     let cases = [
         ("exits", "echo no such tensor >&2; exit 3", "/bin/sh failed with exit status: 3: no such tensor"),

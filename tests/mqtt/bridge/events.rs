@@ -104,7 +104,7 @@ async fn retained(version: &str) {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn bridge_with_local_option_delivers_to_local_subscribers() {
+fn bridge_forwards_remote_messages_to_local_mqtt_subscribers_when_configured() {
     let broker = Mosquitto::start();
     let port = crate::support::ports::free_port();
     let mut gateway = start_bridge(&broker.url(), "local = true", &format!("[mqtt]\nlisten = \"127.0.0.1:{port}\"\n"));

@@ -39,7 +39,7 @@ async fn stored(gateway: &mut Gateway) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]
-async fn retained_replay_is_marked_and_stored_once_across_restarts() {
+async fn bridge_does_not_store_unchanged_retained_messages_again_after_restart() {
     for version in ["3.1.1", "5.0"] {
         let broker = Mosquitto::start();
         retain(&broker, "t/old", "1");
@@ -65,7 +65,7 @@ async fn retained_replay_is_marked_and_stored_once_across_restarts() {
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]
-async fn retained_replay_is_stored_once_across_kill() {
+async fn bridge_does_not_store_retained_message_again_after_gateway_kill() {
     let broker = Mosquitto::start();
     retain(&broker, "t/old", "1");
     let mut gateway = start_bridge(&broker.url(), "topics = [\"t/#\"]", "");
@@ -78,7 +78,7 @@ async fn retained_replay_is_stored_once_across_kill() {
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]
-async fn mapping_can_skip_retained_replays_and_keep_live_messages() {
+async fn mapping_that_skips_retained_messages_still_stores_live_bridged_messages() {
     let broker = Mosquitto::start();
     retain(&broker, "skip/a", "1");
     retain(&broker, "keep/a", "2");
@@ -124,7 +124,7 @@ async fn bridge_updates_and_clears_local_retained_value() {
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]
-async fn repeated_values_from_mosquitto_bridge_are_not_dropped() {
+async fn gateway_stores_every_retained_value_that_a_mosquitto_bridge_resends() {
     let port = free_port();
     let mut broker = Mosquitto::with(&format!(
         "persistence true\nallow_anonymous true\nconnection tidegate\naddress 127.0.0.2:{port}\ntopic t/# out 1\n\

@@ -49,7 +49,7 @@ fn dollar_topics_are_stored_and_reach_explicit_subscribers() {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn bridge_stores_dollar_topics_and_reports_reserved_ones() {
+fn bridge_stores_dollar_prefixed_topics_but_logs_sys_topics_as_reserved() {
     let broker = Mosquitto::start();
     let topics = r#"["$aws/#", "$SYS/broker/version"]"#;
     let mut gateway = open_gateway(&format!("[[bridge]]\nname = \"old\"\nurl = {:?}\ntopics = {topics}", broker.url()));
@@ -81,7 +81,7 @@ fn mosquitto_bridge_connects_with_default_settings() {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
+fn gateway_logs_and_counts_mqtt_3_messages_that_it_acknowledges_but_drops() {
     let deep = ["a"; 129].join("/");
     let dropped = [
         ("$SYS/x", "are reserved", "topic"),
@@ -112,7 +112,7 @@ fn acknowledged_but_dropped_message_is_logged_counted_and_audited() {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn token_works_as_user_name_without_leaking_to_logs_or_events() {
+fn token_sent_as_mqtt_user_name_appears_in_no_log_or_event() {
     let mut gateway = closed_gateway();
     let message = ["-t", "devices/sensor/t", "-m", "1", "-q", "1"];
     let logins: [&[&str]; 4] = [&["-V", "mqttv31"], &["-V", "mqttv5"], &["-P", ""], &["-i", TOKEN]];

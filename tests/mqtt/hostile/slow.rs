@@ -109,7 +109,7 @@ async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
 
 /// Pending output is bounded across all clients, and clients that read still get their messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn stalled_readers_of_large_message_do_not_starve_others() {
+async fn stalled_mqtt_subscribers_do_not_block_delivery_to_other_subscribers() {
     const READERS: usize = 3;
     let gateway = start_gateway();
     let tcp = gateway.mqtt;
@@ -149,7 +149,7 @@ async fn stalled_readers_of_large_message_do_not_starve_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partial_publish_times_out_and_oversized_subscribe_closes_immediately() {
+async fn gateway_disconnects_mqtt_clients_sending_stalled_or_oversized_packets() {
     let gateway = start_gateway();
     let plain = gateway.mqtt;
     let ((), _) = gateway

@@ -36,7 +36,7 @@ async fn pubacks_are_sent_in_order_after_the_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pubacks_keep_order_across_lanes_and_local_topics() {
+async fn pubacks_arrive_in_publish_order_when_messages_go_to_different_lanes() {
     let server = MqttServer::start(|c| {
         let lane = |name: &str, mqtt: &[&str]| Lane {
             name: name.into(),
@@ -112,7 +112,7 @@ async fn qos_0_publish_is_stored_without_acknowledgment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_or_invalid_publish_is_rejected_and_others_are_stored() {
+async fn rejected_mqtt_5_publish_does_not_prevent_storing_the_next_one() {
     let server = MqttServer::start(|c| c.outbox.max_event = 1024);
     let mut client = server.connect(Options::new("a")).await;
     let mut bytes = client.publish_bytes("devices/d/r", b"1", 1, false, false, 1);
@@ -136,7 +136,7 @@ async fn oversized_or_invalid_publish_is_rejected_and_others_are_stored() {
 
 /// If disconnected, an MQTT 3.1.1 client would resend the same message forever, ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
-async fn unstorable_publish_does_not_block_mqtt_3_connection() {
+async fn gateway_acknowledges_and_drops_invalid_mqtt_3_publish_and_stays_connected() {
     let server = MqttServer::start(|c| {
         c.outbox.max_event = 1024;
         c.mappings = vec![Mapping {
@@ -225,7 +225,7 @@ async fn publish_over_packet_limit_does_not_block_its_client() {
 
 /// The broker keeps the session, but the client loses its state (`mosquitto_pub -c`, paho without persistence).
 #[tokio::test(flavor = "multi_thread")]
-async fn qos_2_publish_reusing_forgotten_packet_id_is_new_message() {
+async fn new_qos_2_message_reusing_packet_id_after_reconnect_is_stored() {
     let server = MqttServer::start(|_| {});
     for n in 0..20 {
         let mut client = server.connect(Options::v311("a").stays()).await;

@@ -35,7 +35,7 @@ async fn missing_connect_packet_times_out_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_subscribe_is_rejected_from_its_first_bytes() {
+async fn oversized_mqtt_subscribe_is_rejected_before_its_body_arrives() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
     let mut client = server.connect(Options::new("a")).await;
     // A SUBSCRIBE: four megabytes are announced, and none comes.
@@ -46,7 +46,7 @@ async fn oversized_subscribe_is_rejected_from_its_first_bytes() {
 
 /// An oversized message is discarded as it arrives, under the usual read timeout.
 #[tokio::test]
-async fn oversized_publish_is_discarded_without_buffering_and_times_out() {
+async fn gateway_does_not_buffer_oversized_mqtt_publish_while_it_arrives() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
     let mut client = server.connect(Options::new("a")).await;
     let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
@@ -153,7 +153,7 @@ async fn slow_mqtt_subscriber_does_not_affect_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_packets_are_read_while_its_output_is_backlogged() {
+async fn gateway_answers_mqtt_ping_while_many_messages_are_queued_for_that_client() {
     const MESSAGES: usize = 200;
     let server = MqttServer::start(|c| {
         c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local;

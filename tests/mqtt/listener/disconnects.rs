@@ -66,7 +66,7 @@ async fn fire_and_forget_mqtt_client_loses_no_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_ended_by_disconnect_is_absent_on_reconnect() {
+async fn mqtt_disconnect_with_zero_session_expiry_deletes_the_session() {
     let server = MqttServer::start(|_| {});
     for _ in 0..100 {
         let mut client = server.connect(Options::new("a").stays()).await;

@@ -27,7 +27,7 @@ async fn absent(server: &MqttServer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mqtt_packet_is_not_acknowledged_if_journal_write_fails() {
+async fn mqtt_packet_is_not_acknowledged_if_saving_session_state_fails() {
     let server = MqttServer::start(|c| {
         c.mappings = vec![Mapping { topic: "local/#".into(), upstream: false, ..Mapping::default() }];
     });
@@ -106,7 +106,7 @@ async fn durable_mqtt_acknowledgments_are_sent_only_after_disk_sync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_journal_failure_is_reported_and_clears_when_disk_recovers() {
+async fn gateway_status_warns_of_failing_mqtt_session_storage_until_disk_recovers() {
     let edge = super::kill::start();
     let warnings =
         |page: &str| edge.process.get(page).map_or(usize::MAX, |p| p["warnings"].as_array().map_or(0, Vec::len));

@@ -41,7 +41,7 @@ async fn qos_2_message_is_stored_once_across_kill_at_any_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retained_messages_queues_and_subscriptions_survive_kill() {
+async fn mqtt_sessions_and_retained_messages_survive_gateway_kill() {
     let mut edge = start();
     let mut client = edge.client(Options::new("a").stays()).await;
     client.subscribe("site/#", 1).await;

@@ -65,7 +65,7 @@ async fn mqtt_packets_are_independent_of_websocket_frame_boundaries() {
 
 /// Frames are not buffered whole: a partial frame counts as a partial packet.
 #[tokio::test(flavor = "multi_thread")]
-async fn partial_websocket_frame_is_budgeted_and_may_exceed_packet_limit() {
+async fn websocket_frame_larger_than_mqtt_packet_limit_delivers_all_its_packets() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 200_000);
     let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();

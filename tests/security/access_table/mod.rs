@@ -87,7 +87,7 @@ pub async fn check_production(broker: &Broker, ca: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a network interface and Python"]
-async fn security_table_holds_with_default_configuration() {
+async fn default_configuration_grants_exactly_the_documented_access_rights() {
     let broker = Broker::shared();
     check(&Installation::by_default(&broker).await).await;
 }

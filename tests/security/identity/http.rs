@@ -121,7 +121,7 @@ async fn device_cannot_send_http_events_with_foreign_subject() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_mode_admits_anonymous_clients_but_device_identity_needs_secret() {
+async fn open_gateway_accepts_anonymous_clients_but_rejects_wrong_device_password() {
     let devices = device("press-7", "");
     let gateway = start_gateway("mode = \"open\"\ndeny_subscribe = [\"secret/#\"]", &devices, "");
     assert_eq!(gateway.post("anything", "").await.status, 202);

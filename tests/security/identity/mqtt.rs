@@ -154,7 +154,7 @@ async fn device_cannot_send_mqtt_events_with_foreign_subject() {
 
 /// MQTT 3.1.1 and QoS 0 cannot report a rejection, so the event is stored with its topic's subject.
 #[tokio::test(flavor = "multi_thread")]
-async fn unrejectable_event_with_foreign_subject_is_stored_under_topic_subject() {
+async fn spoofed_subject_in_mqtt_3_or_qos_0_event_is_replaced_by_device_from_topic() {
     let mapping = "[[mapping]]\ntopic = \"devices/#\"\npayload = \"cloudevents\"\n";
     let mut gateway = start_gateway("mode = \"required\"", &device("a", ""), mapping);
     let event = |id| format!(r#"{{"specversion":"1.0","id":"{id}","source":"s","type":"t","subject":"sensor-1"}}"#);
@@ -262,7 +262,7 @@ async fn http_event_is_never_republished_as_a_command() {
 
 /// A device with a hung connection can reconnect even at its connection limit.
 #[tokio::test(flavor = "multi_thread")]
-async fn device_at_connection_limit_can_take_over_its_own_session() {
+async fn device_at_its_connection_limit_can_reconnect_with_same_mqtt_client_id() {
     let devices = device("a", "") + &device("b", "");
     let mut gateway = start_gateway("mode = \"required\"\nmax_connections = 2", &devices, "");
     let mut first = gateway.client(with_token(Options::new("1"), "a")).await;

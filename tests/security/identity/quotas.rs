@@ -57,7 +57,7 @@ async fn total_quota_limits_all_devices_together() {
 
 /// There is no uplink, so nothing that is stored is ever delivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn device_filling_the_disk_leaves_capacity_for_others() {
+async fn gateway_accepts_other_devices_after_one_exhausts_its_disk_quota() {
     let devices = device("loud", "") + &device("quiet", "");
     let gateway = start_gateway("mode = \"required\"", &devices, "[outbox]\nmax_bytes = \"16MiB\"");
     let mut http = gateway.connect().await;

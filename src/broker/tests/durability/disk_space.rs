@@ -152,7 +152,7 @@ fn acknowledgments_free_space_on_completely_full_broker_disk() {
 }
 
 #[test]
-fn size_retention_deletes_only_acknowledged_messages_beyond_the_limit() {
+fn broker_size_retention_deletes_oldest_acknowledged_messages_beyond_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(dir.path(), 4 * MIB, &Clock::system(), (-1, 1));
     publish(&server, 0..1000);

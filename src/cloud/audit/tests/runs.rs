@@ -54,7 +54,7 @@ fn gateway_report_reveals_confirmed_events_missing_from_sink() {
 }
 
 #[test]
-fn same_sequence_number_in_two_gateway_runs_counts_twice() {
+fn audit_counts_same_sequence_number_in_two_runs_as_distinct_events() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=250);
     audit.start("g.b.l", RunStart { first: 51, after: Some("a") });
@@ -63,7 +63,7 @@ fn same_sequence_number_in_two_gateway_runs_counts_twice() {
 }
 
 #[test]
-fn next_gateway_run_reveals_undelivered_end_of_previous_run() {
+fn audit_counts_undelivered_end_of_run_as_missing_once_next_run_starts() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=40);
     audit.start("g.b.l", RunStart { first: 51, after: Some("a") });
@@ -72,7 +72,7 @@ fn next_gateway_run_reveals_undelivered_end_of_previous_run() {
 }
 
 #[test]
-fn audit_run_with_unknown_start_continues_the_preceding_run() {
+fn audit_counts_gap_before_run_with_unknown_start_as_missing() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=40);
     deliver(&mut audit, "b", 51..=60);
@@ -111,7 +111,7 @@ fn events_that_survive_thinning_count_as_waiting_not_missing() {
 }
 
 #[test]
-fn losses_of_one_disk_clone_do_not_explain_gaps_of_another() {
+fn audit_does_not_excuse_missing_events_with_losses_reported_by_disk_clone() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=50);
     audit.report("g", &progress(&[("a", 60)], 60, &[]));
@@ -120,7 +120,7 @@ fn losses_of_one_disk_clone_do_not_explain_gaps_of_another() {
 }
 
 #[test]
-fn accepting_forged_sequence_number_does_not_hide_later_gaps() {
+fn audit_still_finds_gaps_after_operator_accepts_gap_from_forged_sequence_number() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", (1..=10).chain([i64::MAX as u64]));
     audit.report("g", &progress(&[("a", 10)], 10, &[]));
@@ -133,7 +133,7 @@ fn accepting_forged_sequence_number_does_not_hide_later_gaps() {
 }
 
 #[test]
-fn closed_audit_stream_stays_closed_until_new_events_arrive() {
+fn audit_reopens_closed_stream_on_new_event_but_not_on_repeated_report() {
     let (mut audit, report) = (LaneAudit::default(), progress(&[("a", 100)], 50, &[]));
     deliver(&mut audit, "a", 1..=40);
     audit.report("g", &report);
@@ -170,7 +170,7 @@ fn audit_keeps_gaps_in_bounded_memory_over_years_of_restarts() {
 }
 
 #[test]
-fn cyclic_run_references_do_not_stall_the_audit() {
+fn audit_terminates_when_two_gateway_runs_name_each_other_as_predecessor() {
     let mut audit = LaneAudit::default();
     audit.start("g.a.l", RunStart { first: 5, after: Some("b") });
     audit.report("g", &progress(&[("a", 4), ("b", 9)], 0, &[(1, 2, 2)]));
@@ -180,7 +180,7 @@ fn cyclic_run_references_do_not_stall_the_audit() {
 proptest! {
     /// Each event of two runs arrived, was reported lost in some form, both, or neither.
     #[test]
-    fn audit_totals_match_a_list_of_all_events(
+    fn audit_counts_lost_and_missing_events_exactly_for_random_deliveries(
         fates in prop::collection::vec(0..6_u8, 2..64),
         width in 1..20_usize,
         restart in any::<prop::sample::Index>(),

@@ -61,7 +61,7 @@ async fn wave_does_not_advance_while_reports_cannot_be_read() {
 
 /// Topics can move between brokers several times while a gateway is offline.
 #[tokio::test]
-async fn gateway_offline_for_a_day_is_absent_despite_report_outages() {
+async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_interruptions() {
     let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
     let ago = |time: Duration| Instant::now().checked_sub(time);
     roll_out(&control, NOW_MS as u64 - 25 * HOUR_MS, &rollout, &node);
@@ -114,7 +114,7 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
 }
 
 #[tokio::test]
-async fn rejected_report_is_not_counted_again_after_restart() {
+async fn dropped_reports_metric_ignores_gateway_reports_from_before_cloud_start() {
     let (clock, metrics) = (Clock::set_to(NOW_MS).0, Metrics::default());
     let control = Control::start(&Tasks::new(), &CloudConfig::default(), Default::default(), &clock, &metrics).unwrap();
     let (position, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());

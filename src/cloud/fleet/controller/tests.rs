@@ -88,7 +88,7 @@ fn present() -> report::ReportBody {
 }
 
 #[test]
-fn gateway_silent_since_assignment_is_awaited_longer_than_offline_gateway() {
+fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
     let mut lead = TestLeader::new();
     let begun_ms = 100_000_000;
     for (node, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
@@ -151,7 +151,7 @@ fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::Rep
 }
 
 #[test]
-fn lost_good_document_is_reassigned_once_after_its_successor_failed() {
+fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
     let mut lead = TestLeader::new();
     lead.watch.reports_since = Some(Instant::now());
     let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
@@ -176,7 +176,7 @@ fn lost_good_document_is_reassigned_once_after_its_successor_failed() {
 }
 
 #[test]
-fn gateway_that_lost_newest_document_gets_no_older_one() {
+fn gateway_that_lost_newest_document_is_not_assigned_an_older_one() {
     let mut lead = TestLeader::new();
     lead.watch.reports_since = Some(Instant::now());
     assigned(&mut lead, TargetDigest([1; 32]), Verdict::Success);
@@ -216,7 +216,7 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 }
 
 #[test]
-fn gateway_on_local_configuration_is_not_given_obsolete_documents() {
+fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |lead: &mut TestLeader, document| {
         lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document) });
     };

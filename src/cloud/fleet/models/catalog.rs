@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn model_catalog_keeps_newest_versions_and_the_parent() {
+    fn model_delta_encoding_uses_newest_versions_and_parent_version_as_bases() {
         let mut catalog = Catalog::default();
         for version in 1..=9 {
             catalog.apply(&event("a", version, "anna")).unwrap();

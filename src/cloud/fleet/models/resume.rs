@@ -214,7 +214,7 @@ mod tests {
 
         /// Modified messages are rejected unless the change leaves the decoded content intact.
         #[test]
-        fn model_publication_does_not_resume_from_modified_messages(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
+        fn model_publication_does_not_resume_from_corrupted_pulsar_messages(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
             let began = version(2, &file(seed, 5_000), &[]);
             let mut there = began.messages.clone();
             let total: usize = there.iter().map(Vec::len).sum();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn model_publication_resume_rejects_different_file_key_or_missing_pack() {
+    fn model_publication_refuses_to_resume_with_other_file_or_key_or_missing_base() {
         let bytes = file(7, 9_000);
         let first = version(1, &bytes[..5_000], &[]);
         let began = version(2, &bytes, &[&first.layout.index]);

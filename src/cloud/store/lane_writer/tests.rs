@@ -101,7 +101,7 @@ fn chunk(acks: &Acks, messages: Vec<ReceivedMessage>) -> MessageChunk {
 }
 
 #[test]
-fn lane_writer_acknowledges_only_fully_committed_entries() {
+fn cloud_acknowledges_pulsar_batch_only_after_sink_commits_all_its_messages() {
     let bench = Bench::new();
     let mut store = bench.open();
     let (acks, stored) = watch::channel(None);
@@ -119,7 +119,7 @@ fn lane_writer_acknowledges_only_fully_committed_entries() {
 }
 
 #[test]
-fn empty_entry_is_acknowledged_after_preceding_entries_are_stored() {
+fn cloud_acknowledges_empty_pulsar_entry_only_after_storing_earlier_entries() {
     let bench = Bench::new();
     let mut store = bench.open();
     let (acks, stored) = watch::channel(None);
@@ -223,7 +223,7 @@ fn third_party_events_are_deduplicated_by_position_within_same_topic() {
 }
 
 #[test]
-fn entry_of_a_replaced_topic_is_not_acknowledged_in_the_new_one() {
+fn cloud_does_not_acknowledge_old_message_ids_in_recreated_pulsar_topic() {
     let bench = Bench::new();
     let mut store = bench.open();
     store.handle_chunk(chunk(&Arc::new(watch::channel(None).0), vec![message("", 1, 9, 0, 1)])).unwrap();
@@ -320,7 +320,7 @@ impl LaneSink for Table {
 }
 
 #[test]
-fn event_arriving_during_running_commit_is_stored_without_waiting() {
+fn sink_commits_event_that_arrives_during_the_previous_commit() {
     let bench = Bench::new();
     let (acks, stored) = watch::channel(None);
     let acks = Arc::new(acks);
@@ -347,10 +347,10 @@ fn third_party_events_are_stored_again_after_table_loses_commits() {
     assert_eq!(rows.load(Ordering::Relaxed), 1);
 }
 
-/// `cargo test --profile dist --lib -- --ignored --nocapture benchmark_lane_writer_events_per_second`
+/// `cargo test --profile dist --lib -- --ignored --nocapture benchmark_prints_events_per_second_stored_by_file_sink`
 #[test]
 #[ignore = "a figure, not a test"]
-fn benchmark_lane_writer_events_per_second() {
+fn benchmark_prints_events_per_second_stored_by_file_sink() {
     const CHUNKS: u64 = 1200;
     const EACH: u64 = 500;
     let bench = Bench::new();

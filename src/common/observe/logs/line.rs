@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_text_produces_one_bounded_log_line(part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}", times in 1_usize..500) {
+        fn logging_arbitrary_text_produces_one_line_of_bounded_length(part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}", times in 1_usize..500) {
             let text = part.repeat(times);
             let line = line(&text);
             for out in [line.human(false), line.json()] {

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn span_of_each_step_is_child_of_the_previous_step() {
+    fn trace_spans_form_parent_chain_from_ingest_through_uplink_to_cloud() {
         let begin = |step, traceparent: &str, id| SpanStart::new(step, subject(traceparent, id)).unwrap();
         let ingest = begin(Step::Ingest, DEVICE, "1");
         assert_eq!(ingest.parent, TraceParent::parse(DEVICE).map(|device| device.span));

@@ -237,7 +237,7 @@ mod tests {
     use tidegate_config::EdgeConfig;
 
     #[test]
-    fn cluster_name_may_change_only_together_with_its_address() {
+    fn renaming_uplink_cluster_is_rejected_if_its_address_stays_the_same() {
         let uplink = |pulsar: &str, cluster: &str| {
             let pulsar = vec![pulsar.to_owned()];
             Uplink { pulsar, cluster: cluster.to_owned(), ..EdgeConfig::default().uplink }

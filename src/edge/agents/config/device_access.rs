@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn device_access_check_fails_only_on_rejections_without_accepted_events() {
+    async fn config_trial_check_fails_when_new_configuration_rejects_all_device_traffic() {
         let accepted = Arc::new(AtomicU64::new(7));
         let refused = Arc::new(AtomicU64::new(3));
         let come = Arc::new(AtomicU64::new(0));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn device_access_check_tolerates_brief_quota_rejections() {
+    fn config_trial_check_passes_when_devices_exceed_their_quota_only_briefly() {
         let refused = |reason| AccessCounts { accepted: 7, rejected: [(reason, 8)].into() };
         let judged = |reason, watched| check_rejections(&AccessCounts::default(), &refused(reason), watched);
         assert_eq!(judged(QUOTA, Duration::from_millis(900)), Ok(()));

@@ -251,7 +251,7 @@ mod tests {
     use tidegate_models::store::DIR;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn model_assignment_succeeds_once_its_directory_becomes_usable() {
+    async fn model_assignment_succeeds_once_model_directory_can_be_created() {
         let dir = tempfile::tempdir().unwrap();
         let in_the_way = dir.path().join(DIR);
         std::fs::write(&in_the_way, "").unwrap();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn persistently_unstorable_models_are_reported_as_rejected() {
+    async fn model_assignment_is_reported_rejected_after_minutes_of_failing_to_store_it() {
         let mut kept = ModelReports::new(None);
         let waiting = |n: u64| {
             let name = ModelName::parse("anomaly").unwrap();

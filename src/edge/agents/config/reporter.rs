@@ -254,7 +254,7 @@ mod tests {
     use tidegate_fleet::report::RunningConfig;
 
     #[tokio::test]
-    async fn decision_reports_wait_for_the_report_key() {
+    async fn gateway_does_not_send_assignment_outcome_until_it_can_sign_it() {
         let tasks = Tasks::new();
         let (link, _heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&Metrics::default()));
         let report = GatewayReport {

@@ -117,7 +117,7 @@ mod tests {
     use tidegate_config::edge::Standby;
 
     #[test]
-    fn pushed_addresses_need_verification_unless_in_local_configuration() {
+    fn uplink_may_use_pushed_broker_address_only_after_it_is_verified() {
         let mut own = EdgeConfig::default();
         own.uplink.pulsar = vec!["pulsar://a".to_owned()];
         own.downlink.controller_keys = vec!["a key".to_owned()];

@@ -171,7 +171,7 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unhealthy_model_is_reverted_with_its_reason() {
+async fn model_version_that_is_slow_or_cannot_score_is_reverted_as_unhealthy() {
     assert_eq!(tried(b"well too").await, (Ok(()), Some(2)));
     for (file, words) in [
         (&b"nan"[..], "no finite score for"),

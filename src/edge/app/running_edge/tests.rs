@@ -66,7 +66,7 @@ async fn overfill(live: &RunningEdge) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn document_on_trial_evicts_no_events_until_committed() {
+async fn eviction_policy_of_pushed_document_takes_effect_only_after_commit() {
     let (_dir, mut refuses) = testing::config(&["a"]);
     refuses.outbox.max_bytes = 16 * MIB;
     let mut drops = refuses.clone();

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn dapr_metadata_has_a_bounded_number_of_names() {
+    fn dapr_metadata_with_too_many_entries_is_rejected() {
         let read = |n: usize| {
             let names: Vec<String> = (0..n).map(|i| format!("\"{i}\":0")).collect();
             serde_json::from_str::<Metadata>(&format!("{{{}}}", names.join(",")))

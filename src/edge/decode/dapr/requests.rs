@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn dapr_state_request_has_a_bounded_number_of_keys() {
+    fn dapr_state_request_with_too_many_keys_is_rejected() {
         let space = KeyScope { app: "a".into(), store: "s".into() };
         let list = |element: &str, n: usize| format!("[{}]", vec![element; n].join(","));
         let read = |n| requested_keys(&space, format!("{{\"keys\":{}}}", list("\"k\"", n)).as_bytes());
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn dapr_etag_is_a_short_string_or_wrapped_value() {
+    fn dapr_etag_is_accepted_as_string_or_object_with_value_field() {
         let space = KeyScope { app: "a".into(), store: "s".into() };
         let condition = |etag: &str| {
             let body = format!(r#"[{{"key":"k","etag":{etag}}}]"#);

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn mapping_for_dapr_topic_decides_lane_and_forwarding() {
+    fn mapping_for_dapr_topic_sets_event_lane_or_keeps_message_local() {
         let orders = Mapping {
             topic: "$dapr/+/orders/{region}".into(),
             lane: Some("orders".into()),

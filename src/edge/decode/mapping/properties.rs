@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_trace_properties_are_counted_as_omitted() {
+    fn invalid_mqtt_trace_context_properties_are_dropped_and_counted() {
         assert_eq!(attached(&user(&[("traceparent", "bad"), ("tracestate", "a=1")]), false), ["mqttomitted=2"]);
         let sent =
             user(&[("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"), ("tracestate", "a=1")]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_mode_does_not_duplicate_properties_already_used_as_attributes() {
+    fn mqtt_binary_mode_cloudevent_does_not_get_user_properties_twice() {
         let sent = user(&[("specversion", "1.0"), ("site", "south"), ("Trace-Id", "7")]);
         assert_eq!(attached(&sent, true), ["traceid=7"]);
     }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_format_indicator_is_ignored_for_json_objects_and_arrays() {
+    fn mqtt_payload_format_indicator_sets_content_type_except_for_json_objects_and_arrays() {
         let of = |payload_is_utf8, payload: &str| {
             indicated_content_type(&Properties { payload_is_utf8, ..Properties::default() }, payload.as_bytes())
         };

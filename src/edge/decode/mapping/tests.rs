@@ -231,7 +231,7 @@ fn unmappable_mqtt_message_is_rejected_with_reason() {
 }
 
 #[test]
-fn one_extension_attribute_is_reserved_for_the_mqtt_topic() {
+fn mqtt_cloudevent_with_more_than_31_extension_attributes_is_rejected() {
     let many = |n: usize| (0..n).fold(sent("a", "").with("specversion", "1.0"), |s, i| s.with(&format!("e{i}"), "v"));
     assert_eq!(many(31).event().extensions.len(), 32);
     assert!(many(32).refused().to_string().contains("more than 31"));

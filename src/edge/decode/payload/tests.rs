@@ -125,7 +125,7 @@ fn unknown_sparkplug_alias_keeps_raw_value_without_name() {
 }
 
 #[test]
-fn sparkplug_aliases_are_isolated_per_sender_but_resolve_host_commands() {
+fn sparkplug_birth_from_another_sender_does_not_overwrite_metric_aliases() {
     let decoders = Decoders::default();
     let name = |sender: &str, kind: &str, payload: &[u8]| {
         let events = decode(&decoders, Payload::SparkplugB, sender, &format!("spBv1.0/g/{kind}/n"), payload);
@@ -289,7 +289,7 @@ fn invalid_or_oversized_influx_payload_is_stored_unchanged() {
 }
 
 #[test]
-fn decoded_mqtt_will_has_a_lower_size_limit() {
+fn large_line_protocol_mqtt_will_is_stored_undecoded_as_one_event() {
     let lines = "m v=1\n".repeat(1000);
     let events = |sender| decode(&Decoders::default(), Payload::Influx, sender, "t", lines.as_bytes());
     assert_eq!(events("site").len(), 1000);

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_protocol_detection_requires_timestamps_and_no_comments() {
+    fn body_is_detected_as_influx_line_protocol_only_if_timestamped_and_comment_free() {
         let line = "m,t=#1 v=1 1700000000000000000\r\n";
         assert!(is_line_protocol(line.repeat(9).as_bytes()));
         let (late_comment, mixed) = (line.repeat(9) + "# note", format!("{line}bye"));

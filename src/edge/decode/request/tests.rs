@@ -112,7 +112,7 @@ fn cloudevent_sent_as_plain_json_gets_content_type_hint() {
 }
 
 #[test]
-fn content_type_selects_the_body_format() {
+fn http_request_with_unsupported_or_conflicting_content_type_is_rejected() {
     let kind = |pairs: &[(&'static str, &'static str)]| Format::from_headers(&headers(pairs)).map_err(|e| e.kind);
     assert!(matches!(kind(&[("content-type", "Application/JSON; charset=\"UTF-8\"")]), Ok(Format::Plain(_))));
     assert!(matches!(kind(&[("ce-id", "1")]), Ok(Format::Binary(_))));
@@ -161,7 +161,7 @@ fn structured_event_without_type_uses_request_type_or_is_rejected() {
 }
 
 #[test]
-fn decoded_event_data_borrows_from_the_request_body() {
+fn cloudevent_decoder_does_not_copy_event_data_from_request_body() {
     let body = Bytes::from_static(br#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":{"a":1}}"#);
     let event = decode(Format::Structured, &context(), &body).unwrap().events.remove(0);
     let offset = event.data.as_ptr() as usize - body.as_ptr() as usize;

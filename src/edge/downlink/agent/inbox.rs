@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_inbox_message_is_reported_once_with_bounded_memory() {
+    fn repeatedly_read_untrusted_assignment_is_reported_only_once() {
         let mut inbox = inbox(LastAccepted::default());
         let stranger = message(5, "", 9);
         assert_eq!(codes(&inbox.read(&stranger, 0.into(), None)), ["unknown-key"]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_accepts_last_assignment_but_no_older_after_state_loss() {
+    fn gateway_that_lost_its_state_accepts_last_assignment_but_rejects_older_ones() {
         let mut inbox = inbox(accepted_after_loss(5.into()));
         assert!(matches!(inbox.read(&message(5, "", 1), 5.into(), None).request, InboxRequest::Try(_)));
         assert_eq!(inbox.read(&message(4, "", 1), 5.into(), None).request.number(), None);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_is_closed_without_trusted_keys() {
+    fn gateway_with_no_trusted_keys_does_not_read_its_inbox() {
         let (inbox, _) = Inbox::new("press-7", &Downlink::default(), None, LastAccepted::default()).unwrap();
         assert!(!inbox.is_open());
         assert!(self::inbox(LastAccepted::default()).is_open());

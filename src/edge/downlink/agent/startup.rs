@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn local_configuration_backs_a_trial_when_committed_document_cannot_load() {
+    fn config_trial_resumes_at_startup_even_if_committed_document_cannot_load() {
         let gateway = Fixture::new();
         let candidate = gateway.put(Slot::B, 4, GOOD);
         gateway.record(gateway.put(Slot::A, 3, OTHER), Some(candidate), 0);

@@ -290,7 +290,7 @@ mod tests {
     use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 
     #[test]
-    fn downlink_store_persists_its_state_and_is_locked_exclusively() {
+    fn gateway_config_store_reads_back_accepted_assignment_and_verified_addresses() {
         let dir = tempfile::tempdir().unwrap();
         assert!(peek(dir.path()).unwrap().is_none());
         let store = ConfigStore::open(dir.path()).unwrap();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_models_persist_until_cleared() {
+    fn pending_model_assignment_stays_on_disk_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let name = ModelName::parse("anomaly").unwrap();
         let model = |version| ModelAssignment {
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn reserve_file_lets_full_disk_store_one_more_document() {
+    fn config_store_deletes_its_reserve_file_to_write_on_full_disk() {
         let dir = tempfile::tempdir().unwrap();
         let store = ConfigStore::open(dir.path()).unwrap();
         let reserve = store.dir().join(RESERVE);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn config_source_loads_local_configuration_or_overlaid_document() {
+    fn stored_pushed_document_is_loaded_on_top_of_local_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
         fs::write(&file, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();

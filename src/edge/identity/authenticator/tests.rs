@@ -84,7 +84,7 @@ async fn login_during_devices_file_change_uses_the_new_file() {
 }
 
 #[tokio::test]
-async fn user_name_counts_as_token_only_if_known_or_token_shaped() {
+async fn login_user_name_is_treated_as_token_only_if_known_or_token_prefixed() {
     let tokens = vec![secrets::token_hash(b"imported")];
     let gate = gate(vec![Device { name: "a".into(), tokens, ..Device::default() }]);
     assert_eq!(gate.authenticate(shown("imported", "")).await.unwrap().name(), "a");
@@ -97,7 +97,7 @@ async fn user_name_counts_as_token_only_if_known_or_token_shaped() {
 }
 
 #[tokio::test]
-async fn own_valid_password_does_not_reset_lockout_for_guessing_others() {
+async fn password_guesser_is_locked_out_despite_valid_logins_to_own_account() {
     let gate = gate(vec![device("mine", "right"), device("other", "secret")]);
     let after = gate.state().policy.config.lockout_after;
     for _ in 0..after {
@@ -109,7 +109,7 @@ async fn own_valid_password_does_not_reset_lockout_for_guessing_others() {
 }
 
 #[tokio::test]
-async fn changed_identity_settings_revoke_logins_and_apply_to_new_ones() {
+async fn changing_authentication_settings_revokes_existing_logins() {
     let gate = Authenticator::open();
     let nobody = PresentedCredentials { user: None, secret: None, ..shown("", "") };
     let before = gate.authenticate(nobody).await.unwrap();
@@ -139,7 +139,7 @@ async fn changed_identity_settings_revoke_logins_and_apply_to_new_ones() {
 /// The gateway was not explicitly configured as open. It listens on loopback only, but a proxy may forward traffic from
 /// anywhere.
 #[tokio::test]
-async fn default_identity_mode_makes_only_local_token_an_operator() {
+async fn by_default_only_clients_with_the_local_access_token_are_operators() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EdgeConfig::default();
     config.node.data_dir = dir.path().to_owned();
@@ -169,7 +169,7 @@ async fn default_identity_mode_makes_only_local_token_an_operator() {
 
 /// A power loss can leave a recently written file empty.
 #[tokio::test]
-async fn emptied_devices_file_does_not_admit_disabled_devices() {
+async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("devices.toml");
     let mut config = EdgeConfig::default();

@@ -51,7 +51,7 @@ fn model_self_test_fails_when_features_differ_from_training() {
 }
 
 #[test]
-fn weak_model_self_test_causes_a_warning() {
+fn missing_or_uninformative_model_self_test_causes_a_warning() {
     let warnings = |test: Value, gap_rule| {
         let test: Option<SelfTest> = serde_json::from_value(test).unwrap();
         self_test::warnings_for_author(test.as_ref(), gap_rule).join("\n")

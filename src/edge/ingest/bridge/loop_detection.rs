@@ -70,7 +70,7 @@ mod tests {
     use tidegate_mqtt::packet::QoS;
 
     #[test]
-    fn loop_detection_recognizes_only_its_own_marker() {
+    fn mqtt_bridge_treats_message_as_looped_only_if_it_carries_own_marker() {
         let (topic, payload, qos) = ("t".into(), "x".into(), QoS::AtLeastOnce);
         let mut message =
             AppMessage { topic, qos, retain: false, payload, properties: None, expires_at: None, publisher: None };

@@ -396,7 +396,7 @@ mod tests {
 
     /// Covers storing every message, and storing one in four while the rest stay local.
     #[tokio::test]
-    async fn bridge_commit_does_not_wait_for_messages_blocked_on_its_acknowledgment() {
+    async fn bridge_commits_without_waiting_for_messages_beyond_remote_in_flight_window() {
         for one_in in [1, 4] {
             let (_dir, mut config) = testing::config(&["telemetry"]);
             config.outbox.commit_wait = Duration::from_secs(3600);
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bridge_retry_does_not_decode_sparkplug_data_with_later_birth() {
+    async fn bridge_retry_decodes_sparkplug_data_with_its_original_birth_aliases() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::SparkplugB, ..Mapping::default() }];
         let outbox = testing::open(&config);
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bridge_stores_expanding_messages_in_several_rounds() {
+    async fn bridge_splits_messages_with_large_decoded_size_across_outbox_writes() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         config.outbox.max_bytes = 256 << 20;
         config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::Influx, ..Mapping::default() }];

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn body_chunks_are_joined_and_charged_to_memory_budget() {
+    async fn http_request_body_counts_against_the_memory_budget() {
         let budget = MemoryBudget::new(1 << 20, Gauge::default());
         let mut lease = budget.reserve();
         let body = read_body(&mut pieces(vec![Ok(b"ab"), Ok(b""), Ok(b"cd")]), bounds(4), &mut lease).await;
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn trickling_body_reserves_little_of_the_memory_budget() {
+    async fn slowly_arriving_http_body_reserves_little_memory() {
         let budget = MemoryBudget::new(1 << 20, Gauge::default());
         let drops = [&b"a"[..], b"b", b"c"].map(|drop| Ok::<_, &str>(Frame::data(Bytes::from_static(drop))));
         let mut body = StreamBody::new(stream::iter(drops).chain(stream::pending()));

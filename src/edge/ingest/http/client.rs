@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn remote_access_to_gateway_internals_requires_operator_role() {
+    async fn gateway_metrics_require_operator_token_except_from_localhost() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("devices.toml");
         let device = |name: &str, role: &str| {

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn command_listener_limit_is_positive_and_leaves_other_connections_free() {
+    fn http_command_listeners_may_use_three_quarters_of_connection_limit() {
         assert_eq!(listeners_max(1), 1);
         assert_eq!(listeners_max(10_240), 7680);
     }

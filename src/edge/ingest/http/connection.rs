@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn console_page_is_public_but_its_data_needs_operator_role() {
+    fn gateway_console_page_is_public_but_status_api_is_operator_only() {
         for path in
             ["/v1/status", "/v1/status/", "/v1/status/history", "/v1/status/history/", "/v1/devices", "/metrics"]
         {

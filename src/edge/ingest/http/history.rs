@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn lane_rates_cover_the_last_half_minute_of_connectivity() {
+    fn lane_event_rates_are_averaged_over_recent_time_with_uplink_up() {
         let (history, links) = (History::default(), Links::default());
         let add = |at: u64, accepted, confirmed| {
             history.add(at, &[LaneStatus { confirmed, ..lane("a", accepted) }], &links);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn lane_history_follows_added_and_removed_lanes() {
+    fn lane_status_history_includes_added_lanes_and_forgets_removed_ones() {
         let (history, links) = (History::default(), Links::default());
         history.add(0, &[lane("a", 1)], &links);
         history.add(5, &[lane("a", 1), lane("b", 1)], &links);

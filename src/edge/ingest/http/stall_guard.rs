@@ -131,7 +131,7 @@ mod tests {
     use tokio::io::{AsyncWriteExt, duplex};
 
     #[tokio::test(start_paused = true)]
-    async fn stall_guard_times_out_peer_that_never_reads() {
+    async fn http_write_times_out_when_client_never_reads() {
         let (ours, _theirs) = duplex(8);
         let mut guarded = StallGuard::new(ours, Arc::default());
         let e = guarded.write_all(&[0; 9]).await.unwrap_err();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stall_guard_tolerates_slow_reader() {
+    async fn http_write_does_not_time_out_while_client_reads_slowly() {
         use tokio::io::AsyncReadExt;
         let (ours, mut theirs) = duplex(1);
         let mut guarded = StallGuard::new(ours, Arc::default());
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn response_parts_are_written_in_order_at_any_size() {
+    async fn http_response_head_and_body_are_written_in_order_at_any_size() {
         use tokio::io::AsyncReadExt;
         for length in [1, JOINED_BYTES_MAX - 4, JOINED_BYTES_MAX - 3, 1000] {
             let (ours, mut theirs) = duplex(2000);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connection_close_lingers_only_with_unread_request_data() {
+    async fn http_connection_delays_closing_only_if_request_data_is_unread() {
         for (unread, expected) in [(false, Duration::ZERO), (true, LINGER_MAX)] {
             let (ours, theirs) = duplex(1024);
             let mut guarded = StallGuard::new(ours, Arc::new(AtomicBool::new(unread)));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lingering_close_ends_when_the_peer_closes() {
+    async fn http_connection_stops_draining_unread_request_when_client_closes() {
         let (ours, mut theirs) = duplex(1024);
         let mut guarded = StallGuard::new(ours, Arc::new(AtomicBool::new(true)));
         let sender = async {

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn reused_timer_fires_on_time_after_canceled_timeout() {
+    async fn reused_http_connection_timer_fires_on_time_after_canceled_timeout() {
         let seconds = Duration::from_secs;
         for earlier in [2, 10, 11, 30] {
             let timer = ConnectionTimer::default();

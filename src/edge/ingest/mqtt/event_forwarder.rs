@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_mapping_with_decoder_reserves_memory_for_payload_growth() {
+    async fn mqtt_mapping_reserves_extra_memory_only_if_it_decodes_payloads() {
         let (_dir, mut config) = testing::config(&["telemetry"]);
         let lines =
             tidegate_config::edge::Mapping { topic: "lines".into(), payload: Payload::Influx, ..Default::default() };

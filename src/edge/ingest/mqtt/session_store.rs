@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn record_of_another_format_version_prevents_the_start() {
+    async fn mqtt_session_store_refuses_to_open_with_unknown_format_version() {
         let (dir, clock) = (tempfile::tempdir().unwrap(), Clock::system());
         let (store, _) = open(dir.path(), &clock);
         let mut record = record_codec::encode(&BrokerRecord::SessionEnded { session: 7 });
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn session_store_compaction_preserves_the_timeline() {
+    async fn mqtt_session_store_time_does_not_go_backward_after_compaction() {
         let dir = tempfile::tempdir().unwrap();
         let (clock, hand) = Clock::set_to(1_800_000_000_000);
         let (shelf, _) = open(dir.path(), &clock);

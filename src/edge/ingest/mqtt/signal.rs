@@ -94,7 +94,7 @@ mod tests {
     use futures_util::task::noop_waker;
 
     #[test]
-    fn connection_signal_fires_once_and_keeps_first_close_request() {
+    fn mqtt_connection_told_to_close_twice_keeps_the_first_reason_code() {
         let signal = Signal::default();
         let waker = noop_waker();
         let mut cx = Context::from_waker(&waker);

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn retained_replay_is_duplicate_only_if_it_matches_last_value() {
+    fn bridge_skips_replayed_retained_message_only_if_equal_to_topics_last_value() {
         let table = &mut Table::default();
         assert_eq!(ages(table, 1, Evidence::Replay, &[7, 7]), [Replay, Known]);
         assert_eq!(ages(table, 1, Evidence::Live, &[7, 8]), [Live, Live]);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn unstored_retained_value_is_new_after_reconnect_and_restart() {
+    fn bridge_does_not_deduplicate_retained_value_that_never_reached_the_outbox() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         table.arrive(1, Value { topic: 0, payload: 8 }, Evidence::Live);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn retained_table_stays_bounded_and_prefers_retained_topics() {
+    fn full_bridge_deduplication_table_evicts_non_retained_topics_first() {
         let mut table = Table::default();
         ages(&mut table, 1, Evidence::Replay, &[7]);
         for topic in 1..2 * TOPICS_MAX as u64 {

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_locator_derives_positions_within_and_across_ledgers() {
+    fn model_download_derives_pulsar_message_ids_across_ledger_boundaries() {
         for change in 1..10 {
             let ids = topic(10, &[change]);
             let mut known = EntryLocator::new(10);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_locator_never_estimates_past_the_topic_end() {
+    fn model_download_never_estimates_a_message_id_past_the_topic_end() {
         let mut known = EntryLocator::new(100);
         known.set_last(EntryId { ledger: 7, entry: 3 });
         known.record(0, EntryId { ledger: 7, entry: 0 });

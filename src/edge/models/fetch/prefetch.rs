@@ -98,7 +98,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
-        fn prefetch_depth_is_one_on_slow_links_and_fills_fast_links(
+        fn model_download_prefetches_enough_for_fast_links_and_one_message_on_slow_links(
             bytes_per_s in 5_000_u64..50_000_000,
             round_trip_ms in 0_u64..1000,
         ) {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn prefetch_depth_ignores_bursts_and_shrinks_on_slow_link() {
+    fn model_download_prefetches_fewer_messages_when_the_link_slows() {
         let mut pace = PrefetchDepth::default();
         assert_eq!(pace.ahead(), 1, "nothing is known");
         pace.record_round_trip(Duration::from_millis(5));

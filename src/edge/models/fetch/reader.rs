@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn false_batch_size_does_not_stall_model_pack_reader() {
+    async fn model_download_does_not_stall_on_bogus_pulsar_batch_size() {
         for count in [1000, i32::MAX, i32::MIN] {
             let (ours, mut broker) = duplex(64 << 10);
             let mut reader = PackReader::new(Connection::from_io(ours), "n", "topic");

@@ -523,7 +523,7 @@ mod tests {
 
     /// Waiting models take one-minute turns, and a new assignment can end a turn while a message is in flight.
     #[tokio::test]
-    async fn model_download_inherits_remaining_allowance_of_previous_download() {
+    async fn model_download_rate_limit_carries_over_to_the_next_download() {
         let allowance = SharedFetchBudget::new(1000);
         assert_eq!(reserve(&mut *allowance.acquire().await, 0), Ok(()));
         let mut next = allowance.acquire().await;

@@ -86,7 +86,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
-        fn active_model_record_round_trips_and_rejects_damage(
+        fn active_model_version_file_decodes_only_when_undamaged(
             current in prop::option::of(1_u64..),
             previous in prop::option::of(1_u64..),
             before in prop::option::of(1_u64..),

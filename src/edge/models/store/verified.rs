@@ -59,7 +59,7 @@ mod tests {
     use tidegate_fleet::manifest::ModelName;
 
     #[test]
-    fn only_verified_model_bytes_are_usable_under_their_signed_manifest() {
+    fn model_file_is_usable_only_if_it_matches_a_verified_manifest() {
         let manifest = |version, format| Manifest {
             name: ModelName::parse("m").unwrap(),
             version,

@@ -135,7 +135,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn model_fetch_completes_within_budget_or_abandons_bad_pack(
+    fn model_download_completes_within_rate_limit_unless_published_data_is_bad(
         topics in topics(),
         rate in prop_oneof![1000_u64..100_000, 100_000_u64..100_000_000],
         // Faults per step: seek offset, whether the link drops, and stall duration.

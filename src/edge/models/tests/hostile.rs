@@ -96,7 +96,7 @@ fn piece(lengths: &[u32], body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn model_piece_inflating_beyond_its_declared_size_is_rejected() {
+fn model_download_message_decompressing_beyond_declared_size_is_rejected() {
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 3).unwrap();
     assert!(bomb.len() < 10_000);
     for lengths in [&[100][..], &[PIECE_BYTES_MAX as u32]] {
@@ -122,7 +122,7 @@ fn model_piece_with_huge_zstd_window_is_rejected_without_allocation() {
 }
 
 #[test]
-fn chunk_index_rejects_out_of_bounds_entries() {
+fn model_chunk_index_with_out_of_bounds_values_is_rejected() {
     let good = publish(1, &file(3, 3000, 500), &[]).index;
     assert_eq!(ChunkIndex::decode(&good.encode()).as_ref(), Ok(&good));
     let refused = |change: &dyn Fn(&mut ChunkIndex)| {
@@ -161,7 +161,7 @@ fn chunk_index_rejects_out_of_bounds_entries() {
 }
 
 #[test]
-fn pack_header_parts_must_be_ordered_and_bounded() {
+fn model_download_rejects_out_of_order_or_oversized_header_messages() {
     let mut reader = PackHeaderReader::default();
     assert!(reader.push(1, b"x").is_err());
     assert!(reader.push(0, b"").is_err());
@@ -178,7 +178,7 @@ fn pack_header_parts_must_be_ordered_and_bounded() {
 /// The largest possible index is a 1 GB model cut into minimum-size chunks. Its header uses the maximum number of
 /// messages.
 #[test]
-fn largest_chunk_index_fits_into_pack_header() {
+fn largest_model_chunk_index_fits_the_header_message_limit() {
     let count = tidegate_fleet::chunks::CHUNKS_MAX - 1;
     let mut index = publish(1, &file(3, 3000, 0), &[]).index;
     *index.parts().entries = (0..count as u64)

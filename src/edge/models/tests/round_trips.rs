@@ -157,7 +157,7 @@ fn in_place_model_edit_transfers_only_affected_chunks() {
 }
 
 #[test]
-fn identical_model_version_transfers_only_its_pack_header() {
+fn model_version_with_unchanged_content_transfers_only_a_header_message() {
     let bytes = file(7, 50_000, 0);
     let first = publish(1, &bytes, &[]);
     let second = publish(2, &bytes, &[&first]);
@@ -168,13 +168,13 @@ fn identical_model_version_transfers_only_its_pack_header() {
 }
 
 #[test]
-fn pack_layout_rejects_file_that_mismatches_the_manifest() {
+fn publishing_model_file_that_differs_from_its_manifest_fails() {
     let cut = chunks::split(&b"other weights"[..], SMALL).unwrap();
     assert!(PackLayout::of(&signed(1, b"weights"), &cut, &[], SMALL_PIECE).is_err());
 }
 
 #[test]
-fn model_version_at_pack_limit_includes_oldest_chunks_itself() {
+fn model_reusing_chunks_of_many_versions_stays_within_version_reference_limit() {
     use tidegate_fleet::index::PACKS_MAX;
     let mut bytes = file(9, 600 * 300, 0);
     let mut packs = vec![publish(1, &bytes, &[])];

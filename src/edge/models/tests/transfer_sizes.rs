@@ -112,7 +112,7 @@ fn five_percent_model_change_transfers_at_most_fifteen_percent() {
 
 /// For a repetitive model, one frame per piece compresses worse than one frame for the whole file.
 #[test]
-fn repetitive_model_transfers_at_about_whole_file_compressed_size() {
+fn model_transfer_size_is_within_two_percent_of_whole_file_compression() {
     let eight_bits = quantised(600_000, 2);
     // The same weights as 32-bit floats, as many runtimes store them.
     let floats: Vec<u8> = eight_bits.iter().flat_map(|weight| (f32::from(*weight) * 0.00123).to_le_bytes()).collect();

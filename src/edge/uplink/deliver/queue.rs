@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn send_queue_fills_by_bytes_as_well_as_event_count() {
+    fn uplink_send_queue_is_full_at_either_byte_or_event_limit() {
         for (events, bytes) in [(1, 1 << 20), (4, 256 << 10), (1024, 10)] {
             let mut queue = Queue::default();
             queue.extend(chunk(events - 1, bytes));

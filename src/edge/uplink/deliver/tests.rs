@@ -79,7 +79,7 @@ async fn rate_limit_counts_compressed_bytes_on_the_link() {
 
 /// Unlike a rate limit, an exceeded daily limit cannot be offset by sending less afterward.
 #[tokio::test]
-async fn daily_limit_holds_when_incompressible_data_follows_compressible() {
+async fn uplink_stays_within_daily_data_limit_when_events_stop_compressing() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());

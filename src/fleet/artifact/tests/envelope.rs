@@ -79,7 +79,7 @@ fn secret_key_never_appears_in_debug_output_or_errors() {
 }
 
 #[test]
-fn envelope_accepts_both_base64_alphabets_but_no_mixture() {
+fn dsse_envelope_accepts_standard_or_url_safe_base64_but_not_mixed() {
     let envelope = signed_document("\u{3ff}\u{3ff}~~???>>>", ARTIFACT);
     let json = envelope.encode();
     assert!(json.contains('+') && json.contains('/'), "{json}");
@@ -92,7 +92,7 @@ fn envelope_accepts_both_base64_alphabets_but_no_mixture() {
 }
 
 #[test]
-fn envelope_limits_are_enforced_and_named() {
+fn oversized_or_malformed_dsse_envelope_is_rejected_with_the_reason() {
     let huge = vec![b' '; ENVELOPE_BYTES_MAX + 1];
     let too_large = JsonError::TooLarge { bytes: huge.len(), bytes_max: ENVELOPE_BYTES_MAX };
     assert_eq!(Envelope::decode(&huge), Err(EnvelopeError::Json(too_large)));
@@ -161,7 +161,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn envelope_round_trips_through_encoding(
+    fn dsse_envelope_is_unchanged_after_encoding_and_decoding(
         payload in prop::collection::vec(any::<u8>(), 0..400),
         kind in 0_usize..3,
         keys in prop::collection::btree_set(0_u8..20, 0..4),
@@ -175,7 +175,7 @@ proptest! {
 
     /// Arbitrary input is parsed or rejected without a panic.
     #[test]
-    fn envelope_parser_rejects_arbitrary_input_without_panic(
+    fn dsse_envelope_parser_never_panics_on_arbitrary_input(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         text in "[{}\\[\\]\":,a-z0-9\\\\]{0,80}",
         media in "\\PC{0,20}",

@@ -68,7 +68,7 @@ proptest! {
     /// number 1 acceptable. Earlier epochs are then rejected, regardless of the signer, of attached old keyrings, and
     /// of whether the keyring file survives.
     #[test]
-    fn higher_epoch_supersedes_all_earlier_assignment_numbers(
+    fn keyring_with_higher_epoch_invalidates_assignments_of_earlier_epochs(
         before in 0..4_u64,
         raise in 1..4_u64,
         first in prop::collection::vec(stolen(), 0..8),
@@ -105,7 +105,7 @@ proptest! {
 }
 
 #[test]
-fn epoch_rejections_include_a_remedy() {
+fn assignment_with_wrong_keyring_epoch_is_rejected_with_an_explanation() {
     let mut gateway = TestGateway { keyring: None, accepted: LastAccepted::default() };
     let ring = keyring(1, 1, CONTROLLER, None);
     let refused = |got: Result<DesiredState, Rejection>| got.map_err(|e| (e.code(), e.to_string())).unwrap_err();
@@ -134,7 +134,7 @@ fn epoch_rejections_include_a_remedy() {
 }
 
 #[test]
-fn missing_epoch_means_zero_and_zero_is_not_serialized() {
+fn keyring_and_assignment_json_omit_the_epoch_field_when_zero() {
     let accepted: LastAccepted = serde_json::from_str(r#"{"number":7,"assignment":null}"#).unwrap();
     assert_eq!(accepted.assignment_number(), 7.into());
     let written = [

@@ -28,7 +28,7 @@ fn assignment_without_models_omits_the_models_field() {
 }
 
 #[test]
-fn assignment_models_match_the_wire_format() {
+fn assignment_json_lists_each_model_with_name_version_digest_and_mode() {
     let models = vec![model("anomaly", 7, Mode::Active), model("anomaly", 8, Mode::Shadow), model("old", 1, Mode::Off)];
     let with = Assignment { models: models.clone(), ..assignment(3, None, 0) };
     let digest = Sha256Digest::of(b"manifest");

@@ -23,7 +23,7 @@ fn valid_assignment_message_is_accepted() {
 
 #[test]
 #[allow(clippy::too_many_lines)] // a table
-fn assignment_rejections_name_subject_reason_and_remedy() {
+fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
     let trust = trust();
     let plain = situation(&trust);
     let digest = |m: &InboxMessage| Sha256Digest::of(m.assignment.unverified_payload());

@@ -148,7 +148,7 @@ fn excessive_session_expiry_is_capped_and_announced() {
 }
 
 #[test]
-fn mqtt_session_may_never_expire() {
+fn mqtt_3_persistent_session_never_expires_when_expiry_cap_is_maximal() {
     let mut site = Site::with(Limits { session_expiry_max_s: u32::MAX, ..limits() });
     let a = site.connect(v311("a", false));
     site.bye(a);

@@ -230,7 +230,7 @@ fn offline_session_queues_do_not_starve_connected_clients() {
 }
 
 #[test]
-fn largest_queue_loses_oldest_messages_and_is_reported_once_a_minute() {
+fn full_mqtt_queue_memory_evicts_oldest_messages_of_the_largest_session_queue() {
     let (mut site, p) = full_pot(&["a", "b"]);
     let c = site.connect(lasting("c"));
     site.subscribe(c, vec![filter("c", ExactlyOnce)]);
@@ -278,7 +278,7 @@ fn in_flight_qos_2_message_is_never_evicted() {
 }
 
 #[test]
-fn queue_of_disconnecting_client_is_charged_to_shared_budget() {
+fn mqtt_client_going_offline_evicts_from_larger_queue_when_queue_memory_is_full() {
     let (mut site, p) = full_pot(&["a"]);
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("t", AtLeastOnce)]);
@@ -308,7 +308,7 @@ fn empty_session_queue_accepts_one_message_of_any_size() {
 }
 
 #[test]
-fn nearly_full_queue_budget_is_reported_once() {
+fn mqtt_broker_warns_once_each_time_queue_memory_becomes_nearly_full() {
     let mut site = Site::with(Limits { max_total_bytes: 100_000, max_queued: 1_000, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.lose(s);
@@ -329,7 +329,7 @@ fn nearly_full_queue_budget_is_reported_once() {
 }
 
 #[test]
-fn expired_messages_free_queue_capacity() {
+fn expired_messages_make_room_in_a_full_mqtt_session_queue() {
     let mut site = Site::with(Limits { max_queued: 2, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.bye(s);
@@ -477,7 +477,7 @@ fn unknown_or_mismatched_mqtt_acknowledgments_are_handled_per_standard() {
 }
 
 #[test]
-fn delivery_batch_is_bounded_and_remainder_stays_queued() {
+fn mqtt_delivery_stops_at_batch_byte_limit_and_keeps_the_rest_queued() {
     let mut site = Site::new();
     let (s, p) = pair(&mut site, connect("s"), AtLeastOnce);
     for _ in 0..50 {

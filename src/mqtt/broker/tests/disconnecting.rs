@@ -94,7 +94,7 @@ fn clean_start_publishes_pending_will_of_the_old_session() {
 }
 
 #[test]
-fn will_can_be_retained_and_expire() {
+fn retained_mqtt_will_is_removed_after_its_message_expiry() {
     let mut site = Site::new();
     let mut connect = with_will(lasting("a"), "will/a", 10);
     let will = connect.will.as_mut().unwrap();

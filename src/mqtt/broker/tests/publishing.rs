@@ -60,7 +60,7 @@ fn unauthorized_publish_is_denied_and_not_delivered() {
 }
 
 #[test]
-fn connection_gets_no_more_acknowledgments_after_journal_failure() {
+fn mqtt_connection_gets_no_acknowledgments_after_session_journal_write_fails() {
     let mut site = Site::new();
     for connect in [lasting("a"), v311("b", false)] {
         let (a, _) = site.resumes(connect);
@@ -272,7 +272,7 @@ fn new_message_reusing_an_unreleased_packet_id_is_not_lost() {
 
 /// The outbox remembers a message ID only for its deduplication window, and a client may be offline for longer.
 #[test]
-fn message_stored_after_disconnect_is_not_stored_again_on_resend() {
+fn qos_2_message_stored_after_disconnect_is_deduplicated_on_resend_even_after_crash() {
     for crash in [false, true] {
         for how in ["taken over", "disconnected", "cut off", "waiting for its turn"] {
             let mut site = Site::new();
@@ -311,7 +311,7 @@ fn message_stored_after_disconnect_is_not_stored_again_on_resend() {
 
 /// A late store result belongs to the earlier message.
 #[test]
-fn late_storage_result_is_ignored_for_reused_packet_id() {
+fn late_outbox_result_does_not_mark_new_message_with_same_packet_id_stored() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.publish(a, message("t", ExactlyOnce, "1"));
@@ -323,7 +323,7 @@ fn late_storage_result_is_ignored_for_reused_packet_id() {
 }
 
 #[test]
-fn client_restarting_packet_ids_regains_its_receive_window() {
+fn mqtt_client_reusing_unreleased_packet_id_does_not_exhaust_receive_maximum() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     for n in 0..30 {
@@ -418,7 +418,7 @@ fn qos_1_burst_beyond_receive_maximum_is_accepted() {
 }
 
 #[test]
-fn completed_exchange_frees_receive_window_and_mqtt_3_has_none() {
+fn completed_or_denied_mqtt_publishes_do_not_count_toward_receive_maximum() {
     let mut site = Site::new();
     let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     for _ in 0..30 {
@@ -544,7 +544,7 @@ fn inbound_topic_aliases_last_as_long_as_the_connection() {
 }
 
 #[test]
-fn abandoned_qos_2_packet_id_can_be_reused_for_qos_1() {
+fn packet_id_of_interrupted_qos_2_publish_is_reusable_for_qos_1_after_reconnect() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.publish(a, message("t", ExactlyOnce, "x"));

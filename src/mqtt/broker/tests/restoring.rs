@@ -170,7 +170,7 @@ fn session_and_message_ids_are_not_reused_after_restart() {
 }
 
 #[test]
-fn journal_records_of_ended_sessions_are_ignored() {
+fn mqtt_broker_restore_ignores_journal_records_of_unknown_sessions() {
     let mut site = Site::new();
     waiting(&mut site);
     let records = site.records.clone();

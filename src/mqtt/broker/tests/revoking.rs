@@ -79,7 +79,7 @@ fn will_on_newly_forbidden_topic_is_not_published() {
 
 /// The retained "online" is stale, and the will that would replace it is withheld.
 #[test]
-fn withheld_will_clears_the_stale_retained_message() {
+fn retained_will_of_revoked_client_clears_its_topic_instead_of_being_published() {
     let mut site = Site::new();
     let mut connect = with_will(lasting("a"), "state/a", 0);
     connect.will.as_mut().unwrap().message.retain = true;

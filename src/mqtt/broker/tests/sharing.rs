@@ -141,7 +141,7 @@ fn unsent_messages_of_offline_shared_subscriber_move_to_connected_ones() {
 
 /// MQTT 5.0 §4.8.2: one copy is for the client's own subscription and one is for the group.
 #[test]
-fn own_and_shared_subscription_copies_are_tracked_separately() {
+fn shared_subscription_copy_stays_pending_after_client_acknowledges_non_shared_copy() {
     for qos in [AtLeastOnce, ExactlyOnce] {
         let mut site = Site::new();
         let both = member(&mut site, slow("both"), qos);

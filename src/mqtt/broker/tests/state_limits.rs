@@ -131,7 +131,7 @@ fn client_withholding_pubrel_is_disconnected_even_across_reconnects() {
 }
 
 #[test]
-fn qos_2_publish_beyond_budget_is_rejected_while_qos_1_continues() {
+fn exhausted_mqtt_session_memory_rejects_qos_2_publishes_but_accepts_qos_1() {
     let mut site = tight();
     let hog = hog(&mut site);
     let (a, b) = (site.connect(lasting("a")), site.connect(v311("b", false)));
@@ -222,7 +222,7 @@ fn retained_topic_over_1024_bytes_is_rejected_and_reported() {
 }
 
 #[test]
-fn named_client_leaves_retained_message_capacity_for_others() {
+fn one_authenticated_mqtt_client_cannot_use_all_retained_message_capacity() {
     let retain = |topic: String| Publish { retain: true, ..message(&topic, AtLeastOnce, "x") };
     let mut site = Site::new();
     let anybody = site.connect(connect("a"));
@@ -245,7 +245,7 @@ fn named_client_leaves_retained_message_capacity_for_others() {
 }
 
 #[test]
-fn client_above_fair_share_can_still_replace_its_retained_value() {
+fn mqtt_client_over_its_retained_quota_can_still_replace_its_retained_message() {
     let retain = |payload: &str| Publish { retain: true, ..message("t", AtLeastOnce, payload) };
     let mut site = Site::new();
     let anybody = site.connect(connect("a"));
@@ -265,7 +265,7 @@ fn client_above_fair_share_can_still_replace_its_retained_value() {
 }
 
 #[test]
-fn growing_retained_values_leave_capacity_for_other_clients() {
+fn mqtt_client_enlarging_its_retained_message_cannot_use_all_retained_capacity() {
     let retain =
         |topic: &str, bytes: usize| Publish { retain: true, ..message(topic, AtLeastOnce, &"x".repeat(bytes)) };
     let mut site = Site::with(Limits { max_retained_bytes: 4_000, ..limits() });
@@ -279,7 +279,7 @@ fn growing_retained_values_leave_capacity_for_other_clients() {
 }
 
 #[test]
-fn resent_retained_qos_2_message_is_not_rejected_by_limit() {
+fn resent_qos_2_message_is_accepted_when_retained_message_limit_is_reached() {
     let retain = |topic: &str| Publish { retain: true, ..message(topic, ExactlyOnce, "x") };
     let mut site = Site::with(Limits { max_retained: 1, ..limits() });
     let a = site.connect(lasting("a"));
@@ -297,7 +297,7 @@ fn resent_retained_qos_2_message_is_not_rejected_by_limit() {
 
 /// If the stored state exceeds a lowered limit, all of it is restored and only growth is rejected.
 #[test]
-fn restored_mqtt_state_may_exceed_lowered_limits() {
+fn mqtt_sessions_are_restored_even_if_they_exceed_a_lowered_memory_limit() {
     let mut site = Site::new();
     let mut absent = Vec::new();
     for name in ["a", "b", "c", "d"] {
@@ -435,7 +435,7 @@ fn offline_sessions_without_subscriptions_do_not_block_subscribing() {
 
 /// Models Home Assistant with 20,000 entities. A limit of 100 subscriptions silently left most of them without updates.
 #[test]
-fn subscriptions_per_client_are_limited_only_by_memory() {
+fn one_mqtt_client_can_hold_twenty_thousand_subscriptions() {
     let mut config = tidegate_config::EdgeConfig::default();
     config.identity.max_connections = 1;
     let mut site = Site::with(crate::limits::limits(&config));
@@ -467,7 +467,7 @@ fn subscriptions_per_client_are_limited_only_by_memory() {
 
 /// The cost of a message depends on the number of matching filters, not on the total.
 #[test]
-fn only_overlapping_filters_count_toward_the_match_limit() {
+fn mqtt_subscription_overlap_limit_rejects_only_filters_matching_the_same_topics() {
     for name in ["", "greedy"] {
         let mut site = Site::with(Limits { max_matches: 10, ..limits() });
         let (client, ..) = site.try_connect(connect("a"), client_identity(name, &[]));

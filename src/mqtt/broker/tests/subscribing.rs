@@ -345,7 +345,7 @@ fn all_retained_messages_are_delivered_despite_queue_byte_limit() {
 }
 
 #[test]
-fn large_retained_delivery_is_split_into_bounded_steps() {
+fn many_retained_messages_are_sent_to_new_subscriber_in_bounded_batches() {
     let many = Limits { max_retained: 10_000, ..limits() };
     let mut site = Site::with(Limits { max_retained_bytes: 8 << 20, ..many });
     let p = site.connect(connect("p"));
@@ -558,7 +558,7 @@ fn bridged_message_keeps_its_publisher_expiry() {
 /// Found in a flood test: 5,000 `#` filters in one packet, with 5,000 retained messages, stalled the gateway for over
 /// 20 seconds.
 #[test]
-fn repeated_filter_scans_retained_messages_once_within_queue_limit() {
+fn filter_repeated_in_one_subscribe_delivers_each_retained_message_once() {
     let mut site = Site::with(Limits { max_queued_bytes: 100_000, ..limits() });
     let b = site.connect(connect("b"));
     for n in 0..20 {

@@ -167,7 +167,7 @@ fn mqtt_decoder_leaves_partial_next_packet_in_buffer() {
 
 /// A payload split off the read buffer would keep all 64 KiB of it allocated.
 #[test]
-fn decoded_payload_does_not_retain_the_read_buffer() {
+fn decoded_mqtt_payload_holds_no_reference_to_the_read_buffer() {
     let mut decoder = connected(V311);
     let mut buffer = BytesMut::with_capacity(65_536);
     buffer.extend_from_slice(&packet(0x30, b"\0\x01apayload"));

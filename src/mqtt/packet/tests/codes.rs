@@ -8,7 +8,7 @@ use mqtt_protocol_core::mqtt::result_code::{
 use crate::packet::codes::{AUTH_REASONS, DISCONNECT_REASONS, PUBACK_REASONS, PUBREL_REASONS, PacketKind, PropertyId};
 
 #[test]
-fn first_bytes_match_mqtt_protocol_core() {
+fn mqtt_packet_type_bytes_match_a_third_party_codec() {
     for (kind, header) in [
         (PacketKind::Connect, FixedHeader::Connect),
         (PacketKind::Connack, FixedHeader::Connack),
@@ -33,7 +33,7 @@ fn first_bytes_match_mqtt_protocol_core() {
 }
 
 #[test]
-fn property_identifiers_match_mqtt_protocol_core() {
+fn mqtt_property_identifiers_match_a_third_party_codec() {
     for number in 0..=u8::MAX {
         // The crate prints its identifiers in snake case.
         let expected = theirs::PropertyId::try_from(number).ok().map(|id| (id.as_u8(), id.as_str().replace('_', "")));
@@ -43,7 +43,7 @@ fn property_identifiers_match_mqtt_protocol_core() {
 }
 
 #[test]
-fn reason_codes_match_mqtt_protocol_core() {
+fn mqtt_reason_codes_match_a_third_party_codec() {
     fn codes<Code: TryFrom<u8>>() -> Vec<u8> {
         (0..=u8::MAX).filter(|code| Code::try_from(*code).is_ok()).collect()
     }

@@ -57,7 +57,7 @@ proptest! {
 
     /// The crate reads our bytes and writes the same ones: properties in our order, nothing left over.
     #[test]
-    fn reference_mqtt_codec_reads_our_client_packets((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn third_party_mqtt_codec_round_trips_our_client_packets_unchanged((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let password_alone = matches!(&packet, Packet::Connect(c) if c.password.is_some() && c.user_name.is_none());
         prop_assume!(!password_alone);
         let bytes = encoded(&packet, version);
@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn reference_mqtt_codec_reads_our_server_packets((version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))) {
+    fn third_party_mqtt_codec_round_trips_our_server_packets_unchanged((version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(crate_says(&bytes, version), Ok(bytes));
     }
@@ -73,7 +73,7 @@ proptest! {
     /// Compares values as well as bytes, because a decoder and an encoder that swap the same two fields still
     /// round-trip.
     #[test]
-    fn reference_mqtt_codec_decodes_the_same_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn third_party_mqtt_codec_decodes_our_packets_to_the_same_field_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let bytes = encoded(&packet, version);
         let body = &bytes[2 + bytes[1..].iter().take_while(|b| **b & 0x80 != 0).count()..];
         match (&packet, version) {
@@ -143,7 +143,7 @@ proptest! {
 
 /// Shows why Tidegate has its own parser. Recheck this with each new version of mqtt-protocol-core.
 #[test]
-fn reference_mqtt_codec_accepts_many_forbidden_packets() {
+fn third_party_mqtt_codec_accepts_many_packets_the_specification_forbids() {
     let rows = [STRINGS, PUBLISH, OTHERS].concat();
     // The crate leaves the fixed header and the direction for its caller to check.
     let rows =

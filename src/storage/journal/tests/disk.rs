@@ -178,7 +178,7 @@ async fn journal_limits_queue_and_record_size() {
 }
 
 #[tokio::test]
-async fn journal_compaction_is_superseded_by_a_write_failure() {
+async fn journal_abandons_running_compaction_after_a_write_failure() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     journal.0.shared.lock().damaged = true; // makes compaction due
@@ -196,7 +196,7 @@ async fn journal_compaction_is_superseded_by_a_write_failure() {
 }
 
 #[tokio::test]
-async fn journal_backpressure_reserves_capacity_for_writers_that_cannot_wait() {
+async fn journal_under_backpressure_still_accepts_appends_that_cannot_wait() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let record = vec![1; 1000];
@@ -272,7 +272,7 @@ async fn journal_with_backpressure_never_rejects_an_append() {
 }
 
 #[tokio::test]
-async fn journal_failure_persists_until_compaction_completes() {
+async fn journal_reports_write_failure_until_a_compaction_completes() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     faults::refuse(dir.path(), 0, 1);

@@ -149,7 +149,7 @@ async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
 }
 
 #[tokio::test]
-async fn corrupted_loss_log_digit_hides_no_event() {
+async fn corrupted_range_in_loss_log_does_not_mark_intact_events_as_lost() {
     let (_dir, config) = with_ledger(stopped(true).await).await;
     let path = config.node.data_dir.join("outbox/a/ledger");
     let text = fs::read_to_string(&path).unwrap();
@@ -160,7 +160,7 @@ async fn corrupted_loss_log_digit_hides_no_event() {
 
 /// Earlier versions wrote no checksums.
 #[tokio::test]
-async fn loss_log_entry_without_checksum_is_accepted_if_plausible() {
+async fn loss_log_accepts_entry_without_checksum_only_for_existing_sequence_numbers() {
     for (first, last, lost) in [(5, 6, 2), (EVENTS + 1, EVENTS + 100, 0)] {
         let (_dir, config) = stopped(true).await;
         let entry = format!("\n{{\"first\":{first},\"last\":{last},\"events\":0,\"reason\":\"full\",\"at_ms\":5}}\n");
@@ -196,7 +196,7 @@ async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
 /// After a power failure the checkpoint may be stale, so only the reserved sequence range bounds what a damaged segment
 /// held.
 #[tokio::test]
-async fn reserved_range_prevents_sequence_reuse_without_a_checkpoint() {
+async fn outbox_reuses_no_sequence_numbers_with_damaged_segment_and_missing_checkpoint() {
     for damage in ["cut", "missing", "emptied"] {
         let (_dir, config) = stopped(false).await;
         let store = &stores(&config, "a")[0];
@@ -255,7 +255,7 @@ async fn export_reads_around_unreadable_page_and_lists_missing_events() {
 /// Shows why segments are read without sled: sled treats the first unreadable message as the end of its log and
 /// overwrites the rest.
 #[tokio::test]
-async fn sled_recovery_destroys_data_after_a_flipped_byte() {
+async fn sled_database_recovery_fails_or_discards_data_after_one_corrupted_byte() {
     let (_dir, config) = stopped(true).await;
     let store = stores(&config, "a")[0].clone();
     let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");

@@ -142,7 +142,7 @@ async fn outbox_key_is_required_while_a_dead_letter_uses_it() {
 
 /// Delivered events are kept for a failover, but cannot be resent without their key.
 #[tokio::test]
-async fn redelivery_skips_delivered_events_whose_key_is_gone() {
+async fn outbox_redelivery_skips_confirmed_events_whose_encryption_key_is_gone() {
     let (_dir, config) = sealed(false, true);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();

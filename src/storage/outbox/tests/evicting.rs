@@ -106,7 +106,7 @@ async fn thin_policy_thins_old_events_evenly_across_devices() {
 
 /// Events removed by thinning do not count as damage.
 #[tokio::test]
-async fn damaged_seal_of_thinned_segment_adds_no_losses() {
+async fn damaged_metadata_of_thinned_outbox_segment_reports_no_additional_lost_events() {
     let (_dir, config) = small(OnFull::Thin);
     let outbox = open(&config);
     fill(&outbox.writer("a").unwrap(), 1, 12_000).await;
@@ -170,7 +170,7 @@ async fn low_priority_lanes_are_evicted_and_rejecting_lane_loses_nothing() {
 
 /// The second append would fit, but the sender retries the first one, which would reorder the events on the topic.
 #[tokio::test]
-async fn appends_behind_a_rejected_append_of_same_sender_are_rejected() {
+async fn outbox_rejects_appends_pipelined_behind_a_rejected_append() {
     let (_dir, config) = small(OnFull::Refuse);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
@@ -237,7 +237,7 @@ async fn flooding_sender_leaves_outbox_capacity_for_others() {
 
 /// Senders get a fair share of a lane's limit, as they do of the disk.
 #[tokio::test]
-async fn senders_get_a_fair_share_of_a_lane_limit() {
+async fn flooding_sender_cannot_use_up_the_size_limit_of_a_lane() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_bytes = 64 << 20;
     config.lanes[0].max_bytes = Some(8 << 20);
@@ -250,7 +250,7 @@ async fn senders_get_a_fair_share_of_a_lane_limit() {
 
 /// A lane that accepts every event by evicting old ones also fills the disk.
 #[tokio::test]
-async fn evicting_lane_leaves_capacity_for_a_rejecting_lane() {
+async fn lane_that_evicts_when_full_leaves_outbox_space_for_other_lanes() {
     let (_dir, mut config) = config(&["alarms", "bulk"]);
     config.outbox.max_bytes = 12 << 20;
     config.lanes[1].on_full = OnFull::DropOldest;
@@ -510,7 +510,7 @@ fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
 /// Entry point of the child process; not a test itself. Appends and prints its progress until it is killed.
 #[tokio::test]
 #[ignore = "the child process of kill_during_eviction_leaves_every_event_stored_or_logged_as_lost"]
-async fn child_process_overfills_outbox_until_killed() {
+async fn helper_process_overfills_outbox_for_the_eviction_kill_test() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let (dir, thins) = dir.rsplit_once('#').unwrap();
     let on_full = if thins == "1" { OnFull::Thin } else { OnFull::DropOldest };
@@ -538,7 +538,7 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "outbox::tests::evicting::child_process_overfills_outbox_until_killed",
+                "outbox::tests::evicting::helper_process_overfills_outbox_for_the_eviction_kill_test",
                 "--ignored",
                 "--nocapture",
                 "--test-threads=1",

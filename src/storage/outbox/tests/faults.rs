@@ -50,7 +50,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of no_failing_file_call_loses_acknowledged_events"]
-async fn child_process_runs_outbox_with_injected_file_errors() {
+async fn helper_process_checks_outbox_keeps_events_under_injected_file_errors() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let (from, step) = text.split_once('+').unwrap();
     let (from, step): (u64, u64) = (from.parse().unwrap(), step.parse().unwrap());
@@ -93,7 +93,7 @@ fn no_failing_file_call_loses_acknowledged_events() {
     let run = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "outbox::tests::faults::child_process_runs_outbox_with_injected_file_errors",
+            "outbox::tests::faults::helper_process_checks_outbox_keeps_events_under_injected_file_errors",
             "--ignored",
             "--nocapture",
             "--test-threads=1",

@@ -48,7 +48,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
 /// Entry point of the child process; not a test itself. Appends and reports to standard output until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of killed_outbox_loses_no_events_and_leaves_no_gap"]
-async fn child_process_appends_to_outbox_until_killed() {
+async fn helper_process_appends_events_for_the_outbox_kill_test() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     if let Ok(without) = std::env::var(CHILD_WITHOUT) {
         faults::skip_syncs(&without);
@@ -93,7 +93,7 @@ fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "outbox::tests::kill::child_process_appends_to_outbox_until_killed",
+            "outbox::tests::kill::helper_process_appends_events_for_the_outbox_kill_test",
             "--ignored",
             "--nocapture",
             "--test-threads=1",

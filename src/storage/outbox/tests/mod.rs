@@ -125,7 +125,7 @@ async fn repeated_event_gets_original_receipt_even_after_restart() {
 
 /// A device counts its ids from 1 again after a restart, or sends every reading with one fixed id.
 #[tokio::test]
-async fn reused_id_with_different_content_is_a_new_event() {
+async fn outbox_stores_reused_event_id_with_different_content_as_new_event() {
     let (_dir, config) = config(&["a"]);
     let reading = |value: u8| Event { data: vec![value].into(), ..sample("1") };
     let later = |event: Event| Event { time: Timestamp::from_unix_ms(event.time.unix_ms() + 1), ..event };
@@ -199,7 +199,7 @@ async fn confirmed_position_survives_restart_and_never_passes_last_event() {
 }
 
 #[tokio::test]
-async fn oversized_event_is_rejected_with_its_index() {
+async fn outbox_rejects_batch_with_oversized_event_and_reports_its_index() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.max_event = 1000;
     let outbox = open(&config);
@@ -354,7 +354,7 @@ async fn outbox_metrics_count_its_activity() {
 }
 
 #[tokio::test]
-async fn committer_panic_fails_one_append_and_outbox_continues() {
+async fn outbox_accepts_appends_again_after_a_panic_during_commit() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();

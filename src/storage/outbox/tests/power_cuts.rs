@@ -58,7 +58,7 @@ fn settings(dir: &Path, seed: u64) -> EdgeConfig {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the power cuts"]
-async fn child_process_writes_outbox_for_power_cut_simulation() {
+async fn helper_process_writes_events_for_the_outbox_power_cut_test() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let [dir, seed, without] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
     faults::skip_syncs(without);
@@ -103,7 +103,7 @@ fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
         let run = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "outbox::tests::power_cuts::child_process_writes_outbox_for_power_cut_simulation",
+                "outbox::tests::power_cuts::helper_process_writes_events_for_the_outbox_power_cut_test",
                 "--ignored",
                 "--nocapture",
                 "--test-threads=1",

@@ -32,7 +32,7 @@ async fn commit_spanning_two_segments_survives_power_loss() {
 }
 
 #[tokio::test]
-async fn sequence_numbers_are_not_reused_without_checkpoint_and_segments() {
+async fn outbox_reuses_no_sequence_numbers_after_losing_checkpoint_and_segments() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
     let last = outbox.writer("a").unwrap().append(vec![ours("x"); 10]).await.unwrap().last;
@@ -49,7 +49,7 @@ async fn sequence_numbers_are_not_reused_without_checkpoint_and_segments() {
 }
 
 #[tokio::test]
-async fn lane_continues_when_delivered_events_never_reached_the_disk() {
+async fn lane_reuses_no_sequence_numbers_after_power_cut_erases_unsynced_events() {
     let (_dir, config) = config(&["a"]); // durability = "os"
     open(&config).writer("a").unwrap().append(vec![ours("kept")]).await.unwrap();
     let delivered = open(&config).writer("a").unwrap().append(vec![ours("x"); 10]).await.unwrap().last;

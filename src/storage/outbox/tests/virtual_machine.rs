@@ -27,7 +27,7 @@ const INIT: &str = "#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 until [ -b /dev/nvme1n1 ]; do /bin/busybox usleep 10000; done
 /bin/busybox mount -t ext4 /dev/nvme1n1 /data
-exec /child --exact outbox::tests::kill::child_process_appends_to_outbox_until_killed --ignored --nocapture --test-threads=1 >/dev/ttyS1
+exec /child --exact outbox::tests::kill::helper_process_appends_events_for_the_outbox_kill_test --ignored --nocapture --test-threads=1 >/dev/ttyS1
 ";
 
 fn done(command: &mut Command) -> String {
@@ -172,7 +172,7 @@ async fn virtual_machine_keeps_acknowledged_events_after_power_off() {
 /// Verifies that the simulated power failures detect a missing sync.
 #[tokio::test]
 #[ignore = "needs root, mounts and QEMU"]
-async fn virtual_machine_power_off_detects_missing_syncs() {
+async fn virtual_machine_power_cut_test_fails_when_outbox_skips_disk_syncs() {
     let result = cut(3, 1, "events").await;
     println!("{result:?}");
     assert!(result.is_err(), "nobody misses the syncs");

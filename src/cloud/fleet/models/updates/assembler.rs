@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_model_update_yields_its_slot_to_a_new_one() {
+    fn new_model_update_evicts_longest_idle_one_when_too_many_are_open() {
         let mut desk = UpdateAssembler::default();
         for n in 0..OPEN_MAX as u64 {
             assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Start(None));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn model_update_part_properties_are_validated() {
+    fn model_update_message_with_invalid_id_or_part_number_is_rejected() {
         let read = |update: &'static str, part: &'static str, parts: &'static str| {
             UpdatePart::of(|name| match name {
                 super::super::UPDATE => Some(update),
@@ -221,7 +221,7 @@ mod tests {
         /// For any input, unfinished updates are never acknowledged, and everything is acknowledged once all have
         /// finished.
         #[test]
-        fn only_finished_model_updates_are_acknowledged(
+        fn cloud_acknowledges_model_update_messages_only_after_the_update_ends(
             steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),
         ) {
             let (mut desk, mut acknowledged, mut now) = (UpdateAssembler::default(), None, 0);

@@ -113,7 +113,7 @@ fn gateway_order_is_deterministic_and_differs_per_rollout() {
 const LINES: [&str; 3] = ["gateway-42", "gateway-72", "gateway-28"];
 
 #[test]
-fn failures_past_threshold_revert_exposed_nodes_with_higher_assignment_number() {
+fn rollout_aborts_and_reverts_its_gateways_when_failures_exceed_threshold() {
     let mut state = draft(200, RolloutPlan::default());
     assert_eq!(start(&mut state), 2);
     let exposed: Vec<_> = state.outstanding().cloned().collect();
@@ -163,7 +163,7 @@ fn rollout_wave_waits_for_required_approval() {
 }
 
 #[test]
-fn absent_nodes_do_not_block_rollout_and_count_on_return() {
+fn rollout_completes_without_waiting_for_absent_gateways() {
     let all = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
     let mut state = draft(10, RolloutPlan { waves: vec![all], ..RolloutPlan::default() });
     start(&mut state);
@@ -183,7 +183,7 @@ fn absent_nodes_do_not_block_rollout_and_count_on_return() {
 }
 
 #[test]
-fn late_node_joins_current_wave_or_completed_rollout() {
+fn gateway_enrolled_late_gets_document_of_running_or_completed_rollout() {
     let half = |share_ppm| Wave { share_ppm, soak_ms: 0, approval: false };
     let mut state = draft(10, RolloutPlan { waves: vec![half(500_000), half(1_000_000)], ..RolloutPlan::default() });
     assert_eq!(start(&mut state), 5);
@@ -241,7 +241,7 @@ fn only_one_of_two_controllers_with_same_epoch_becomes_leader() {
 }
 
 #[test]
-fn rollout_state_enforces_its_size_limits() {
+fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
     let mut state = Rollouts::default();
     let create = |n: u8| EventKind::Created {
         rollout: rollout(n),
@@ -297,7 +297,7 @@ fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventReject
 }
 
 #[test]
-fn rollback_is_admitted_despite_active_rollout_and_draft_limits() {
+fn rollback_starts_even_when_active_rollout_limit_is_reached() {
     let mut state = Rollouts::default();
     for n in 0..ACTIVE_MAX as u8 {
         assert_eq!(run(&mut state, n, false), Ok(1));
@@ -314,7 +314,7 @@ fn rollback_is_admitted_despite_active_rollout_and_draft_limits() {
 }
 
 #[test]
-fn unstarted_rollout_draft_admits_no_nodes_and_expires_after_a_day() {
+fn rollout_that_is_never_started_is_aborted_after_a_day() {
     let mut state = Rollouts::default();
     lead(&mut state, MINUTE, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
@@ -331,7 +331,7 @@ fn unstarted_rollout_draft_admits_no_nodes_and_expires_after_a_day() {
 
 /// The leader logged nothing for a week, or there has been no leader yet.
 #[test]
-fn rollout_draft_lasts_a_full_day_after_long_leader_silence() {
+fn unstarted_rollout_expires_only_after_full_day_even_if_leader_was_idle() {
     let week = 7 * DRAFT_MS_MAX;
     let created = |state: &mut Rollouts, at_ms| {
         let (audience, plan) = (Audience { all: true, groups: Vec::new() }, RolloutPlan::default());
@@ -358,7 +358,7 @@ fn rollout_draft_lasts_a_full_day_after_long_leader_silence() {
 }
 
 #[test]
-fn rollout_that_applies_to_future_nodes_is_retained_longest() {
+fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
@@ -432,7 +432,7 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
 }
 
 #[test]
-fn assignment_numbers_continue_above_those_of_a_lost_control_log() {
+fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers() {
     let mut state = Rollouts::default();
     operator(&mut state, EventKind::Begun { id: "after the fire".into() }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "again".into() }), Err(EventRejection::AlreadyStarted));
@@ -458,7 +458,7 @@ fn assignment_numbers_continue_above_those_of_a_lost_control_log() {
 
 /// A trimmed log has no start marker.
 #[test]
-fn control_log_without_start_marker_is_accepted() {
+fn rollout_log_trimmed_of_its_first_record_still_yields_assignments() {
     let mut state = Rollouts::default();
     operator(&mut state, EventKind::Assigned { nodes: vec![node(1)], target: None }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "late".into() }), Err(EventRejection::AlreadyStarted));
@@ -482,7 +482,7 @@ fn invalid_rollout_plan_is_rejected() {
 
 /// These events were written by the first release, and every later release must read them.
 #[test]
-fn golden_rollout_events_round_trip() {
+fn rollout_records_from_earlier_releases_round_trip_unchanged() {
     let golden = [
         r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":"claimed"}"#,
         r#"{"at_ms":2,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":"0101010101010101010101010101010101010101010101010101010101010101","plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort"}}}}"#,
@@ -503,7 +503,7 @@ fn golden_rollout_events_round_trip() {
 }
 
 #[test]
-fn rollout_failure_overrides_success_and_other_assignment_numbers_are_ignored() {
+fn rollout_counts_gateway_reporting_both_success_and_failure_as_failed() {
     for order in [[Verdict::Success, Verdict::Failure], [Verdict::Failure, Verdict::Success]] {
         let mut state = draft(10, RolloutPlan::default());
         assert_eq!(start(&mut state), 1);

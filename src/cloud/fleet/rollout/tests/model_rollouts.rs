@@ -76,7 +76,7 @@ fn press(version: u64, mode: Mode) -> (String, u64, Mode) {
 }
 
 #[test]
-fn document_report_does_not_count_as_model_success() {
+fn model_rollout_does_not_count_document_success_report_as_model_success() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -155,7 +155,7 @@ fn failed_model_is_dropped_from_later_assignments() {
 }
 
 #[test]
-fn late_nodes_join_newest_rollout_of_every_kind() {
+fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
     let (mut state, one, two) = (begun(), node(1), node(2));
     let all = [
         (0, None),
@@ -196,7 +196,7 @@ fn late_nodes_join_newest_rollout_of_every_kind() {
 }
 
 #[test]
-fn node_enrolled_by_aborted_rollout_gets_the_standing_rollout() {
+fn new_gateway_joins_last_completed_rollout_after_newer_one_is_aborted() {
     let (one, two) = (node(1), node(2));
     for mode in [None, Some(ACTIVE), Some(SHADOW)] {
         let mut state = begun();
@@ -234,7 +234,7 @@ fn model_rollout_skips_node_at_its_model_limit() {
 
 /// The revert target used two slots, and other models were added since.
 #[test]
-fn reverted_node_stays_within_its_model_limit() {
+fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
     let (mut state, one) = (begun(), node(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
@@ -257,7 +257,7 @@ fn reverted_node_stays_within_its_model_limit() {
 }
 
 #[test]
-fn rollout_has_one_target_and_gates_require_a_model() {
+fn rollout_creation_rejects_invalid_combinations_of_document_model_and_gates() {
     let mut state = begun();
     let mut create = |target, model, gates| {
         let (rollout, reason, audience, plan) =
@@ -284,7 +284,7 @@ fn rollout_has_one_target_and_gates_require_a_model() {
 
 /// These events were written by the first release with models, and every later release must read them.
 #[test]
-fn golden_model_rollout_events_round_trip() {
+fn model_rollout_records_from_earlier_release_round_trip_unchanged() {
     let golden = [
         r#"{"at_ms":1,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":null,"model":{"name":"press","version":7,"digest":"0101010101010101010101010101010101010101010101010101010101010101","mode":"shadow"},"plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort","gates":{"events_min":50,"disagreed_share_max_ppm":20000}}}}}"#,
         r#"{"at_ms":2,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"node":"press-7","number":3,"model":{"name":"press","version":7,"mode":"shadow"},"verdict":"success"},{"node":"press-8","number":3,"model":{"name":"press","version":7},"verdict":"failure","reason":"alarms"}]}}}"#,

@@ -144,7 +144,7 @@ fn file_sink_commit_is_atomic_across_crashes() {
 }
 
 #[test]
-fn file_sink_with_outdated_state_keeps_and_counts_newer_events() {
+fn file_sink_keeps_events_written_after_its_outdated_state_file() {
     let mut lane = LaneFixture::new();
     lane.store(1);
     let old = fs::read(lane.path("state")).unwrap();
@@ -162,7 +162,7 @@ fn file_sink_with_outdated_state_keeps_and_counts_newer_events() {
 }
 
 #[test]
-fn file_sink_stores_each_event_once_after_backup_is_overlaid() {
+fn file_sink_stores_each_event_once_after_backup_is_copied_over_its_files() {
     let mut lane = LaneFixture::new();
     lane.store(2);
     let backup = lane.backup();
@@ -176,7 +176,7 @@ fn file_sink_stores_each_event_once_after_backup_is_overlaid() {
 }
 
 #[test]
-fn sink_files_from_before_a_restore_leave_no_audit_gap() {
+fn audit_counts_all_events_after_file_sink_is_restored_from_two_backups() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     let first = lane.backup();
@@ -236,7 +236,7 @@ fn file_sink_repairs_crash_before_rename_of_full_file() {
 }
 
 #[test]
-fn completed_sink_file_still_counts_after_being_moved_away() {
+fn audit_still_counts_events_of_completed_sink_file_after_its_removal() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     fs::remove_file(lane.newest()).unwrap();
@@ -262,7 +262,7 @@ fn missing_or_damaged_sink_state_is_rebuilt_from_the_files() {
 }
 
 #[test]
-fn sink_state_of_another_version_stops_the_lane_with_remedy() {
+fn file_sink_refuses_state_file_of_another_version_and_suggests_removal() {
     let lane = LaneFixture::new();
     lane.store(1);
     let checked = b"\x02\0\0\0{}";

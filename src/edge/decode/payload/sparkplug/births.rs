@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn sparkplug_birth_flood_evicts_only_idle_nodes_of_its_sender() {
+    fn sparkplug_alias_cache_evicts_only_idle_entries_of_the_flooding_sender() {
         let (mut births, birth) = (Births::default(), Arc::new(Birth::new(vec![defined("a", 1)])));
         let add = |births: &mut Births, key: &str, owner: &str| {
             births.change(key, |node| {

@@ -112,7 +112,7 @@ fn message(
 }
 
 #[test]
-fn control_link_tags_inbox_with_address_and_rotates_addresses() {
+fn control_link_reconnects_to_next_broker_address_when_no_assignment_is_found() {
     let mut world = connected();
     let here = world.core.slot(LinkChannel::Inbox).service.clone().unwrap();
     let (_, reader) = open(&world, LinkChannel::Inbox);
@@ -133,7 +133,7 @@ fn control_link_tags_inbox_with_address_and_rotates_addresses() {
 }
 
 #[test]
-fn control_link_answers_pings_and_challenges_and_drops_silent_broker() {
+fn control_link_disconnects_from_broker_that_does_not_answer_pings() {
     let mut world = connected();
     let (wire, _) = open(&world, LinkChannel::Inbox);
     let challenge = BaseCommand { auth_challenge: Some(CommandAuthChallenge::default()), ..BaseCommand::default() };
@@ -190,7 +190,7 @@ fn control_link_backs_off_from_unreachable_lookup_target() {
 }
 
 #[test]
-fn report_sender_is_notified_of_receipt_rejection_loss_or_timeout() {
+fn control_link_tells_caller_whether_report_was_stored_rejected_or_timed_out() {
     let mut world = connected();
     let sent = world.report();
     assert_eq!(world.report_result(sent), None);
@@ -292,7 +292,7 @@ fn control_link_finds_newest_readable_inbox_message_behind_unparsable_one() {
 }
 
 #[test]
-fn permanently_unreadable_command_is_acknowledged() {
+fn control_link_acknowledges_unreadable_command_message_and_stays_connected() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     for (content, permits) in [
@@ -316,7 +316,7 @@ fn permanently_unreadable_command_is_acknowledged() {
 /// Checks that a bogus batch size does not stall the consumer. A producer can declare any size, and brokers count
 /// permits with it, which can overflow their counters.
 #[test]
-fn false_batch_size_does_not_stall_control_link_consumer() {
+fn control_link_keeps_receiving_after_message_declares_bogus_batch_size() {
     for part in [LinkChannel::Inbox, LinkChannel::Commands] {
         for count in [0, 1, 1000, i32::MAX, -1, -1000, i32::MIN, i32::MIN + 1] {
             let mut world = connected();
@@ -337,7 +337,7 @@ fn false_batch_size_does_not_stall_control_link_consumer() {
 }
 
 #[test]
-fn command_batch_is_acknowledged_only_when_fully_accepted() {
+fn control_link_acknowledges_command_batch_only_after_every_command_is_accepted() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     let batch = || Ok(vec![Bytes::from("a"), Bytes::from("b")]);
@@ -359,7 +359,7 @@ fn command_batch_is_acknowledged_only_when_fully_accepted() {
 }
 
 #[test]
-fn late_command_acknowledgment_is_sent_on_redelivery() {
+fn control_link_acknowledges_command_finished_during_reconnect_when_it_is_redelivered() {
     let mut world = connected();
     world.append_command();
     world.deliver(10);
@@ -377,7 +377,7 @@ fn late_command_acknowledgment_is_sent_on_redelivery() {
 }
 
 #[test]
-fn control_link_drops_broker_that_exceeds_its_permits() {
+fn control_link_reports_failure_when_broker_sends_more_commands_than_requested() {
     let mut world = connected();
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     for entry in 0..COMMANDS_MAX as u64 {

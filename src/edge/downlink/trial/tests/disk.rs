@@ -23,7 +23,7 @@ fn document(number: u64) -> (DocumentDigest, Vec<u8>) {
 }
 
 #[test]
-fn empty_trial_directory_has_no_record_or_documents() {
+fn new_config_trial_directory_is_read_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(&dir.path().join("config")).unwrap();
     assert_eq!(slots.scan().unwrap(), SlotContents { record: Ok(None), slots: [None, None] });
@@ -31,7 +31,7 @@ fn empty_trial_directory_has_no_record_or_documents() {
 }
 
 #[test]
-fn trial_slots_and_record_persist_until_replaced() {
+fn config_trial_store_reads_back_the_last_written_documents_and_state() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let ((one, text), (two, other)) = (document(3), document(4));
@@ -51,7 +51,7 @@ fn trial_slots_and_record_persist_until_replaced() {
 }
 
 #[test]
-fn oversized_document_is_neither_written_to_nor_read_from_slot() {
+fn config_trial_store_refuses_to_write_or_read_oversized_document() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let largest = vec![b'#'; DOCUMENT_BYTES_MAX];
@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn trial_slot_detects_any_altered_or_missing_byte(at in any::<prop::sample::Index>(), flip in 1..=255u8, noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn stored_pushed_document_with_altered_or_missing_bytes_is_reported_damaged(at in any::<prop::sample::Index>(), flip in 1..=255u8, noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let dir = tempfile::tempdir().unwrap();
         let slots = Slots::open(dir.path()).unwrap();
         let (digest, text) = document(12);
@@ -97,7 +97,7 @@ fn say(line: &str) {
 /// Child process of the kill test. Runs one trial after another on real files until it is killed.
 #[test]
 #[ignore = "the child process of trial_state_is_loadable_after_kill_at_any_moment"]
-fn child_process_runs_config_trials_until_killed() {
+fn helper_process_for_kill_test_runs_config_trials_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let slots = Slots::open(Path::new(&dir)).unwrap();
     let (mut machine, mut actions) = Machine::start(TrialPolicy::default(), &slots.scan().unwrap(), 0);
@@ -155,7 +155,7 @@ fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "trial::tests::disk::child_process_runs_config_trials_until_killed",
+            "trial::tests::disk::helper_process_for_kill_test_runs_config_trials_until_killed",
             "--ignored",
             "--nocapture",
             "--test-threads=1",

@@ -61,7 +61,7 @@ fn bad_document_tried_offline_is_reverted_after_one_online_trial() {
 }
 
 #[test]
-fn new_broker_is_committed_when_old_one_is_gone_despite_outage() {
+fn document_that_replaces_a_dead_broker_is_committed_after_network_outage() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::Good, 1));
     world.link = false;
@@ -110,7 +110,7 @@ fn crashing_document_is_reverted_after_three_starts() {
 }
 
 #[test]
-fn suspended_process_does_not_use_up_its_trial_time() {
+fn config_trial_does_not_time_out_while_process_is_suspended() {
     let mut world = world();
     world.offer(1, good());
     while world.machine.running() == ConfigSource::Local {
@@ -123,7 +123,7 @@ fn suspended_process_does_not_use_up_its_trial_time() {
 }
 
 #[test]
-fn unwritable_disk_keeps_committed_document_and_reports_rejection_later() {
+fn document_pushed_to_unwritable_disk_is_reported_rejected_once_disk_recovers() {
     let mut world = world();
     world.fault = DiskFault::Refuses;
     world.offer(1, good());
@@ -135,7 +135,7 @@ fn unwritable_disk_keeps_committed_document_and_reports_rejection_later() {
 }
 
 #[test]
-fn assigned_local_configuration_goes_through_a_trial() {
+fn assignment_back_to_local_configuration_is_committed_like_a_document() {
     let mut world = world();
     world.offer(1, good());
     world.run(MINUTE);
@@ -159,7 +159,7 @@ fn newer_document_supersedes_inconclusive_trial() {
 }
 
 #[test]
-fn repeated_assignment_resends_the_lost_report() {
+fn gateway_reports_trial_outcome_again_when_assignment_is_redelivered() {
     let mut world = world();
     world.offer(1, document(DocumentBehavior::NotConnected, 0));
     world.run(3 * MINUTE);
@@ -170,7 +170,7 @@ fn repeated_assignment_resends_the_lost_report() {
 }
 
 #[test]
-fn link_recovery_during_control_probe_does_not_fail_the_document() {
+fn config_trial_commits_good_document_when_link_recovers_after_90_seconds() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, good());
@@ -181,7 +181,7 @@ fn link_recovery_during_control_probe_does_not_fail_the_document() {
 }
 
 #[test]
-fn slow_modem_after_power_cut_does_not_fail_the_document() {
+fn config_trial_commits_good_document_despite_slow_reconnect_after_power_cut() {
     let mut world = world();
     world.offer(1, good());
     while world.machine.running() == ConfigSource::Local {
@@ -211,7 +211,7 @@ fn restart_does_not_extend_the_trial_deadline() {
 }
 
 #[test]
-fn probe_receipt_of_previous_configuration_does_not_confirm_trial() {
+fn config_trial_ignores_late_pulsar_receipt_from_previous_configuration() {
     let mut world = World::new(TrialPolicy::default());
     world.link = false;
     world.offer(1, document(DocumentBehavior::NotAcknowledged, 0));
@@ -237,7 +237,7 @@ fn probe_receipt_of_previous_configuration_does_not_confirm_trial() {
 }
 
 #[test]
-fn inapplicable_committed_document_falls_back_to_local_configuration_temporarily() {
+fn gateway_runs_local_configuration_until_committed_document_can_be_applied() {
     let digest = [5; 32];
     let source = ConfigSource::Slot { slot: Slot::A, digest };
     let record =
@@ -273,7 +273,7 @@ fn committed_at_broker_1() -> World {
 }
 
 #[test]
-fn document_with_dead_broker_address_falls_back_to_its_predecessor() {
+fn gateway_returns_to_previous_document_after_hour_of_unreachable_broker() {
     let mut world = committed_at_broker_1();
     world.broker = 0;
     world.run(30 * MINUTE);
@@ -296,7 +296,7 @@ fn document_with_dead_broker_address_falls_back_to_its_predecessor() {
 }
 
 #[test]
-fn offline_time_is_persisted_and_fallback_probes_back_off() {
+fn offline_gateway_tries_previous_configuration_at_growing_intervals() {
     let mut world = committed_at_broker_1();
     world.link = false;
     for _ in 0..5 {
@@ -315,7 +315,7 @@ fn offline_time_is_persisted_and_fallback_probes_back_off() {
 }
 
 #[test]
-fn assignment_found_at_fallback_address_is_tried_and_committed() {
+fn assignment_received_from_previous_broker_after_fallback_is_committed() {
     let mut world = committed_at_broker_1();
     world.broker = 0;
     world.run(65 * MINUTE);

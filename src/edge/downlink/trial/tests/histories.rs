@@ -169,7 +169,7 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
 const CASES: u32 = 3000;
 
 #[test]
-fn random_trial_histories_end_with_proven_configuration_running() {
+fn config_trials_end_with_working_configuration_after_random_faults() {
     count("trial, whatever happens", cases(CASES), whatever_happens);
 }
 
@@ -189,7 +189,7 @@ fn faultless_trials_commit_good_documents_and_revert_bad_ones() {
 }
 
 #[test]
-fn damaged_trial_state_leaves_running_configuration_and_report() {
+fn gateway_with_damaged_config_trial_files_keeps_running_and_reports_any_fallback() {
     count("trial, damage", cases(CASES / 10), damage);
 }
 

@@ -90,7 +90,7 @@ fn trial_record_of_newer_version_fails_with_version_error() {
 }
 
 #[test]
-fn trial_report_overflow_drops_oldest_success_and_counts_it() {
+fn full_queue_of_config_trial_reports_drops_oldest_and_counts_the_drops() {
     let mut record = TrialRecord::default();
     let failure = || Some(Failure::new(ConfigFailureReason::NotConnected, ""));
     record.report(1.into(), Outcome::Reverted, failure());
@@ -101,7 +101,7 @@ fn trial_report_overflow_drops_oldest_success_and_counts_it() {
 }
 
 #[test]
-fn failure_detail_is_truncated_at_character_boundary() {
+fn config_trial_failure_message_is_truncated_at_character_boundary() {
     let failure = Failure::new(ConfigFailureReason::Invalid, "€".repeat(100));
     assert_eq!(failure.detail, "€".repeat(85));
 }

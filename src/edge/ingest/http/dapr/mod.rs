@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn dapr_paths_are_parsed_like_dapr_does() {
+    fn dapr_http_paths_resolve_to_publish_and_state_operations() {
         let publish =
             |pubsub: &str, topic: &str| Some(Target::Publish { pubsub: pubsub.to_owned(), topic: topic.to_owned() });
         let many = |pubsub: &str, topic: &str| {

@@ -51,7 +51,7 @@ mod tests {
         /// Each step is: bytes that arrive, bytes read (0 under backpressure), whether the outbox accepts them
         /// immediately, and elapsed milliseconds.
         #[test]
-        fn final_read_drains_already_received_bytes_until_its_deadline(
+        fn closing_mqtt_connection_reads_already_received_bytes_until_a_deadline(
             received in 0..5_000_usize,
             steps in prop::collection::vec((0..3_000_usize, 0..2_000_usize, any::<bool>(), 0..300_u64), 1..60),
         ) {

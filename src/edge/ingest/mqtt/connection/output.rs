@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn mqtt_write_deadline_is_set_on_stall_and_cleared_by_reading() {
+    async fn mqtt_write_timeout_resets_only_when_the_client_reads() {
         let counters = counters();
         let (mut server, mut client) = pair().await;
         let mut output = Output::new(Version::V311, u32::MAX, &going());

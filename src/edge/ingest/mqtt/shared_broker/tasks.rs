@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn will_batches_are_limited_by_decoded_size() {
+    fn mqtt_will_batch_shrinks_as_decoded_payload_size_grows() {
         let count = |bytes| decodable_at_once(std::iter::repeat_n(bytes, WILL_BATCH_MAX));
         assert_eq!([0, DECODED_BYTES_MAX / 4, DECODED_BYTES_MAX].map(count), [WILL_BATCH_MAX, 4, 1]);
     }

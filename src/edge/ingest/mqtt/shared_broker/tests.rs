@@ -191,7 +191,7 @@ async fn stored_qos_2_message_is_recognized_after_deduplication_window() {
 }
 
 #[tokio::test]
-async fn overfull_session_journal_is_rewritten_only_after_state_shrinks() {
+async fn full_mqtt_session_journal_retries_compaction_only_after_broker_state_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let (hub, meter) = open(dir.path());
     let tidying = async {

@@ -117,7 +117,7 @@ fn evicted_model_version_cannot_be_activated() {
 }
 
 #[test]
-fn model_download_is_exclusive_and_abandoned_partial_versions_are_evicted() {
+fn model_store_evicts_abandoned_partial_downloads_when_another_begins() {
     let hashes = |published: &Published| published.index.entries().iter().map(|e| e.hash).collect::<BTreeSet<Hash>>();
     let family = FAMILIES.iter().find(|family| !hashes(&family[0]).is_disjoint(&hashes(&family[2]))).unwrap();
     let (_, mut store) = store(ROOMY);
@@ -157,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
-    fn model_store_keeps_its_budget_and_versions_in_use(
+    fn model_store_stays_within_disk_limit_and_never_evicts_active_version(
         family in 0_usize..16,
         room in 2000_u64..16_000,
         steps in prop::collection::vec((1_u64..=4, any::<bool>(), any::<bool>()), 1..10),

@@ -68,7 +68,7 @@ fn truncated_model_falls_back_to_previous_version_at_startup() {
 }
 
 #[test]
-fn damaged_active_record_does_not_change_the_current_model() {
+fn model_store_recovers_active_version_when_its_state_file_is_corrupted() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&Path::new(DIR).join("anomaly/active"), 25);
@@ -96,7 +96,7 @@ fn model_with_revoked_key_is_unusable_until_signed_again() {
 
 /// Every chunk matches the index, but the index belongs to a different model.
 #[test]
-fn forged_chunk_index_is_detected_and_leaves_no_files() {
+fn model_download_with_forged_chunk_index_fails_and_leaves_no_files() {
     let family = &FAMILIES[9];
     let mut lying = family[0].clone();
     lying.index.parts().entries.swap(0, 1);

@@ -42,7 +42,7 @@ fn say(line: &str) {
 /// Child process of the kill test. Downloads and activates one version after another until it is killed.
 #[test]
 #[ignore = "the child process of active_model_is_intact_after_kill_at_any_moment"]
-fn child_process_installs_model_versions_until_killed() {
+fn helper_process_for_kill_test_installs_model_versions_in_a_loop() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let family = &FAMILIES[7];
     let (mut store, _) = ModelStore::open(Path::new(&dir), ROOMY).unwrap();
@@ -76,7 +76,7 @@ fn run_child(dir: &Path, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "tests::store::files::child_process_installs_model_versions_until_killed",
+            "tests::store::files::helper_process_for_kill_test_installs_model_versions_in_a_loop",
             "--ignored",
             "--nocapture",
             "--test-threads=1",

@@ -203,7 +203,7 @@ proptest! {
 /// The message is stored, its connection is taken over before the result arrives, and the outbox is busy when it is
 /// resent.
 #[test]
-fn resent_message_that_may_already_be_stored_is_not_rejected() {
+fn resent_qos_2_message_possibly_already_stored_is_not_rejected_by_busy_outbox() {
     let qos = QoS::ExactlyOnce;
     let ops = [
         Op::Publish { device: 0, topic: 0, qos, retain: false, empty: false },
@@ -238,7 +238,7 @@ fn crash_during_clean_start_causes_no_duplicate_message() {
 
 /// Neither message was acknowledged, so a crash between their records can leave the first one retained.
 #[test]
-fn crash_within_batch_may_keep_its_earlier_retained_message() {
+fn crash_between_two_unacknowledged_retained_publishes_keeps_mqtt_state_valid() {
     let publish = || Op::Publish { device: 1, topic: 2, qos: QoS::ExactlyOnce, retain: true, empty: false };
     let ops = [
         publish(),

@@ -69,7 +69,7 @@ fn ids(landed: &AppendOutcome) -> Vec<u16> {
 }
 
 #[tokio::test]
-async fn mqtt_appends_complete_in_order_after_the_disk_commit() {
+async fn mqtt_outbox_writes_complete_in_order_after_the_disk_commit() {
     let mut world = World::new();
     world.push(world.load(1..4, 10));
     world.push(world.load(4..6, 10));
@@ -82,7 +82,7 @@ async fn mqtt_appends_complete_in_order_after_the_disk_commit() {
 }
 
 #[tokio::test]
-async fn too_many_or_too_large_pending_appends_pause_mqtt_reading() {
+async fn mqtt_connection_stops_reading_when_pending_outbox_writes_reach_limit() {
     let mut world = World::new();
     for _ in 0..APPENDS_MAX {
         assert!(world.flights.has_capacity());
@@ -95,7 +95,7 @@ async fn too_many_or_too_large_pending_appends_pause_mqtt_reading() {
 }
 
 #[tokio::test]
-async fn append_needing_journal_sync_holds_back_later_appends() {
+async fn mqtt_outbox_write_waiting_for_session_journal_sync_delays_later_writes() {
     let mut world = World::new();
     let position = world.journal.append(&[b"intent"]).unwrap();
     let mut first = world.load(1..2, 10);
@@ -119,7 +119,7 @@ async fn append_needing_journal_sync_holds_back_later_appends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mqtt_append_retries_full_outbox_queue_and_then_fails() {
+async fn mqtt_publish_fails_with_quota_exceeded_when_outbox_stays_busy() {
     let mut world = World::new();
     let _receipt = world.fill_queue();
     world.push(world.load(1..2, 10));
@@ -144,7 +144,7 @@ async fn mqtt_append_retries_full_outbox_queue_and_then_fails() {
 
 /// The sender retries from the first message, so the second must not reach the topic before it.
 #[tokio::test(start_paused = true)]
-async fn messages_behind_a_rejected_mqtt_append_are_not_stored() {
+async fn mqtt_messages_queued_behind_a_rejected_outbox_write_are_not_stored() {
     let mut world = World::new();
     let _receipt = world.fill_queue();
     world.push(world.load(1..2, 10));
@@ -167,7 +167,7 @@ async fn messages_behind_a_rejected_mqtt_append_are_not_stored() {
 }
 
 #[tokio::test]
-async fn mqtt_append_without_memory_fails_in_order_with_later_ones() {
+async fn mqtt_outbox_write_rejected_for_memory_fails_only_itself_and_later_writes() {
     let mut world = World::new();
     world.push(world.load(1..2, 10));
     let (load, lease) = (world.load(2..3, 10), world.memory.reserve());
@@ -180,7 +180,7 @@ async fn mqtt_append_without_memory_fails_in_order_with_later_ones() {
 }
 
 #[tokio::test]
-async fn mqtt_append_to_closed_outbox_fails_with_closed_error() {
+async fn mqtt_message_written_to_closed_outbox_fails_with_closed_error() {
     let mut world = World::new();
     world.hung.close();
     world.push(world.load(1..2, 10));
@@ -188,7 +188,7 @@ async fn mqtt_append_to_closed_outbox_fails_with_closed_error() {
 }
 
 #[tokio::test]
-async fn mqtt_append_waiting_for_scores_holds_back_later_appends() {
+async fn mqtt_outbox_write_waiting_for_model_inference_delays_later_writes() {
     let mut world = World::new();
     let (scored, is_scored) = tokio::sync::oneshot::channel();
     let mut first = world.load(1..3, 10);
