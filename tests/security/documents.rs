@@ -183,7 +183,7 @@ fn pushed_document_cannot_redirect_the_pulsar_token() {
 }
 
 #[test]
-fn pushed_document_cannot_redirect_token_from_the_environment() {
+fn pushed_document_cannot_send_pulsar_token_from_environment_to_other_server() {
     // The variable overrides the document's own token.
     let document = "[uplink]\npulsar = [\"pulsar://other\"]\ntoken = \"of-the-document\"\n";
     let errors = rejection("", &[("TIDEGATE_UPLINK_TOKEN", SECRET)], document);

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_filter_compares_long_integers_exactly() {
+    fn live_stream_filter_compares_long_integers_exactly() {
         let data = r#"{"sim":89014103211118510720}"#;
         assert!(is_wanted("$.sim", "89014103211118510720", data) && !is_wanted("$.sim", "89014103211118510721", data));
     }

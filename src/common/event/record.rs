@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn event_record_decoder_reports_truncation_for_maximum_length_field() {
+    fn event_record_that_claims_four_gigabytes_is_reported_as_truncated() {
         assert!(peek_len(&[0xff; 4]).unwrap() >= u32::MAX as usize);
         assert_eq!(decode(&[0xff; 64]), Err(RecordError::Short));
     }

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn mqtt_filter_overlap_estimate_counts_filters_with_same_wildcard_positions_once() {
+    fn mqtt_filters_that_cannot_match_the_same_topic_count_as_one_match() {
         let mut forms = Forms::default();
         for device in 0..20_000 {
             forms.add(parse(&format!("tele/{device}/+")));

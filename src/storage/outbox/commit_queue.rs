@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn outbox_flush_skips_commit_delay_only_for_appends_already_queued() {
+    fn outbox_flush_commits_queued_events_at_once_but_not_later_ones() {
         let begun = Instant::now();
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, 1).unwrap());

@@ -72,7 +72,7 @@ fn audit_counts_undelivered_end_of_run_as_missing_once_next_run_starts() {
 }
 
 #[test]
-fn audit_counts_gap_before_run_with_unknown_start_as_missing() {
+fn audit_counts_sequence_numbers_skipped_between_two_runs_as_missing() {
     let mut audit = LaneAudit::default();
     deliver(&mut audit, "a", 1..=40);
     deliver(&mut audit, "b", 51..=60);

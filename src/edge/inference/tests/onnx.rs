@@ -74,7 +74,7 @@ fn onnx_loader_survives_damaged_model_files() {
 }
 
 #[tokio::test]
-async fn non_finite_model_outputs_are_not_scores() {
+async fn event_gets_no_score_when_model_returns_nan_or_infinity() {
     let site = Site::with(BUILT_IN, vec![anomaly()]);
     site.switch("current", 1, &file("log.onnx"));
     site.set().await;

@@ -88,7 +88,7 @@ async fn taken_until_renewal(ours: DuplexStream, broker: impl Future<Output = ()
 }
 
 #[tokio::test(start_paused = true)]
-async fn bridge_renews_lagging_connection_under_constant_load() {
+async fn bridge_reconnects_when_remote_broker_sends_faster_than_it_can_read() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
         let message = message(100 << 10);

@@ -311,7 +311,7 @@ fn qos_2_message_stored_after_disconnect_is_deduplicated_on_resend_even_after_cr
 
 /// A late store result belongs to the earlier message.
 #[test]
-fn late_outbox_result_does_not_mark_new_message_with_same_packet_id_stored() {
+fn mqtt_message_is_not_confirmed_by_receipt_of_earlier_one_with_same_packet_id() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
     site.publish(a, message("t", ExactlyOnce, "1"));

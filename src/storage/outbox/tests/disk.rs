@@ -183,7 +183,7 @@ async fn eviction_pauses_when_it_frees_no_disk_space() {
 /// Another program once writes as much as was evicted. A hard link that keeps one segment's space has the same effect.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn full_lane_accepts_events_soon_after_an_eviction_freed_no_space() {
+async fn full_lane_evicts_again_when_first_eviction_frees_no_disk_space() {
     let (mount, mut config) = small_disk(14 << 20);
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
