@@ -91,7 +91,7 @@ run_on_pulsar() {
   deploy/pulsar/pulsar.sh start --quick --name shared --dir "$work/pulsar-$1" --version "$1" \
     --port "$2" --web-port $(($2 + 1)) --bookie-port $(($2 + 2)) >/dev/null
   TIDEGATE_TEST_BROKER=pulsar TIDEGATE_TEST_PULSAR_VERSION=$1 TIDEGATE_TEST_SHARED_PULSAR=$2 \
-    run_tests --profile each-pulsar --run-ignored all --test-threads 2
+    run_tests --profile each-pulsar --run-ignored all --test-threads 3
 }
 
 declare -A background
@@ -156,12 +156,12 @@ wait "$building"
 # With even lower priority, a process could hold a file system's lock for a long time.
 [ -z "${TIDEGATE_TEST_BESIDE:-}" ] || start_background 'the command beside the tests' nice -n 15 bash -c "$TIDEGATE_TEST_BESIDE"
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU[$mode]))}
+run_tests "${selection[@]}" "$@" || failed+=('the tests')
 # Below the ports of tests/support/ports.rs.
 port=$((9000 + RANDOM % 90 * 10))
 for version in "${versions[@]}"; do
   start_background "Pulsar $version" run_on_pulsar "$version" $((port += 3))
 done
-run_tests "${selection[@]}" "$@" || failed+=('the tests')
 finish_background
 [ "$mode" != quick ] || echo 'test.sh: the skipped tests need more than Rust; deploy/test.sh --all runs them'
 for title in "${failed[@]}"; do echo "test.sh: FAILED: $title" >&2; done

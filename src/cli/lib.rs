@@ -41,6 +41,7 @@ use std::process::ExitCode;
 
 use clap::{FromArgMatches as _, Parser, Subcommand};
 
+#[cfg(feature = "cloud")]
 use crate::shared::args::ConfigArgs;
 use crate::shared::error::EXIT_USAGE;
 use crate::shared::terminal::print;
