@@ -248,12 +248,8 @@ proptest! {
 #[test]
 fn model_store_simulation_detects_each_injected_bug() {
     for planted in [Planted::NoSync, Planted::NoDirSync, Planted::NoForget] {
-        let config = ProptestConfig {
-            cases: crate::tests::cases(300),
-            max_shrink_iters: 0,
-            failure_persistence: None,
-            ..ProptestConfig::default()
-        };
+        let config =
+            ProptestConfig { cases: 300, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() };
         let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
         let found = runner.run(&histories(), |(family, steps, luck)| {
             history(family, &steps, luck, planted);
