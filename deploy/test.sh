@@ -64,21 +64,36 @@ unmet_needs() {
   [ "$(ulimit -Hn)" = unlimited ] || [ "$(ulimit -Hn)" -ge 10500 ] || echo 'many open files'
 }
 
-# Prints a filter without the tests that have an unmet need, or are ignored for another reason than a need. It reads the
-# source, because the test harness does not list the reasons.
-runnable_tests() {
+# Prints "NAME REASON" for each ignored test. It reads the source, because the test harness does not list the reasons.
+ignored_tests() {
   # shellcheck disable=SC2016 # awk's variables
-  grep -rh -A2 --include='*.rs' '^ *#\[ignore = "' src tests | awk -v unmet="$(unmet_needs | paste -sd '|')" '
+  grep -rh -A2 --include='*.rs' '^ *#\[ignore = "' src tests | awk '
     /#\[ignore = "/ { split($0, quoted, "\""); reason = quoted[2] }
-    reason && match($0, /fn [a-z_0-9]+/) {
-      name = substr($0, RSTART + 3, RLENGTH - 3)
-      is_need = reason ~ /^needs /
-      is_unmet = is_need && unmet && reason ~ unmet
-      if (is_unmet) print "test.sh: skipping " name ", which " reason >"/dev/stderr"
-      if (is_unmet || !is_need) names = names (names ? "|" : "") name
-      reason = ""
-    }
-    END { print "not test(/::(" names ")$/)" }'
+    reason && match($0, /fn [a-z_0-9]+/) { print substr($0, RSTART + 3, RLENGTH - 3), reason; reason = "" }'
+}
+
+# Prints a filter without the tests that have an unmet need, or are ignored for another reason than a need.
+runnable_tests() {
+  local unmet name reason names=''
+  unmet=$(unmet_needs | paste -sd '|')
+  while read -r name reason; do
+    if [[ $reason = needs* ]]; then
+      [[ -n $unmet && $reason =~ $unmet ]] || continue
+      echo "test.sh: skipping $name, which $reason" >&2
+    fi
+    names+=${names:+|}$name
+  done < <(ignored_tests)
+  echo "not test(/::($names)\$/)"
+}
+
+# [NAME …]: says what the skipped tests need.
+report_skipped() {
+  local name
+  [ $# != 0 ] || echo 'test.sh: the skipped tests need more than Rust; deploy/test.sh --all runs them'
+  for name; do
+    ignored_tests | awk -v name="${name##*::}" '$2 == "needs" && name && index($1, name) {
+      $1 = "test.sh: skipped " $1 ", which"; print $0 "; --all runs it" }'
+  done
 }
 
 # Uses the programs that are already built, so that it never waits for the lock of a build beside it.
@@ -163,6 +178,6 @@ for version in "${versions[@]}"; do
   start_background "Pulsar $version" run_on_pulsar "$version" $((port += 3))
 done
 finish_background
-[ "$mode" != quick ] || echo 'test.sh: the skipped tests need more than Rust; deploy/test.sh --all runs them'
+[ "$mode" != quick ] || report_skipped "$@"
 for title in "${failed[@]}"; do echo "test.sh: FAILED: $title" >&2; done
 [ ${#failed[@]} = 0 ]

@@ -110,7 +110,7 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
         events_per_device: per_device,
         rate: options.rate,
         data,
-        prefix: "device-".into(),
+        prefix: "kill-test-".into(),
     };
     let fleet = HttpDevices::start(plan.clone());
     let is_shown = |cloud: &Tidegate| cloud.get("/v1/readings").is_some_and(|page| page["total"].as_u64() > Some(0));
@@ -123,11 +123,11 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     let verdict = judge(&ledger, arrivals);
     print_table(&verdict, &timings, &system);
     if verdict.is_clean() && !options.exit {
-        // New names, because devices with the old ones would repeat their event IDs.
+        // New names, because devices with the old ones would repeat their event IDs. The console lists these first.
         let _devices = HttpDevices::start(Plan {
             events_per_device: u64::MAX,
             rate: options.devices,
-            prefix: "live-".into(),
+            prefix: "device-".into(),
             ..plan
         });
         keep(system);
@@ -299,7 +299,7 @@ fn print_table(v: &Verdict, t: &Timings, system: &System) {
 
 fn keep(mut system: System) {
     println!();
-    println!("Everything is left running, and each live-N device posts once per second. Press Ctrl-C to stop.");
+    println!("Everything is left running, and each device-N posts once per second. Press Ctrl-C to stop.");
     println!("See the devices' charts at {}/#/devices", system.cloud.url());
     println!("Also try:");
     println!(
