@@ -10,7 +10,7 @@
 //! audit                                which sequence numbers have arrived
 //! topics                               Pulsar readers and writers
 //! ```
-//! A module imports only modules that come before it, counted from the bottom left. `tests/architecture.rs` checks
+//! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
 //! this.
 
 pub mod api;

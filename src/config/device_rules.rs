@@ -175,7 +175,7 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Warns if a mapping's subject need not be the sender's name, because such a subject is stored with a prefix.
+/// Warns if a mapping's subject can differ from the sender's name, because such a subject is stored with a prefix.
 ///
 /// `tidegate check` judges the subject `{device}`, which depends on the devices file.
 fn foreign_subject(mapping: &Mapping, index: usize, reader: &mut ConfigReader<'_>) {

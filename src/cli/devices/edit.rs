@@ -36,7 +36,7 @@ pub enum EditError {
 
 /// TOML comment that marks a device as removed in the devices file.
 ///
-/// Only `tidegate devices` distinguishes it from a disabled device.
+/// The gateway treats a removed device as a disabled one. Only `tidegate devices` reads this comment.
 const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 
 /// The text of a devices file, together with the devices parsed from it.

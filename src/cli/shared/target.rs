@@ -1,4 +1,4 @@
-//! Selects the configuration of the process on this machine that a command is about.
+//! Finds the configuration of the local process that a command works on.
 
 use std::fs::File;
 use std::io;

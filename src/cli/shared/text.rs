@@ -52,13 +52,21 @@ mod tests {
     use crate::shared::cloud_client::encode;
 
     #[test]
-    fn cli_helpers_produce_expected_document_labels_ages_and_percent_encoding() {
+    fn document_is_labeled_by_version_then_by_hash_or_as_local() {
         let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(document_label(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
         assert_eq!(document_label(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");
         assert_eq!(document_label(&json(r#"{"version":null,"sha256":null}"#)), "local");
+    }
+
+    #[test]
+    fn time_is_shown_as_an_age_or_as_never() {
         assert_eq!(ago(&Value::Null), "never");
-        assert!(ago(&json("\"2020-01-01T00:00:00Z\"")).ends_with(" d ago"));
+        assert!(ago(&Value::from("2020-01-01T00:00:00Z")).ends_with(" d ago"));
+    }
+
+    #[test]
+    fn slash_and_space_are_percent_encoded_in_url_paths() {
         assert_eq!(encode("a/b c"), "a%2Fb%20c");
     }
 }

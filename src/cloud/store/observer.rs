@@ -1,4 +1,4 @@
-//! Passes the events of a lane to those who show them, such as the live stream, without depending on them.
+//! Passes a lane's events to observers, such as the live stream, so that the store does not import them.
 
 use std::sync::Arc;
 

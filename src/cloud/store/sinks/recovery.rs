@@ -37,7 +37,7 @@ struct EventFile {
 struct Identity {
     node: Option<String>,
     run: Option<String>,
-    /// Marks a line of an unsupported format, whose event could not be recognized again.
+    /// Marks a line in an unsupported format. A duplicate of its event would not be detected.
     incarnation: Option<serde::de::IgnoredAny>,
     lane: String,
     seq: Option<u64>,
