@@ -4,6 +4,7 @@
 pub mod event;
 pub mod json;
 pub mod listen;
+pub mod net;
 pub mod observe;
 #[cfg(feature = "testing")]
 pub mod openapi;

@@ -324,10 +324,13 @@ section! {
         /// disk and takes a new name. Keep it above twice the brokers' `keepAliveIntervalSeconds`.
         busy_timeout: Duration = Duration::from_secs(90),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// Maximum delay between connection attempts. If the cluster is reachable but rejects the gateway, the delay
-        /// grows to 10s.
-        retry_max: Duration = Duration::from_millis(800),
+        /// Maximum delay between connection attempts. Below it, the delay is at most a tenth of the outage so far.
+        retry_max: Duration = Duration::from_secs(300),
             key(Time(Duration::from_millis(10), Duration::from_secs(3600)));
+        /// Idle time after which the gateway pings the broker. Keep it below the time after which your carrier or
+        /// firewall forgets a connection.
+        keep_alive: Duration = Duration::from_secs(60),
+            key(Time(Duration::from_secs(1), Duration::from_secs(1800)));
     }
 }
 

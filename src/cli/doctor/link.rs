@@ -90,7 +90,7 @@ impl PulsarEndpoint {
         connect
             .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))
             .flatten()
-            .map_err(|reason| LinkError::Connect { broker: address.authority(), reason })?;
+            .map_err(|e| LinkError::Connect { broker: address.authority(), reason: e.to_string() })?;
         let secured = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
         match self.connector.connect(&address, None).await {
             Ok(_) => Ok(found.first().map_or_else(String::new, |first| first.ip().to_string())),

@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_budget::{DataBudget, DataLimits, DataUsage, PauseReason};
 use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
+use tidegate_common::net::ByteCounter;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_config::{EdgeConfig, edge};
-use tidegate_pulsar::wire::ByteCounter;
 
 /// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";

@@ -1,22 +1,18 @@
 //! Connects to a Pulsar broker (TCP, TLS, handshake) and exchanges frames with it.
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use pulsar::message::proto::{
     AuthData, BaseCommand, CommandAuthResponse, CommandConnect, FeatureFlags, ServerError, base_command,
 };
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_util::io::poll_read_buf;
 
@@ -25,8 +21,8 @@ use super::error::{LinkError, refused};
 use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Check, KeepAlive};
 use super::requests;
-use super::traffic::{ByteCounter, CountingStream};
 use crate::credentials::Credentials;
+use tidegate_common::net::{ByteCounter, CountingStream, DialError, dial};
 use tidegate_common::security::tls;
 use tidegate_config::edge;
 
@@ -35,19 +31,6 @@ const PROTOCOL_VERSION: i32 = 20;
 
 /// Maximum message size in bytes if the broker does not announce a limit (Pulsar's default).
 const MESSAGE_MAX_DEFAULT: usize = 5 << 20;
-
-/// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
-/// a half-open connection while events wait for receipts, but keeps a slow one that makes progress.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
-
-/// Delay between parallel TCP connection attempts.
-///
-/// The kernel retransmits a lost SYN only after 1, 3, 7 and 15 s. Sending should resume within a second after the link
-/// recovers.
-const DIAL_INTERVAL: Duration = Duration::from_millis(800);
-
-/// Maximum number of concurrent TCP connection attempts.
-const DIALS_MAX: usize = 8;
 
 /// Timeout for a lookup or for opening a producer. The broker may have to load the topic from disk first.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,7 +132,10 @@ impl Connector {
 
     async fn connect_unbounded(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
         let broker = address.authority();
-        let stream = CountingStream { stream: dial(address).await?, traffic: self.traffic.clone() };
+        let stream = dial(&address.host, address.port, &self.traffic).await.map_err(|error| match error {
+            DialError::Dns(e) => LinkError::Dns { host: address.host.clone(), reason: e.to_string() },
+            DialError::Connect(e) => LinkError::Connect { broker: broker.clone(), reason: e.to_string() },
+        })?;
         let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
         connection.is_tls = address.tls;
@@ -167,7 +153,7 @@ impl Connector {
         let secured = TlsConnector::from(config).connect(name, stream).await.map_err(|reason| LinkError::Tls {
             broker: address.authority(),
             advice: tls_advice(&reason),
-            reason,
+            reason: reason.to_string(),
         })?;
         Ok(Box::new(secured))
     }
@@ -190,53 +176,6 @@ fn tls_advice(error: &std::io::Error) -> &'static str {
             _ => "check the broker's certificate",
         },
         _ => "check that this port uses TLS (usually 6651) and that no captive portal intercepts the connection",
-    }
-}
-
-/// Resolves the host name and opens a TCP connection.
-async fn dial(address: &Address) -> Result<TcpStream, LinkError> {
-    let found: Vec<SocketAddr> = tokio::net::lookup_host((address.host.as_str(), address.port))
-        .await
-        .map_err(|e| LinkError::Dns { host: address.host.clone(), reason: e.to_string() })?
-        .collect();
-    let connected = connect_any(&found).await;
-    let stream = connected.map_err(|reason| LinkError::Connect { broker: address.authority(), reason })?;
-    // Both socket options are optimizations, so errors are ignored.
-    let _ = stream.set_nodelay(true);
-    #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
-    Ok(stream)
-}
-
-/// Connects to whichever of `addresses` responds first. Fails only after every address has failed.
-///
-/// One address may keep failing immediately (IPv6 on a host without it) while another is only slow.
-async fn connect_any(addresses: &[SocketAddr]) -> std::io::Result<TcpStream> {
-    if addresses.is_empty() {
-        return Err(std::io::Error::other("the host name resolves to no address"));
-    }
-    let mut failed = Vec::new();
-    let mut attempts = FuturesUnordered::new();
-    let mut candidates = addresses.iter().copied().cycle();
-    loop {
-        if attempts.len() < DIALS_MAX
-            && let Some(candidate) = candidates.next()
-        {
-            attempts.push(async move { (candidate, TcpStream::connect(candidate).await) });
-        }
-        let (address, outcome) = tokio::select! {
-            Some(ended) = attempts.next() => ended,
-            () = sleep(DIAL_INTERVAL) => continue,
-        };
-        match outcome {
-            Ok(stream) => return Ok(stream),
-            Err(reason) => {
-                failed.push(address);
-                if addresses.iter().all(|address| failed.contains(address)) {
-                    return Err(reason);
-                }
-            }
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use pulsar::message::proto::{
     CommandGetLastMessageIdResponse, CommandProducerSuccess, ProducerAccessMode,
 };
 use tokio::io::{AsyncWriteExt as _, duplex};
+use tokio::time::sleep;
 
 use super::*;
 
@@ -86,33 +87,6 @@ fn pulsar_service_urls_are_parsed_or_rejected() {
     assert_eq!(Address::parse("pulsar://[::1]").unwrap().authority(), "[::1]:6650");
     for bad in ["http://a", "a:6650", "pulsar://", "pulsar://a:b", "pulsar://a:1,b:2", "pulsar://a:99999"] {
         assert!(Address::parse(bad).unwrap_err().to_string().contains("pulsar://host:6650"), "{bad}");
-    }
-}
-
-#[tokio::test]
-async fn failing_address_does_not_abort_connect_to_slow_address() {
-    let [refusing, listening] = [(); 2].map(|()| {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        socket
-    });
-    let listener = listening.listen(1).unwrap();
-    let slow = listener.local_addr().unwrap();
-    // The kernel ignores connection attempts while the accept queue is full.
-    let mut streams = Vec::new();
-    while let Ok(stream) = timeout(Duration::from_millis(300), TcpStream::connect(slow)).await {
-        streams.push(stream.unwrap());
-    }
-    let answer = async {
-        sleep(3 * DIAL_INTERVAL).await;
-        while let Ok((stream, _)) = listener.accept().await {
-            streams.push(stream);
-        }
-    };
-    let addresses = [refusing.local_addr().unwrap(), slow];
-    tokio::select! {
-        connected = connect_any(&addresses) => drop(connected.unwrap()),
-        () = answer => unreachable!(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Errors of Pulsar connections and requests, with remedies for the operator and a class for metrics. Callers retry all
 //! of them indefinitely, so the next attempt picks up any fix.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pulsar::message::proto::ServerError;
@@ -10,7 +11,7 @@ use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(
         "{url:?} is not a service URL ({reason}); set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651"
@@ -22,7 +23,7 @@ pub enum LinkError {
         "cannot connect to {broker}: {reason}; check that Pulsar is running there and that no firewall blocks the \
          connection"
     )]
-    Connect { broker: String, reason: std::io::Error },
+    Connect { broker: String, reason: String },
     /// The broker that a topic lookup returned is unreachable.
     #[error(
         "the topic's broker {broker} is unreachable: {reason}; if it is running, set advertisedAddress in its \
@@ -34,12 +35,12 @@ pub enum LinkError {
         reason: String,
     },
     #[error("TLS handshake with {broker} failed: {reason}; {advice}")]
-    Tls { broker: String, reason: std::io::Error, advice: &'static str },
+    Tls { broker: String, reason: String, advice: &'static str },
     /// A CA certificate, client certificate or key cannot be loaded.
     #[error("{0}; check uplink.ca_file")]
-    Trust(#[from] TlsError),
+    Trust(Arc<TlsError>),
     #[error("{0}; check uplink.{key}", key = .0.key())]
-    Credentials(#[from] CredentialsError),
+    Credentials(Arc<CredentialsError>),
     #[error("timeout at broker {broker}: {step} took longer than {} ms", limit.as_millis())]
     Timeout {
         broker: String,
@@ -92,6 +93,18 @@ pub enum LinkError {
     NoAssignment { broker: String },
     #[error("lookup of {topic} was redirected more than {limit} times; check the brokers' advertised addresses")]
     Redirects { topic: String, limit: usize },
+}
+
+impl From<TlsError> for LinkError {
+    fn from(error: TlsError) -> Self {
+        Self::Trust(Arc::new(error))
+    }
+}
+
+impl From<CredentialsError> for LinkError {
+    fn from(error: CredentialsError) -> Self {
+        Self::Credentials(Arc::new(error))
+    }
 }
 
 /// Returns whether a broker's error message reports an exceeded limit.
@@ -182,7 +195,7 @@ impl LinkError {
     pub fn for_owner(self) -> Self {
         match self {
             Self::Dns { host, reason } => Self::OwnerUnreachable { broker: host, reason },
-            Self::Connect { broker, reason } => Self::OwnerUnreachable { broker, reason: reason.to_string() },
+            Self::Connect { broker, reason } => Self::OwnerUnreachable { broker, reason },
             Self::Timeout { broker, step, limit } => {
                 Self::OwnerUnreachable { broker, reason: format!("{step} took longer than {} ms", limit.as_millis()) }
             }

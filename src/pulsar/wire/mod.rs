@@ -21,7 +21,6 @@ mod metadata;
 pub mod migration;
 pub mod permits;
 pub mod requests;
-pub mod traffic;
 
 pub use address::Address;
 pub use cluster::{Cluster, Pool};
@@ -29,4 +28,3 @@ pub use connection::{Connection, Connector};
 pub use entry::{EntryError, Payload};
 pub use error::LinkError;
 pub use frame::{Entry, Frame};
-pub use traffic::ByteCounter;

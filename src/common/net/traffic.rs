@@ -1,4 +1,4 @@
-//! Counts the bytes on Pulsar connections at the TCP level, including TLS overhead, handshakes and responses.
+//! Counts the bytes on outgoing connections at the TCP level, including TLS overhead, handshakes and responses.
 
 use std::io;
 use std::pin::Pin;

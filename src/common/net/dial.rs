@@ -1,0 +1,108 @@
+//! Resolves a host name and opens a TCP connection to the first of its addresses that answers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::{ByteCounter, CountingStream};
+
+/// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
+/// a half-open connection while data is in flight, but keeps a slow one that makes progress.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
+
+/// Delay between TCP connection attempts while none is answered.
+///
+/// The kernel retransmits a lost SYN only after 1, 3, 7 and 15 s. Sending should resume within a second after the link
+/// recovers.
+const DIAL_INTERVAL: Duration = Duration::from_millis(800);
+
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("{0}")]
+    Dns(io::Error),
+    #[error("{0}")]
+    Connect(io::Error),
+}
+
+/// Connects to `host`, and counts the connection's bytes in `traffic`. The caller sets the time limit.
+pub async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result<CountingStream, DialError> {
+    let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await.map_err(DialError::Dns)?.collect();
+    let stream = connect_any(&found).await.map_err(DialError::Connect)?;
+    // Both socket options are optimizations, so errors are ignored.
+    let _ = stream.set_nodelay(true);
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+    Ok(CountingStream { stream, traffic: traffic.clone() })
+}
+
+/// Connects to whichever of `addresses` responds first. Fails only after every address has failed.
+///
+/// One address may keep failing immediately (IPv6 on a host without it) while another is only slow. The first attempt
+/// at each address waits for as long as it takes. Later ones end before the kernel repeats their SYN, which would
+/// multiply the cost of a dead link.
+async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let mut failed = Vec::new();
+    let mut attempts = FuturesUnordered::new();
+    for (number, address) in addresses.iter().copied().cycle().enumerate() {
+        if failed.contains(&address) {
+            continue;
+        }
+        let limit = if number < addresses.len() { Duration::MAX } else { DIAL_INTERVAL };
+        attempts.push(async move { (address, timeout(limit, TcpStream::connect(address)).await) });
+        let mut interval = std::pin::pin!(sleep(DIAL_INTERVAL));
+        loop {
+            match tokio::select! {
+                Some(ended) = attempts.next() => ended,
+                () = &mut interval => break,
+            } {
+                (_, Ok(Ok(stream))) => return Ok(stream),
+                (address, Ok(Err(reason))) => {
+                    failed.push(address);
+                    if addresses.iter().all(|address| failed.contains(address)) {
+                        return Err(reason);
+                    }
+                    break;
+                }
+                (_, Err(_abandoned)) => {}
+            }
+        }
+    }
+    Err(io::Error::other("the host name resolves to no address"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failing_address_does_not_abort_connect_to_slow_address() {
+        let [refusing, listening] = [(); 2].map(|()| {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+            socket
+        });
+        let listener = listening.listen(1).unwrap();
+        let slow = listener.local_addr().unwrap();
+        // The kernel ignores connection attempts while the accept queue is full.
+        let mut streams = Vec::new();
+        while let Ok(stream) = timeout(Duration::from_millis(300), TcpStream::connect(slow)).await {
+            streams.push(stream.unwrap());
+        }
+        let answer = async {
+            sleep(3 * DIAL_INTERVAL).await;
+            while let Ok((stream, _)) = listener.accept().await {
+                streams.push(stream);
+            }
+        };
+        let addresses = [refusing.local_addr().unwrap(), slow];
+        tokio::select! {
+            connected = connect_any(&addresses) => drop(connected.unwrap()),
+            () = answer => unreachable!(),
+        }
+    }
+}
