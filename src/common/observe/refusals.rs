@@ -15,6 +15,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::limit::{Limit, LimitInfo, Side};
 use super::log_throttle::LogThrottle;
@@ -39,6 +40,9 @@ const REWRITE_EVERY: Duration = Duration::from_secs(60);
 
 /// One tally per limit, in the order of [`Limit::ALL`].
 static TALLIES: LazyLock<Vec<Mutex<Tally>>> = LazyLock::new(|| Limit::ALL.iter().map(|_| Mutex::default()).collect());
+
+/// Wakes the tasks that maintain [`FILE`]. `tidegate standalone` has two.
+static REPORTED: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
 
 /// The refusals for one limit since the process started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +92,7 @@ pub fn report(limit: Limit, client: impl Display) {
 pub fn report_many(limit: Limit, client: &str, count: u64) {
     let client = text::truncate(client, CLIENT_BYTES_MAX);
     let should_log = tally(limit).add(client, count);
+    REPORTED.send_replace(());
     if should_log {
         let LimitInfo { name, what, remedy, .. } = limit.info();
         tracing::warn!(limit = name, on = what, client, remedy, "refused a client because a limit is reached");
@@ -124,11 +129,18 @@ async fn maintain_file(path: PathBuf) {
     // Delete the file of the previous run, whose limits may have changed. If that fails, `doctor` ignores old entries.
     let _ = files::remove_if_exists(&path);
     let (mut written, mut written_at) = ((0, 0), Instant::now());
+    let mut reported = REPORTED.subscribe();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
+        reported.mark_unchanged();
         let all = summaries();
         let state = (all.len(), all.iter().fold(0_u64, |sum, summary| sum.wrapping_add(summary.count)));
-        if state == written || state.0 == written.0 && written_at.elapsed() < REWRITE_EVERY {
+        if state == written {
+            let _ = reported.changed().await;
+            continue;
+        }
+        if let Some(left) = REWRITE_EVERY.checked_sub(written_at.elapsed()).filter(|_| state.0 == written.0) {
+            let _ = tokio::time::timeout(left, reported.changed()).await;
             continue;
         }
         (written, written_at) = (state, Instant::now());

@@ -24,7 +24,7 @@ use super::clock_skew::SkewTolerantClientVerifier;
 use super::tls;
 use crate::observe::metrics::Metrics;
 use crate::sys::clock::Clock;
-use crate::sys::file_watch::{FileWatcher, ReloadTimer, ReloadTrigger};
+use crate::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use crate::sys::tasks::Tasks;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -170,27 +170,12 @@ impl ServerTls {
     /// Watches the TLS files until `tasks` stops, and exports their expiry times. Valid changes apply to new
     /// connections within seconds; invalid files are ignored.
     pub fn watch(&self, tasks: &Tasks, metrics: &Metrics) -> Result<(), ServerTlsError> {
-        let mut timer = ReloadTimer::new().map_err(ServerTlsError::Signal)?;
         let gauges = TlsMetrics::new(metrics);
         let mut watcher =
             Watcher { shared: self.shared.clone(), files: watched(&self.shared.config), gauges, logged_urgency: 0 };
         // Pick up any change made since the initial load.
         watcher.poll(ReloadTrigger::Requested);
-        let stopping = tasks.stopping().clone();
-        tasks.spawn("TLS files", async move {
-            loop {
-                let look = tokio::select! {
-                    look = timer.next() => look,
-                    () = stopping.cancelled() => return Ok::<(), tokio::task::JoinError>(()),
-                };
-                watcher = tokio::task::spawn_blocking(move || {
-                    watcher.poll(look);
-                    watcher
-                })
-                .await?;
-            }
-        });
-        Ok(())
+        file_watch::start(tasks, "TLS files", move |trigger| watcher.poll(trigger)).map_err(ServerTlsError::Signal)
     }
 
     /// Performs the TLS handshake within `timeout`. Returns the stream and the verified client certificate, if one was

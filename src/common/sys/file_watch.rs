@@ -8,10 +8,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::signal::unix::{SignalKind, signal};
 
-pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+use super::polls;
+use super::tasks::Tasks;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of polls (30 s in total) after which files that failed to load are retried even if unchanged.
 const RETRY_AFTER_POLLS: u32 = 15;
@@ -92,13 +94,6 @@ impl FileWatcher {
     }
 }
 
-/// Timer that fires every [`POLL_INTERVAL`] and on SIGHUP.
-#[derive(Debug)]
-pub struct ReloadTimer {
-    every: Interval,
-    hang_up: Signal,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReloadTrigger {
     /// The poll interval elapsed: reload only the files that changed.
@@ -107,22 +102,18 @@ pub enum ReloadTrigger {
     Requested,
 }
 
-impl ReloadTimer {
-    /// Starts the timer, which first fires after one interval. From then on, SIGHUP no longer terminates the process.
-    pub fn new() -> io::Result<Self> {
-        let mut every = interval(POLL_INTERVAL);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        every.reset();
-        Ok(Self { every, hang_up: signal(SignalKind::hangup())? })
-    }
-
-    /// Waits for the next poll or SIGHUP. This method is cancel safe.
-    pub async fn next(&mut self) -> ReloadTrigger {
-        tokio::select! {
-            Some(()) = self.hang_up.recv() => ReloadTrigger::Requested,
-            _ = self.every.tick() => ReloadTrigger::Interval,
-        }
-    }
+/// Calls `poll`, which may block, every two seconds and on SIGHUP until `tasks` stops. From now on, SIGHUP no longer
+/// terminates the process.
+///
+/// Fails if the signal handler cannot be installed.
+pub fn start(
+    tasks: &Tasks,
+    name: &'static str,
+    mut poll: impl FnMut(ReloadTrigger) + Send + 'static,
+) -> io::Result<()> {
+    let work = move |is_signal| poll(if is_signal { ReloadTrigger::Requested } else { ReloadTrigger::Interval });
+    polls::start_with_signal(tasks, name, POLL_INTERVAL, Some(signal(SignalKind::hangup())?), Box::new(work));
+    Ok(())
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ pub mod hex;
 pub mod limits;
 pub mod machine;
 pub mod per_sender;
+pub mod polls;
 #[cfg(any(test, feature = "testing"))]
 pub mod proptest_runs;
 pub mod random;

@@ -6,6 +6,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use super::sd_notify;
 use super::tasks::{self, Tasks};
 use super::watchdog::{Liveness, StallDetector, WatchedWork};
@@ -32,7 +34,7 @@ impl Service {
         }
         let watchdog = sd_notify::watchdog();
         let every = watchdog.map_or(STATUS_INTERVAL, |within| within / CHECKS_PER_TIMEOUT);
-        let status = StatusLine(Arc::new(Mutex::new(line())));
+        let status = Arc::new(StatusLine { text: Mutex::new(line()), wanted: Notify::new() });
         sd_notify::status(&status.get());
         sd_notify::ready();
         // A dedicated thread, so that a stalled runtime is detected too: each iteration of the task below is watched
@@ -50,7 +52,7 @@ impl Service {
                 status.set(line());
                 tokio::select! {
                     () = stopping.cancelled() => {}
-                    () = tokio::time::sleep(every) => {}
+                    () = status.wanted.notified() => {}
                 }
             }
             Ok::<(), Infallible>(())
@@ -60,16 +62,19 @@ impl Service {
 }
 
 /// The current status line, shared between the async task and the watchdog thread.
-#[derive(Clone)]
-struct StatusLine(Arc<Mutex<String>>);
+struct StatusLine {
+    text: Mutex<String>,
+    /// Asks the task for a new line. That takes fewer wake-ups than a timer of its own.
+    wanted: Notify,
+}
 
 impl StatusLine {
     fn get(&self) -> String {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn set(&self, line: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = line;
+        *self.text.lock().unwrap_or_else(PoisonError::into_inner) = line;
     }
 }
 
@@ -78,6 +83,7 @@ fn watch(mut detector: Option<StallDetector>, line: &StatusLine, every: Duration
     let (mut last_line, mut was_stalled) = (line.get(), false);
     while let Err(RecvTimeoutError::Timeout) = stop.recv_timeout(every) {
         let health = detector.as_mut().map_or(Liveness::Healthy, StallDetector::check);
+        line.wanted.notify_one();
         let line = match &health {
             Liveness::Healthy => line.get(),
             Liveness::DiskStalled(what, time) => {

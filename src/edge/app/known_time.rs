@@ -15,7 +15,7 @@ const FILE: &str = "known-time";
 const FILE_BYTES_MAX: u64 = 64;
 
 /// Interval for checking whether the clock has been set or a signed time has arrived.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How far the time must move before it is saved again. The interval is long to limit SD card wear.
 const SAVE_AFTER_MS: u64 = 600_000;

@@ -163,12 +163,13 @@ async fn write_all(
     mut log: LogFile,
     tasks: Tasks,
 ) -> Result<(), io::Error> {
-    let mut every = tokio::time::interval(FLUSH_EVERY);
     let mut batch = Vec::new();
     loop {
+        // The first open window always comes with a line, which ends the wait below.
+        let has_windows = audit.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).has_open_windows();
         let stopping = tokio::select! {
             _ = receiver.recv_many(&mut batch, BATCH_MAX) => false,
-            _ = every.tick() => { audit.flush(audit.0.started.elapsed()); false }
+            () = tokio::time::sleep(FLUSH_EVERY), if has_windows => { audit.flush(audit.0.started.elapsed()); false }
             () = tasks.stopping().cancelled() => true,
         };
         if stopping {

@@ -64,7 +64,7 @@ impl AuditSampler {
     /// Closes the rate-limiting windows that have expired, and returns how many log lines each one suppressed. Also
     /// closes the oldest windows beyond [`KEYS_MAX`].
     ///
-    /// Call this after [`AuditSampler::record`] and periodically.
+    /// Call this after [`AuditSampler::record`] and periodically while a window is open.
     pub fn close_windows(&mut self, now: Duration) -> Vec<SuppressedCount> {
         let mut out = Vec::new();
         while let Some((began, _)) = self.order.front()
@@ -76,6 +76,10 @@ impl AuditSampler {
             }
         }
         out
+    }
+
+    pub fn has_open_windows(&self) -> bool {
+        !self.order.is_empty()
     }
 
     /// Returns how many of the `wanted` summary lines may be written without exceeding the audit log's rate limit.

@@ -163,7 +163,7 @@ impl Authenticator {
                 "the devices file or JWT key file configured in [identity] is invalid; clients that depend on it are \
                  denied access until it is fixed"
             );
-            files = authenticator.check_files(files, ReloadTrigger::Requested);
+            authenticator.check_files(&mut files, ReloadTrigger::Requested);
         }
         reload::watch(tasks, authenticator.clone(), files)?;
         Ok(authenticator)

@@ -13,7 +13,7 @@ use super::directory::{DeviceEntry, Directory};
 use super::jwt::{KeyError, Keys};
 use super::policy::IdentityPolicy;
 use super::secrets::NoRandomness;
-use tidegate_common::sys::file_watch::{FileWatcher, ReloadTimer, ReloadTrigger};
+use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Identity;
 
@@ -82,25 +82,9 @@ fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
     config.jwt_key_file.as_deref().map(|path| Keys::load(path, config)).transpose()
 }
 
-/// Spawns the task that reloads changed files and revokes expired identities until `tasks` stops.
-pub(super) fn watch(tasks: &Tasks, gate: Authenticator, files: WatchedFiles) -> Result<(), IdentityError> {
-    let mut timer = ReloadTimer::new()?;
-    let stopping = tasks.stopping().clone();
-    tasks.spawn("identity files", async move {
-        let mut files = files;
-        loop {
-            let look = tokio::select! {
-                look = timer.next() => look,
-                () = stopping.cancelled() => return Ok(()),
-            };
-            let gate = gate.clone();
-            // Reading and indexing a large file is too slow for the async thread.
-            files = tokio::task::spawn_blocking(move || gate.check_files(files, look)).await?;
-        }
-        #[allow(unreachable_code)] // only fixes the task's error type
-        Ok::<(), tokio::task::JoinError>(())
-    });
-    Ok(())
+/// Reloads changed files and revokes expired identities until `tasks` stops.
+pub(super) fn watch(tasks: &Tasks, gate: Authenticator, mut files: WatchedFiles) -> Result<(), IdentityError> {
+    Ok(file_watch::start(tasks, "identity files", move |trigger| gate.check_files(&mut files, trigger))?)
 }
 
 impl Authenticator {
@@ -114,12 +98,12 @@ impl Authenticator {
         }
     }
 
-    pub(super) fn check_files(&self, mut files: WatchedFiles, trigger: ReloadTrigger) -> WatchedFiles {
+    pub(super) fn check_files(&self, files: &mut WatchedFiles, trigger: ReloadTrigger) {
         let state = self.state();
         let config = &state.policy.config;
         let paths_changed = [&config.devices_file, &config.jwt_key_file] != files.paths.each_ref();
         if paths_changed {
-            files = watched(config);
+            *files = watched(config);
         }
         let trigger = if paths_changed { ReloadTrigger::Requested } else { trigger };
         // Poll both watchers unconditionally, without short-circuiting.
@@ -127,7 +111,6 @@ impl Authenticator {
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
         self.0.revoke_stale(devices_changed, keys_changed);
-        files
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
@@ -239,12 +222,13 @@ mod tests {
         let gate = Authenticator::open();
         gate.set(&config).unwrap();
         std::fs::write(&file, "stands for a disk that fails to read it").unwrap();
-        let mut files = gate.check_files(watched(&config), ReloadTrigger::Requested);
+        let mut files = watched(&config);
+        gate.check_files(&mut files, ReloadTrigger::Requested);
         assert!(gate.status().devices_file_error.is_some());
         std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
         files.devices.changed(); // as if the failed check had already seen this version
         for _ in 0..100 {
-            files = gate.check_files(files, ReloadTrigger::Interval);
+            gate.check_files(&mut files, ReloadTrigger::Interval);
         }
         let status = gate.status();
         assert_eq!((status.devices, status.devices_file_error), (1, None));

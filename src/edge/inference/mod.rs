@@ -40,6 +40,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::Notify;
 
 use self::engine::EngineFactory;
 use self::metrics::InferenceMetrics;
@@ -49,13 +50,14 @@ pub use self::verifier::ModelVerifier;
 use self::verifier::VerifierSlot;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
 use tidegate_fleet::model_layout::DIR;
 use tidegate_fleet::report::ModelScores;
 
 /// Interval between checks for a changed model version. A check costs two system calls per model.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time that startup or a configuration change waits for models to load. Slower models start scoring when they
 /// are ready.
@@ -71,6 +73,8 @@ pub struct Inference(Arc<InferenceInner>);
 struct InferenceInner {
     /// Whether any model is configured. Without models, reading this flag is the only cost per event.
     has_models: AtomicBool,
+    /// Notified when models are configured, and when a scorer needs a poll.
+    changed: Notify,
     scorers: RwLock<Arc<Vec<Arc<Scorer>>>>,
     models: PathBuf,
     node: String,
@@ -90,6 +94,7 @@ impl Inference {
     pub(crate) fn with(engine_factory: EngineFactory, config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self(Arc::new(InferenceInner {
             has_models: AtomicBool::new(false),
+            changed: Notify::new(),
             scorers: RwLock::default(),
             models: config.node.data_dir.join(DIR),
             node: config.node.id.clone(),
@@ -129,18 +134,25 @@ impl Inference {
         }
     }
 
-    /// Spawns the task that polls for changed model versions.
+    /// Spawns the task that loads changed model versions. Polling begins when the first model is configured.
     pub fn start(&self, tasks: &Tasks) {
-        let (this, stop) = (self.clone(), tasks.stopping().clone());
+        let (this, group) = (self.clone(), tasks.clone());
         tasks.spawn("inference", async move {
             let polling = async {
+                this.0.changed.notified().await;
+                let watcher = this.clone();
+                polls::start(&group, "model versions", POLL_INTERVAL, move || {
+                    if watcher.scorers().iter().any(|scorer| scorer.needs_poll()) {
+                        watcher.0.changed.notify_one();
+                    }
+                });
                 loop {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    this.0.changed.notified().await;
                     join_all(this.scorers().iter().map(|scorer| scorer.poll())).await;
                 }
             };
             tokio::select! {
-                () = stop.cancelled() => Ok::<(), Infallible>(()),
+                () = group.stopping().cancelled() => Ok::<(), Infallible>(()),
                 never = polling => never,
             }
         });
@@ -173,6 +185,9 @@ impl Inference {
         let any = !scorers.is_empty();
         *self.0.scorers.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(scorers);
         self.0.has_models.store(any, Ordering::Release);
+        if any {
+            self.0.changed.notify_one();
+        }
     }
 
     /// Checks that a newly activated version loads and scores incoming events, observing it for at most `observe_for`.

@@ -55,6 +55,13 @@ struct LoadResult {
     failed: Option<(Instant, String)>,
 }
 
+impl LoadResult {
+    /// Returns whether `version` needs no further attempt to load it, for now.
+    fn settles(&self, version: u64) -> bool {
+        self.version == version && self.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < RETRY_AFTER)
+    }
+}
+
 impl Slot {
     fn worker(&self) -> Option<Arc<Worker>> {
         self.worker.read().unwrap_or_else(PoisonError::into_inner).clone()
@@ -65,6 +72,10 @@ impl Slot {
         metrics.version.set(i64::try_from(version).unwrap_or(i64::MAX));
         *self.worker.write().unwrap_or_else(PoisonError::into_inner) = worker;
     }
+}
+
+fn version_at(link: &Path) -> Option<u64> {
+    std::fs::read_link(link).ok()?.to_str()?.parse().ok()
 }
 
 impl Scorer {
@@ -132,6 +143,15 @@ impl Scorer {
         self.poll_link(SHADOW, &self.shadow, &self.metrics.shadow).await;
     }
 
+    /// Returns whether [`Scorer::poll`] has something to do. Performs blocking I/O.
+    pub fn needs_poll(&self) -> bool {
+        [(CURRENT, &self.active), (SHADOW, &self.shadow)].into_iter().any(|(link, slot)| {
+            let version = version_at(&self.dir.join(link));
+            let Ok(last_load) = slot.last_load.try_lock() else { return false };
+            version.map_or(last_load.is_some(), |version| self.should_load(version, last_load.as_ref()))
+        })
+    }
+
     /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
     /// `observe_for`.
     ///
@@ -188,11 +208,8 @@ impl Scorer {
             }
             return;
         };
-        let done = |seen: &LoadResult| {
-            seen.version == version && seen.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < RETRY_AFTER)
-        };
         // An unverified version is checked again at the next poll.
-        if last_load.as_ref().is_some_and(done) || !self.is_verified(version) {
+        if !self.should_load(version, last_load.as_ref()) {
             return;
         }
         match self.load(version).await {
@@ -222,8 +239,11 @@ impl Scorer {
 
     async fn link_target(&self, link: &str) -> Option<u64> {
         let path = self.dir.join(link);
-        let target = tokio::task::spawn_blocking(move || std::fs::read_link(path)).await;
-        target.ok()?.ok()?.to_str()?.parse().ok()
+        tokio::task::spawn_blocking(move || version_at(&path)).await.ok()?
+    }
+
+    fn should_load(&self, version: u64, last_load: Option<&LoadResult>) -> bool {
+        last_load.is_none_or(|seen| !seen.settles(version)) && self.is_verified(version)
     }
 
     fn is_verified(&self, version: u64) -> bool {

@@ -190,7 +190,7 @@ async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
     let gate = start();
     assert_eq!(comes(&gate).await, Err(Denied::Disabled));
     std::fs::write(&file, "").unwrap();
-    gate.check_files(reload::watched(&config.identity), ReloadTrigger::Requested);
+    gate.check_files(&mut reload::watched(&config.identity), ReloadTrigger::Requested);
     assert_eq!(comes(&gate).await, Err(Denied::Disabled), "while it runs");
     let after = comes(&start()).await;
     assert!(matches!(after, Err(Denied::NotReady { .. })), "after a start: {after:?}");

@@ -46,8 +46,7 @@ impl Listener {
             connections_max("http.max_connections", self.connections_requested, self.other_connections);
         let tls = gateway.tls.as_ref().map(|tls| tls.with_alpn(&[b"http/1.1"]));
         let shared = ServerState::new(gateway, tasks.stopping().clone());
-        let history = shared.history.clone().run(shared.gateway.clone(), shared.stopping.clone());
-        tasks.spawn_contained("status history", history);
+        shared.history.clone().start(tasks, shared.gateway.clone());
         let server = connection::Server::new(shared.clone());
         let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
         let sockets: Vec<_> = sockets.into_iter().flatten().collect();

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
 use super::HttpContext;
 use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::polls;
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_storage::outbox::LaneStatus;
 
 /// Number of 5-second samples (spanning half a minute) from which a lane's current event rate is computed.
@@ -72,13 +72,11 @@ struct RingView {
 }
 
 impl History {
-    /// Samples all lanes periodically until `stop` is cancelled.
-    pub async fn run(self, gateway: HttpContext, stop: CancellationToken) {
-        let mut ticks = tokio::time::interval(Duration::from_secs(RINGS[0].step_s));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            self.add(self.started.elapsed().as_secs(), &gateway.outbox.status(), &gateway.links);
-        }
+    /// Samples all lanes now, and then periodically until `tasks` stops.
+    pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
+        let sample = move || self.add(self.started.elapsed().as_secs(), &gateway.outbox.status(), &gateway.links);
+        sample();
+        polls::start(tasks, "status history", Duration::from_secs(RINGS[0].step_s), sample);
     }
 
     fn add(&self, at_s: u64, lanes: &[LaneStatus], links: &Links) {

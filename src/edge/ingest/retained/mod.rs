@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use tidegate_common::event::content::RETAINED;
@@ -27,10 +28,8 @@ use table::{Evidence, FILE_BYTES_MAX, Table, Unsaved, Value};
 /// Name of the file in the data directory that records the last value of each bridged MQTT topic.
 const FILE: &str = "bridge-values";
 
-/// Interval for checking whether the last values of bridged topics need saving.
-///
-/// Values from replayed retained messages are saved at the next check.
-const SAVE_CHECK: Duration = Duration::from_secs(1);
+/// Delay before the last values of bridged topics are saved, so that a burst of replayed messages shares one write.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// Minimum interval between saves of the last values of bridged topics. Limits disk wear, together with
 /// [`SAVE_BYTES_PER_S`].
@@ -46,6 +45,8 @@ pub struct LastValues(Arc<Shared>);
 struct Shared {
     path: PathBuf,
     table: Mutex<Table>,
+    /// Notified when saving the table has become more urgent.
+    changed: Notify,
     next_reader: AtomicU64,
 }
 
@@ -61,11 +62,26 @@ impl LastValues {
                 Table::default()
             }),
         };
-        Self(Arc::new(Shared { path, table: Mutex::new(table), next_reader: AtomicU64::new(1) }))
+        Self(Arc::new(Shared {
+            path,
+            table: Mutex::new(table),
+            changed: Notify::new(),
+            next_reader: AtomicU64::new(1),
+        }))
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+        let mut table = self.table();
+        let before = table.unsaved;
+        let result = change(&mut table);
+        if table.unsaved > before {
+            self.0.changed.notify_one();
+        }
+        result
     }
 
     pub fn of_bridge(&self, name: &str) -> ReplayDetector {
@@ -75,19 +91,28 @@ impl LastValues {
 
     /// Records that these messages have reached the outbox.
     pub fn stored<'a>(&self, arrivals: impl IntoIterator<Item = &'a Arrival>) {
-        let mut table = self.table();
-        arrivals.into_iter().for_each(|arrival| table.stored(arrival));
+        self.change(|table| arrivals.into_iter().for_each(|arrival| table.stored(arrival)));
     }
 
     /// Saves changes until `stopping` is canceled.
     pub async fn keep_saved(self, stopping: CancellationToken) {
         let mut live_values_due = Instant::now();
-        while stopping.run_until_cancelled(sleep(SAVE_CHECK)).await.is_some() {
+        while stopping.run_until_cancelled(self.save_due(live_values_due)).await.is_some() {
+            let bytes = self.save().await;
+            let pause = Duration::from_secs((bytes / SAVE_BYTES_PER_S) as u64);
+            live_values_due = Instant::now() + pause.max(SAVE_PAUSE);
+        }
+    }
+
+    async fn save_due(&self, live_values_due: Instant) {
+        loop {
             let unsaved = self.table().unsaved;
-            if unsaved == Unsaved::Replays || unsaved == Unsaved::LiveValues && Instant::now() >= live_values_due {
-                let bytes = self.save().await;
-                let pause = Duration::from_secs((bytes / SAVE_BYTES_PER_S) as u64);
-                live_values_due = Instant::now() + pause.max(SAVE_PAUSE);
+            match unsaved {
+                Unsaved::Nothing => self.0.changed.notified().await,
+                Unsaved::LiveValues if Instant::now() < live_values_due => {
+                    let _ = timeout_at(live_values_due, self.0.changed.notified()).await;
+                }
+                Unsaved::LiveValues | Unsaved::Replays => return sleep(SAVE_DELAY).await,
             }
         }
     }
@@ -126,7 +151,7 @@ impl ReplayDetector {
     pub fn arrive(&self, message: &AppMessage) -> Arrival {
         let value = Value::new(self.sender.as_bytes(), message);
         let evidence = if message.retain { Evidence::Replay } else { Evidence::Live };
-        self.values.table().arrive(self.reader, value, evidence)
+        self.values.change(|table| table.arrive(self.reader, value, evidence))
     }
 }
 

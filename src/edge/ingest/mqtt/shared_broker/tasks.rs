@@ -15,6 +15,7 @@ use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
 use crate::ingest::mqtt::sys_topics::{self, SysTopics};
 use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_decode::payload::DECODED_BYTES_MAX;
 use tidegate_mqtt::broker::record::AppMessage;
@@ -72,10 +73,11 @@ impl SharedBroker {
             tasks.spawn("mqtt wills", async move { wills.run(stop).await });
         }
         if sys_interval > Duration::ZERO {
-            let (broker, stop) = (self.clone(), stopping.clone());
-            let sys =
+            let broker = self.clone();
+            let mut sys =
                 SysPublisher { broker, counters, outbox, links, started: Instant::now(), topics: SysTopics::default() };
-            tasks.spawn("mqtt $SYS", async move { until(&stop, sys.run(sys_interval)).await });
+            sys.publish();
+            polls::start(tasks, "mqtt $SYS", sys_interval, move || sys.publish());
         }
     }
 
@@ -272,15 +274,6 @@ struct SysPublisher {
 }
 
 impl SysPublisher {
-    async fn run(mut self, every: Duration) -> Result<(), Infallible> {
-        let mut ticks = tokio::time::interval(every);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            self.publish();
-        }
-    }
-
     fn publish(&mut self) {
         let links = self.links.snapshot();
         let status = self.outbox.status();
