@@ -105,7 +105,7 @@ need_cargo_deny() { need_tool cargo-deny 0.19.0; }
 need_cargo_deb() { need_tool cargo-deb 3.8.0; }
 
 # need_server PACKAGE: installs a server that the tests start themselves. A temporary policy-rc.d keeps the package from
-# starting it on the default port.
+# starting it on the default port. A second argument names the service, if the package does not.
 need_server() {
   local policy=/usr/sbin/policy-rc.d mine='' result=0
   if can_install && [ ! -e "$policy" ]; then
@@ -114,7 +114,7 @@ need_server() {
   need_package "$1" || result=$?
   if [ -n "$mine" ]; then
     as_root rm -f "$policy"
-    ! has systemctl || as_root systemctl disable "$1" >/dev/null 2>&1 || true
+    ! has systemctl || as_root systemctl disable "${2:-$1}" >/dev/null 2>&1 || true
   fi
   return "$result"
 }

@@ -37,6 +37,8 @@ install_all() {
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto
   need_postgres
+  need tinyproxy=tinyproxy-bin
+  is_installed squid-openssl || need_server squid-openssl squid
   . deploy/python.sh
   . deploy/node.sh
   deploy/pulsar/pulsar.sh fetch ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"}
@@ -59,6 +61,7 @@ can_mount() {
 unmet_needs() {
   [ "$(id -u)" = 0 ] || echo root
   can_mount 2>/dev/null || echo mounts
+  unshare --net ip link add name one type veth peer name other 2>/dev/null || echo namespaces
   [ -c /dev/fuse ] || echo FUSE
   ip route get 203.0.113.1 >/dev/null 2>&1 || echo 'network interface'
   [ "$(ulimit -Hn)" = unlimited ] || [ "$(ulimit -Hn)" -ge 10500 ] || echo 'many open files'

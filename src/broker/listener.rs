@@ -26,6 +26,9 @@ use tidegate_pulsar::wire::connection::Io;
 /// Maximum number of connections per port. A gateway needs one per lane, and up to three more.
 const CONNECTIONS_MAX: usize = 4096;
 
+/// Maximum number of TLS sessions that can be resumed: one for each connection, and those of clients that are away.
+const TLS_SESSIONS_MAX: usize = 2 * CONNECTIONS_MAX;
+
 /// Time limit for each step before a client is authenticated: TLS, the first byte, and the first request.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,6 +58,7 @@ impl Listeners {
             key_file: settings.key_file.clone(),
             client_ca_file: settings.client_ca_file.clone(),
             client_certificates: ClientCertificates::Optional,
+            stored_sessions: Some(TLS_SESSIONS_MAX),
             ..Tls::default()
         };
         let tls = ServerTls::load(files, clock).map_err(|e| {

@@ -60,7 +60,7 @@ pub struct MigrateArgs {
     /// File with a token that may create the tenant in the cluster
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// PEM file with the CA certificates of the cluster [default: the public CAs]
+    /// PEM file with the CA certificates of the cluster [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Cloud configuration file with pulsar.service = "embedded" [default: that of `tidegate standalone`]

@@ -23,6 +23,7 @@ use crate::store::{lane, standby};
 use crate::stream::LiveStream;
 use crate::topics::TopicError;
 use tidegate_common::listen::BoundListener;
+use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::refusals;
@@ -189,7 +190,15 @@ fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());
     let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));
-    Collector { url: otlp, token_file, load_tls: Box::new(trust), sample: 0.0, mode: "cloud", instance }
+    Collector {
+        url: otlp,
+        token_file,
+        load_tls: Box::new(trust),
+        proxy: ProxyRule::of_process(),
+        sample: 0.0,
+        mode: "cloud",
+        instance,
+    }
 }
 
 /// Returns a one-line status for the service manager.

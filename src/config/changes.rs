@@ -51,7 +51,8 @@ impl Changes {
         Self {
             lanes,
             mappings: lanes || running.mappings != new.mappings || unmapped,
-            bridges: running.bridges != new.bridges,
+            bridges: running.bridges != new.bridges
+                || (!new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule()),
             inferences: running.inferences != new.inferences,
             uplink: running.uplink != new.uplink,
             limits: running.http != hot.http

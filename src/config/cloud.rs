@@ -68,7 +68,7 @@ section! {
         /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
         /// be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
-        /// PEM file with the CA certificates used to verify Pulsar's TLS certificate. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify Pulsar's TLS certificate. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// How long Pulsar retains events after they have been consumed, which limits how far back a replay can go.
@@ -216,7 +216,7 @@ section! {
         /// File that contains the secret access key. If not set, the environment variable AWS_SECRET_ACCESS_KEY is
         /// used.
         secret_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/s3\"");
-        /// PEM file with the CA certificates used to verify the S3 server. If not set, the public CAs are trusted.
+        /// PEM file with the CA certificates used to verify the S3 server. If not set, the system's CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
     }
 }
@@ -234,7 +234,7 @@ section! {
         /// File that contains the database password, reread for every connection. If not set, the environment variable
         /// PGPASSWORD is used.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/postgres\"");
-        /// PEM file with the CA certificates used to verify the database server. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify the database server. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// Name of the events table. Events that the database rejects go to `<table>_rejected`, and `<table>_streams`
@@ -262,7 +262,7 @@ section! {
         user: String = "default".into(), key(TABLE_NAME);
         /// File that contains the ClickHouse password, reread for every connection.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/clickhouse\"");
-        /// PEM file with the CA certificates used to verify the ClickHouse server. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify the ClickHouse server. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// Name of the events table. Events that ClickHouse rejects go to `<table>_rejected`, and `<table>_streams`
@@ -330,7 +330,7 @@ section! {
         /// are disabled and every update must contain the model file.
         sources: Vec<String> = Vec::new(),
             key(List(SourceUrl, 64)).example("[\"https://models.example/anomaly/\", \"file:///srv/models/\"]");
-        /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// Maximum number of concurrent model uploads over HTTP. Further uploads are told to retry later.
@@ -348,7 +348,7 @@ section! {
         /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
         /// It is reread for every request.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
-        /// PEM file with the CA certificates used to verify the collector. If not set, the public CAs are trusted.
+        /// PEM file with the CA certificates used to verify the collector. If not set, the system's CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
     }
 }

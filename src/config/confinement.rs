@@ -160,6 +160,10 @@ mod tests {
             if ["[downlink]", "[[model]]"].contains(&section) || key == "jwt_issuer" {
                 continue;
             }
+            // Nor can they set the proxy, and no other server gets its password.
+            if section == "[uplink]" && key.starts_with("proxy") {
+                continue;
+            }
             let (document, env) = (Document::new("f", format!("{section}\n{line}")), Env::empty());
             let root = document.parse().unwrap();
             let mut reader = ConfigReader::new(&document, &root, &env);

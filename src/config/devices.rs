@@ -153,7 +153,7 @@ section! {
 impl From<&Tls> for server::Tls {
     fn from(tls: &Tls) -> Self {
         let Tls { certificate_file, key_file, client_ca_file, client_certificates, min_version } = tls.clone();
-        Self { certificate_file, key_file, client_ca_file, client_certificates, min_version }
+        Self { certificate_file, key_file, client_ca_file, client_certificates, min_version, stored_sessions: None }
     }
 }
 
@@ -361,7 +361,7 @@ section! {
         password: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
         /// File that contains the password for the remote broker, reread for every connection.
         password_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/bridge-password\"");
-        /// PEM file with the CA certificates used to verify an `mqtts://` broker. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify an `mqtts://` broker. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge-ca.pem\"");
         /// PEM file with the TLS client certificate to present to the remote broker.

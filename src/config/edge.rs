@@ -23,10 +23,11 @@ pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
 use super::units::{GIB, KIB, MIB, TIB};
-use super::urls::{SERVICE_URL, ServerPattern};
+use super::urls::{DirectHost, ProxyUrl, SERVICE_URL, ServerPattern};
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
+use tidegate_common::net::proxy::Proxy;
 
 /// Valid range of the bandwidth limits, in bytes per second.
 const RATE: Rate = Rate(1000, 10 * GIB);
@@ -279,7 +280,7 @@ section! {
         /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
         /// be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
-        /// PEM file with the CA certificates used to verify `pulsar+ssl://` brokers. If not set, the public CAs are
+        /// PEM file with the CA certificates used to verify `pulsar+ssl://` brokers. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// PEM file with the gateway's TLS client certificate, followed by any intermediate certificates. If no token
@@ -288,6 +289,17 @@ section! {
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.pem\"");
         /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.key\"");
+        /// HTTP proxy for the connections to Pulsar, to bridged brokers and to the trace collector. "off" ignores the
+        /// variables. A pushed document cannot set the proxy or its login. See docs/how-to/proxy.md.
+        proxy: Option<Proxy> = None,
+            key(OrOff(ProxyUrl)).default_note("the variable HTTPS_PROXY").example("\"http://proxy.plant.example:3128\"");
+        /// User name for logging in to the proxy (Basic authentication).
+        proxy_user: Option<String> = None, key(Optional(Text(256))).example("\"press-7\"");
+        /// File that contains the password for the proxy, reread for every connection.
+        proxy_password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/proxy-password\"");
+        /// Hosts that are reached without the proxy, in addition to those in the variable NO_PROXY: domains with their
+        /// subdomains, addresses and address ranges.
+        no_proxy: Vec<String> = Vec::new(), key(List(DirectHost, 64)).example("[\"plant.example\", \"192.168.0.0/16\"]");
         /// Maximum number of events in one Pulsar batch.
         batch_events: usize = 1000, key(Count(1, 100_000));
         /// Maximum size of one Pulsar batch before compression.

@@ -37,6 +37,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     limits(config, reader);
     mqtt(config, reader);
     uplink(&config.uplink, reader);
+    super::proxy::check(config, reader);
     downlink(&config.downlink, reader);
     super::models::check(&config.model, reader);
     inference::check(&config.inferences, reader);

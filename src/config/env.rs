@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use tidegate_common::net::proxy::{NO_PROXY_VARIABLES, PROXY_VARIABLES};
 use tidegate_common::sys::machine;
 
 /// Prefix of all Tidegate environment variables.
@@ -28,7 +29,7 @@ const NOT_CONFIGURATION: [&str; 11] = [
 /// Prefixes of variables for tests and benchmarks, which the configuration ignores.
 const IGNORED_PREFIXES: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
 
-/// The `TIDEGATE_…` environment variables and the host name.
+/// The `TIDEGATE_…` environment variables, those that name a proxy, and the host name.
 #[derive(Clone, Default)]
 pub struct Env {
     variables: BTreeMap<String, OsString>,
@@ -46,7 +47,7 @@ impl Env {
     pub fn of_process() -> Self {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
-            .filter(|(name, _)| name.starts_with(PREFIX))
+            .filter(|(name, _)| is_relevant(name))
             .collect();
         Self { variables, host_name: machine::name(), ..Self::default() }
     }
@@ -85,15 +86,15 @@ impl Env {
         if self.gateway_variables.contains(&name) { with_cloud_prefix(&name) } else { name }
     }
 
-    /// Adds the `TIDEGATE_…` variables from a systemd environment file (`NAME=VALUE` lines), without overriding
+    /// Adds the variables from a systemd environment file (`NAME=VALUE` lines), without overriding
     /// existing ones. Returns `false` if the file does not exist.
     fn add_file(&mut self, path: &Path) -> io::Result<bool> {
         let text = match std::fs::read_to_string(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             text => text?,
         };
-        for line in text.lines().map(str::trim).filter(|line| line.starts_with(PREFIX)) {
-            let Some((name, value)) = line.split_once('=') else { continue };
+        let assignments = text.lines().filter_map(|line| line.trim().split_once('='));
+        for (name, value) in assignments.filter(|(name, _)| is_relevant(name.trim_end())) {
             let quoted = |quote| value.strip_prefix(quote).and_then(|value: &str| value.strip_suffix(quote));
             let value = quoted('"').or_else(|| quoted('\'')).unwrap_or(value);
             self.variables.entry(name.trim_end().to_owned()).or_insert_with(|| value.into());
@@ -125,7 +126,7 @@ impl Env {
     /// Returns the names of the `TIDEGATE_…` variables, except those known not to be configuration keys, such as test
     /// settings.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.variables.keys().map(String::as_str).filter(|name| {
+        self.variables.keys().map(String::as_str).filter(|name| name.starts_with(PREFIX)).filter(|name| {
             !NOT_CONFIGURATION.contains(name) && !IGNORED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         })
     }
@@ -140,6 +141,10 @@ impl Env {
             .collect();
         id.contains(|c: char| c.is_ascii_alphanumeric()).then_some(id)
     }
+}
+
+fn is_relevant(name: &str) -> bool {
+    name.starts_with(PREFIX) || PROXY_VARIABLES.contains(&name) || NO_PROXY_VARIABLES.contains(&name)
 }
 
 pub(super) fn with_cloud_prefix(name: &str) -> String {

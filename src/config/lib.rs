@@ -29,6 +29,7 @@ mod names;
 pub mod overlay;
 mod presets;
 pub mod problem;
+mod proxy;
 mod reader;
 mod rules;
 pub mod secret;
@@ -50,7 +51,7 @@ pub use local_config::LocalConfig;
 pub use mode::Mode;
 pub use names::node_id;
 pub use problem::{ConfigErrors, Warning};
-pub use urls::{is_loopback_host, local_url};
+pub use urls::local_url;
 
 #[cfg(test)]
 mod tests;

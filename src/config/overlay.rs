@@ -75,8 +75,8 @@ const RULES: [(&str, Rule); 18] = [
     ("outbox", Rule::Except(&["key_file"])),
     ("lane", Rule::All),
     // The inbox topic belongs to the tenant: with another tenant, the gateway would deliver events but never receive
-    // configuration again.
-    ("uplink", Rule::Except(&["tenant"])),
+    // configuration again. A proxy gets its password and sees all that has no TLS, including tokens.
+    ("uplink", Rule::Except(&["tenant", "proxy", "proxy_user", "proxy_password_file"])),
     ("trace", Rule::All),
     // The log format must suit the site's log collector.
     ("log", Rule::Only(&["level"])),

@@ -68,7 +68,7 @@ impl Credentials<'_> {
 
 /// Warns if the token file is empty or unreadable. This is not an error, because the file may be mounted after startup
 /// and is read for every connection.
-fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut ConfigReader<'_>) {
+pub(super) fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut ConfigReader<'_>) {
     let (mut first, file) = ([0_u8; 1], path.display());
     match File::open(path).and_then(|mut file| file.read(&mut first)) {
         Ok(0) => reader.warn(key, format!("{file} is empty; {without} until it holds a token")),

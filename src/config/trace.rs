@@ -22,7 +22,7 @@ section! {
         /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
         /// It is reread for every request.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
-        /// PEM file with the CA certificates used to verify the collector. If not set, the public CAs are trusted.
+        /// PEM file with the CA certificates used to verify the collector. If not set, the system's CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// Fraction of the events without a trace context for which the gateway starts a trace, from 0 to 1. For
         /// example, 0.01 traces one event in a hundred.

@@ -8,7 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
 use super::suggest::closest;
-use super::value_types::{Resource, ValueType, echo};
+use super::value_types::{Resource, ValueType, echo, quoted};
+use tidegate_common::net::proxy::{PROXY_KEY, Proxy, is_loopback_host};
 
 /// OTLP's default port for HTTP (IANA).
 const OTLP_PORT: u16 = 4318;
@@ -174,6 +175,53 @@ pub(super) fn matches_server(pattern: &str, url: &str) -> bool {
     }
 }
 
+/// Value type for `uplink.proxy`.
+pub(super) struct ProxyUrl;
+
+impl ValueType for ProxyUrl {
+    type Value = Proxy;
+
+    fn expected(&self) -> String {
+        "a proxy's address such as \"http://proxy.plant.example:3128\"".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Proxy, String> {
+        if text.contains('@') {
+            let remedy = "write http://host:port and give them as proxy_user and proxy_password_file";
+            return Err(format!("contains credentials; {remedy}"));
+        }
+        Proxy::parse(text, PROXY_KEY).map_err(str::to_owned)
+    }
+
+    fn render(&self, value: &Proxy) -> Option<String> {
+        Some(quoted(&format!("http://{value}")))
+    }
+}
+
+/// Value type for an item of `uplink.no_proxy`.
+pub(super) struct DirectHost;
+
+impl ValueType for DirectHost {
+    type Value = String;
+
+    fn expected(&self) -> String {
+        "a domain, an address or a range such as \"192.168.0.0/16\", without scheme and port".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        let is_plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.*:/".contains(&b));
+        // An IPv6 address has at least two colons.
+        if text.is_empty() || !is_plain || text.matches(':').count() == 1 || text.contains("//") {
+            return Err(format!("{} is not a host; write {}", echo(text), self.expected()));
+        }
+        Ok(text.to_owned())
+    }
+
+    fn render(&self, value: &String) -> Option<String> {
+        Some(quoted(value))
+    }
+}
+
 /// Value type for a URL prefix from which models may be downloaded, such as `https://host/…/` or `file:///…/`.
 pub(super) struct SourceUrl;
 
@@ -289,18 +337,18 @@ fn is_local(host: &Host) -> bool {
 
 /// Returns whether the host of `url` is a loopback address or `localhost`. A URL with credentials never counts.
 pub(super) fn is_loopback(url: &str) -> bool {
+    is_loopback_host(host(url))
+}
+
+/// Returns the host of `url`, without port and brackets.
+pub(super) fn host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
         _ => authority,
     };
-    is_loopback_host(host.trim_matches(['[', ']']))
-}
-
-/// Returns whether `host`, without port and brackets, is a loopback address or `localhost`. Names are not resolved.
-pub fn is_loopback_host(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    host.trim_matches(['[', ']'])
 }
 
 /// Splits a URL into its scheme and the rest. Fails if the URL contains a user name or password.

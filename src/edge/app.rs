@@ -328,6 +328,7 @@ fn collector(config: &EdgeConfig) -> Collector {
         url: otlp,
         token_file,
         load_tls: Box::new(trust),
+        proxy: config.uplink.proxy_rule(),
         sample,
         mode: "edge",
         instance: config.node.id.clone(),

@@ -65,7 +65,7 @@ pub struct Admin {
 
 impl Admin {
     /// Creates a client for an `http://` or `https://` URL without connecting. Trusts only the CA certificates in
-    /// `ca_file`, or the public CAs if there is no file.
+    /// `ca_file`, or the system's if there is no file.
     pub fn new(url: &str, credentials: &Credentials, ca_file: Option<&Path>) -> Result<Self, AdminError> {
         let base = base(url)?;
         let tls = tls::web(ca_file.filter(|_| base.starts_with("https:")))?;

@@ -384,6 +384,7 @@ async fn control_link_reconnects_over_tls_with_token() {
         credentials: Credentials::File(token_file.clone()),
         ca_file: Some(ca_file),
         identity: None,
+        proxy: Default::default(),
         connect_timeout: Duration::from_secs(10),
         traffic: Default::default(),
     };

@@ -36,6 +36,7 @@ pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
             credentials: Credentials::None,
             ca_file: None,
             identity: None,
+            proxy: Default::default(),
             connect_timeout: Duration::from_secs(10),
             traffic: Default::default(),
         },

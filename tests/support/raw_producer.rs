@@ -32,6 +32,7 @@ pub async fn connect(broker: &Broker) -> Connection {
         credentials: Credentials::None,
         ca_file: None,
         identity: None,
+        proxy: Default::default(),
         connect_timeout: Duration::from_secs(10),
         traffic: Default::default(),
     };

@@ -12,5 +12,6 @@ mod geo_replication;
 mod key_shared;
 mod kill_nine;
 mod link_chaos;
+mod proxy;
 mod scheduling;
 mod tls;

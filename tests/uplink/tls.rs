@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+use rustls::pki_types::ServerName;
+use tidegate_common::security::tls;
+use tidegate_pulsar::wire::{Address, Connector};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::eventually;
@@ -92,4 +98,26 @@ async fn uplink_authenticates_to_pulsar_with_tls_client_certificate() {
     edge.connect(&config);
     eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 100).await;
     edge.disconnect().await;
+
+    // In a resumed session the client sends no certificate, so the broker must remember it.
+    let (connector, address) = (Connector::from(&config.uplink), Address::parse(&broker.tls_url()).unwrap());
+    for _ in 0..3 {
+        connector.connect(&address, None).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn broker_resumes_the_tls_session_of_an_earlier_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+    let broker = Broker::start_with(Options { tls: Some(files.clone()), ..Options::default() });
+    let mut uplink = config(&broker.tls_url(), "secure").uplink;
+    uplink.ca_file = Some(files[2].clone());
+    let address = Address::parse(&broker.tls_url()).unwrap();
+    Connector::from(&uplink).connect(&address, None).await.unwrap();
+
+    let client = TlsConnector::from(tls::client(Some(&files[2])).unwrap());
+    let stream = TcpStream::connect(("127.0.0.1", address.port)).await.unwrap();
+    let stream = client.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
+    assert_eq!(stream.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Resumed));
 }

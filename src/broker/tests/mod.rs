@@ -80,6 +80,7 @@ impl Site {
             credentials,
             ca_file: None,
             identity: None,
+            proxy: Default::default(),
             connect_timeout: WITHIN,
             traffic: Default::default(),
         };

@@ -117,6 +117,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
             credentials,
             ca_file: pulsar.ca_file.clone(),
             identity: None,
+            proxy: Default::default(),
             connect_timeout: Duration::from_secs(4),
             traffic: Default::default(),
         },

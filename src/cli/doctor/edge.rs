@@ -136,9 +136,15 @@ fn reference_files(config: &EdgeConfig, target: &Target) -> Vec<PathBuf> {
     marks.chain(target.file.clone()).chain(std::env::current_exe().ok()).collect()
 }
 
+/// Returns the URLs to ask for the time. A proxy's error page has a `Date` header too.
 fn servers(config: &EdgeConfig) -> Vec<String> {
+    let rule = config.uplink.pulsar_proxy_rule();
+    let url = |address: Address| match rule.proxy_for(&address.host) {
+        Some(proxy) => format!("http://{proxy}/"),
+        None => format!("http://{}/", Address { port: WEB_PORT, ..address }.authority()),
+    };
     let addresses = config.uplink.pulsar.iter().filter_map(|url| Address::parse(url).ok());
-    addresses.take(2).map(|a| format!("http://{}/", Address { port: WEB_PORT, ..a }.authority())).collect()
+    addresses.take(2).map(url).collect()
 }
 
 fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
@@ -146,6 +152,7 @@ fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
     let named = [
         ConfiguredFile::of("uplink.token_file", uplink.token_file.as_ref(), true),
         ConfiguredFile::of("uplink.key_file", uplink.key_file.as_ref(), true),
+        ConfiguredFile::of("uplink.proxy_password_file", uplink.proxy_password_file.as_ref(), true),
         ConfiguredFile::of("outbox.key_file", config.outbox.key_file.as_ref(), true),
         ConfiguredFile::of("uplink.ca_file", uplink.ca_file.as_ref(), false),
         ConfiguredFile::of("tls.certificate_file", tls.certificate_file.as_ref(), false),

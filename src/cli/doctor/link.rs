@@ -1,4 +1,4 @@
-//! Checks the connection to Pulsar step by step: DNS, TCP, TLS, authentication, and the lanes' topics.
+//! Checks the connection to Pulsar step by step: DNS, TCP or the proxy, TLS, authentication, and the lanes' topics.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
 use super::gateway::RunState;
+use super::inspection;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_uplink::{Destination, Route, Routes};
 
@@ -66,35 +67,45 @@ impl PulsarEndpoint {
 
     async fn check_url(&self, url: &str) -> Finding {
         let started = Instant::now();
-        match self.connect(url).await {
-            Ok(address) => {
-                let took = started.elapsed().as_millis();
-                Finding::ok(NAME, format!("connected to {url} ({address}) in {took} ms"))
+        let address = match Address::parse(url) {
+            Ok(address) => address,
+            Err(error) => return self.error_finding(NAME, &error, WHY),
+        };
+        let error = match self.connect(&address).await {
+            Ok(way) => {
+                return Finding::ok(
+                    NAME,
+                    format!("connected to {url} ({way}) in {} ms", started.elapsed().as_millis()),
+                );
             }
-            Err(error) => self.error_finding(NAME, &error, WHY),
+            Err(error) => error,
+        };
+        let inspected = match error {
+            LinkError::Proxy { .. } => return self.error_finding("proxy", &error, WHY),
+            LinkError::Tls { .. } | LinkError::Protocol { .. } | LinkError::Lost { .. } | LinkError::Timeout { .. }
+                if address.tls =>
+            {
+                inspection::check(&self.connector, &address).await
+            }
+            _ => None,
+        };
+        let mut finding = inspected.unwrap_or_else(|| self.error_finding(NAME, &error, WHY));
+        if self.section == "uplink" && matches!(error, LinkError::Dns { .. } | LinkError::Connect { .. }) {
+            finding.remedy += ". If this network requires a proxy, set uplink.proxy";
         }
+        finding
     }
 
-    /// Resolves the host, opens a TCP connection, then connects with TLS and the token. Returns the resolved IP
-    /// address.
-    async fn connect(&self, url: &str) -> Result<String, LinkError> {
-        let address = Address::parse(url)?;
-        let slow = |step| LinkError::Timeout { broker: address.authority(), step, limit: STEP_MAX };
-        let nameless = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
-        let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
-        let found: Vec<_> = match looked_up {
-            Err(_) => return Err(nameless("the DNS server does not respond".to_owned())),
-            Ok(found) => found.map_err(|e| nameless(e.to_string()))?.collect(),
+    /// Connects with TLS and the token. Returns the broker's IP address, or the proxy on the way.
+    async fn connect(&self, address: &Address) -> Result<String, LinkError> {
+        let way = match self.connector.proxy.proxy_for(&address.host) {
+            Some(proxy) => format!("through the proxy {proxy} of {}", proxy.source),
+            None => reach_directly(address).await?,
         };
-        let connect = timeout(STEP_MAX, TcpStream::connect(found.as_slice())).await;
-        connect
-            .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))
-            .flatten()
-            .map_err(|e| LinkError::Connect { broker: address.authority(), reason: e.to_string() })?;
-        let secured = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
-        match self.connector.connect(&address, None).await {
-            Ok(_) => Ok(found.first().map_or_else(String::new, |first| first.ip().to_string())),
-            Err(LinkError::Timeout { .. }) => Err(slow(secured)),
+        let step = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
+        match self.connector.connect(address, None).await {
+            Ok(_) => Ok(way),
+            Err(LinkError::Timeout { broker, limit, .. }) => Err(LinkError::Timeout { broker, step, limit }),
             Err(error) => Err(error),
         }
     }
@@ -141,6 +152,22 @@ impl PulsarEndpoint {
     }
 }
 
+/// Resolves the host and opens a TCP connection. Returns the IP address.
+async fn reach_directly(address: &Address) -> Result<String, LinkError> {
+    let nameless = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
+    let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
+    let found: Vec<_> = match looked_up {
+        Err(_) => return Err(nameless("the DNS server does not respond".to_owned())),
+        Ok(found) => found.map_err(|e| nameless(e.to_string()))?.collect(),
+    };
+    let connect = timeout(STEP_MAX, TcpStream::connect(found.as_slice())).await;
+    connect
+        .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))
+        .flatten()
+        .map_err(|e| LinkError::Connect { broker: address.authority(), reason: e.to_string() })?;
+    Ok(found.first().map_or_else(String::new, |first| first.ip().to_string()))
+}
+
 /// Infers whether Pulsar deduplication is enabled for `topic`.
 ///
 /// The broker remembers a producer's last sequence ID only if deduplication is enabled. `uplink::resume` relies on this
@@ -172,6 +199,7 @@ mod tests {
             credentials: Credentials::None,
             ca_file: None,
             identity: None,
+            proxy: Default::default(),
             connect_timeout: STEP_MAX,
             traffic: Default::default(),
         };

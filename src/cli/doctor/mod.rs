@@ -14,6 +14,7 @@ mod disk;
 mod edge;
 mod finding;
 mod gateway;
+mod inspection;
 mod limits;
 mod link;
 mod machine;

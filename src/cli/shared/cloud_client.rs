@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use ureq::http::request::Builder;
 use ureq::http::{Request, Response};
-use ureq::tls::{Certificate, ClientCert, PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{ClientCert, PemItem, TlsConfig, parse_pem};
 use ureq::{Agent, SendBody};
 
 use super::args::http_url;
@@ -158,12 +158,8 @@ impl CloudCredentials {
     }
 
     pub fn tls(&self) -> Result<TlsConfig, CliError> {
-        let mut config = TlsConfig::builder().root_certs(RootCerts::WebPki);
-        if let Some(path) = &self.ca_file {
-            let all = tls::ca_certificates(path).map_err(CliError::usage)?;
-            config = config
-                .root_certs(all.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>().into());
-        }
+        let roots = tls::web_roots(self.ca_file.as_deref()).map_err(CliError::usage)?;
+        let mut config = TlsConfig::builder().root_certs(roots);
         if let Some(path) = &self.certificate_file {
             let wrong = |why: &str| CliError::usage(format!("{}: {why}", path.display()));
             let (mut chain, mut key) = (Vec::new(), None);

@@ -9,9 +9,10 @@ use super::effective_config;
 use super::error::CliError;
 use super::service::{act_as_service, load_error};
 use super::target::Target;
+use tidegate_common::net::proxy::is_loopback_host;
 use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::mode::LoadedConfig;
-use tidegate_config::{CloudConfig, Mode, is_loopback_host, local_url};
+use tidegate_config::{CloudConfig, Mode, local_url};
 
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
      token with --token-file";

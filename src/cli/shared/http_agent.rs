@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use ureq::Agent;
 use ureq::config::ConfigBuilder;
-use ureq::http::Uri;
 use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 
-use tidegate_config::is_loopback_host;
+use tidegate_common::net::ProxyRule;
 
 /// Configures a client for `url`. A proxy from the environment is not used for this machine, because it would see the
 /// local token.
 pub fn builder(url: &str) -> ConfigBuilder<AgentScope> {
-    let uri = url.parse::<Uri>().ok();
-    let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();
-    if is_loopback_host(host.trim_matches(['[', ']'])) { base().proxy(None) } else { base() }
+    // Only a password file can fail, and variables name none.
+    base().proxy(ProxyRule::of_process().for_ureq(url).ok().flatten())
 }
 
 /// Configures a client that returns error statuses as responses, so that callers can read the problem document.

@@ -109,6 +109,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
             secrets.extend(secret(given.as_ref(), file.as_deref()));
         }
         secrets.extend(secret(None, config.trace.token_file.as_deref()));
+        secrets.extend(secret(None, uplink.proxy_password_file.as_deref()));
     }
     ProcessInfo {
         role: "edge",

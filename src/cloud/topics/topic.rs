@@ -65,6 +65,7 @@ impl Cluster {
             credentials: Credentials::from(pulsar),
             ca_file: pulsar.ca_file.clone(),
             identity: None,
+            proxy: Default::default(),
             connect_timeout: CONNECT_TIMEOUT,
             traffic: Default::default(),
         };

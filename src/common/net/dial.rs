@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::{ByteCounter, CountingStream};
+use super::{ByteCounter, CountingStream, ProxyError};
 
 /// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
 /// a half-open connection while data is in flight, but keeps a slow one that makes progress.
@@ -27,10 +27,12 @@ pub enum DialError {
     Dns(io::Error),
     #[error("{0}")]
     Connect(io::Error),
+    #[error("{0}")]
+    Proxy(ProxyError),
 }
 
-/// Connects to `host`, and counts the connection's bytes in `traffic`. The caller sets the time limit.
-pub async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result<CountingStream, DialError> {
+/// Connects directly to `host`, and counts the connection's bytes in `traffic`. The caller sets the time limit.
+pub(super) async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result<CountingStream, DialError> {
     let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await.map_err(DialError::Dns)?.collect();
     let stream = connect_any(&found).await.map_err(DialError::Connect)?;
     // Both socket options are optimizations, so errors are ignored.

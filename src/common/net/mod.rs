@@ -1,7 +1,11 @@
-//! Outgoing TCP connections, and what they cost.
+//! Outgoing TCP connections, direct or through a proxy, and what they cost.
 
 mod dial;
+pub mod proxy;
 mod traffic;
+mod tunnel;
 
-pub use dial::{DialError, dial};
+pub use dial::DialError;
+pub use proxy::ProxyRule;
 pub use traffic::{ByteCounter, CountingStream};
+pub use tunnel::ProxyError;

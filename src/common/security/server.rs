@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use rustls::crypto::ring;
-use rustls::server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier};
-use rustls::{ServerConfig, version};
+use rustls::server::{NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier};
+use rustls::{HandshakeKind, ServerConfig, version};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
@@ -38,6 +38,9 @@ pub struct Tls {
     pub client_certificates: ClientCertificates,
     /// Minimum TLS version that clients may use.
     pub min_version: TlsVersion,
+    /// How many sessions to keep in memory for resumption. With `None`, each client keeps its session in a ticket. That
+    /// needs no memory here, but the session and the client's certificates cross the link in every handshake.
+    pub stored_sessions: Option<usize>,
 }
 
 /// Whether TLS clients are asked or required to present a certificate.
@@ -199,8 +202,15 @@ impl ServerTls {
         let stream = tokio::time::timeout(timeout, TlsAcceptor::from(server).accept(stream))
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))??;
-        let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let leaf = leaf.map(|certificate| certificate.clone().into_owned());
+        let connection = stream.get_ref().1;
+        let chain = connection.peer_certificates().unwrap_or_default();
+        // A resumed session is not verified again, and yields a ticket for the next one, so it could last for ever.
+        let has_expired = connection.handshake_kind() == Some(HandshakeKind::Resumed)
+            && Expiry::of(Path::new(""), chain).is_some_and(|e| e.not_after_s < self.shared.clock.unix_ms() / 1000);
+        if has_expired && self.shared.config.client_certificates == ClientCertificates::Required {
+            return Err(io::Error::other("the client certificate has expired"));
+        }
+        let leaf = chain.first().filter(|_| !has_expired).map(|certificate| certificate.clone().into_owned());
         Ok((stream, leaf))
     }
 
@@ -334,8 +344,14 @@ fn read(config: &Tls) -> Result<LoadedTls, ServerTlsError> {
             }
             other => setup(other),
         })?;
-    // Use stateless session tickets, so that resumption for ten thousand clients needs no server memory.
-    server.ticketer = ring::Ticketer::new().map_err(setup)?;
+    match config.stored_sessions {
+        None => server.ticketer = ring::Ticketer::new().map_err(setup)?,
+        Some(sessions) => {
+            server.session_storage = ServerSessionMemoryCache::new(sessions);
+            // Each handshake uses up one ticket. Spare ones would push other clients' sessions out of the cache.
+            server.send_tls13_tickets = 1;
+        }
+    }
     Ok(LoadedTls { server: Some(Arc::new(server)), expiries })
 }
 
@@ -370,6 +386,7 @@ mod tests {
 
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
     use rustls_pki_types::ServerName;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_rustls::TlsConnector;
 
     use super::*;
@@ -400,21 +417,19 @@ mod tests {
         assert_eq!((status.error, status.certificates[0].expires_unix_s), (None, 2_208_988_800));
     }
 
-    /// With the clock at 1970, no certificate is valid yet. A certificate that starts in 2080 simulates this.
-    #[tokio::test]
-    async fn tls_server_accepts_device_certificate_that_is_not_yet_valid() {
-        let dir = tempfile::tempdir().unwrap();
+    /// Returns a server's settings, and a client whose certificate is valid from the year `client_from` to 2090.
+    fn server_and_client(dir: &Path, client_from: i32) -> (Tls, Arc<rustls::ClientConfig>) {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, "an authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let ca = dir.path().join("ca.pem");
+        let ca = dir.join("ca.pem");
         std::fs::write(&ca, authority.as_ref().pem()).unwrap();
         let issue = |name: &str, from: i32| {
             let (mut params, pair) =
                 (CertificateParams::new(vec![name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
             (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(2090, 1, 1));
-            let files = ["pem", "key"].map(|end| dir.path().join(format!("{name}.{end}")));
+            let files = ["pem", "key"].map(|end| dir.join(format!("{name}.{end}")));
             std::fs::write(&files[0], params.signed_by(&pair, &authority).unwrap().pem()).unwrap();
             std::fs::write(&files[1], pair.serialize_pem()).unwrap();
             files
@@ -422,14 +437,52 @@ mod tests {
         let [certificate_file, key_file] = issue("localhost", 2020).map(Some);
         let (client_ca_file, client_certificates) = (Some(ca.clone()), ClientCertificates::Optional);
         let config = Tls { certificate_file, key_file, client_ca_file, client_certificates, ..Tls::default() };
-        let server = ServerTls::load(config.clone(), &Clock::system()).unwrap();
-        let [certificate, key] = issue("press-7", 2080);
-        let device = TlsConnector::from(tls::client_as(Some(&ca), Some((&certificate, &key))).unwrap());
+        let [certificate, key] = issue("press-7", client_from);
+        (config, tls::client_as(Some(&ca), Some((&certificate, &key))).unwrap())
+    }
+
+    /// Connects once. Returns whether the session was resumed, and whether the client has a certificate.
+    async fn connect(server: &ServerTls, client: &Arc<rustls::ClientConfig>) -> io::Result<(bool, bool)> {
         let (here, there) = tokio::io::duplex(1 << 16);
-        let name = ServerName::try_from("localhost").unwrap();
-        let (accepted, _connected) =
-            tokio::join!(server.accept(here, Duration::from_secs(10)), device.connect(name, there));
-        let (_stream, shown) = accepted.unwrap();
-        assert!(shown.is_some());
+        let connecting = TlsConnector::from(client.clone()).connect(ServerName::try_from("localhost").unwrap(), there);
+        let (accepted, connected) = tokio::join!(server.accept(here, Duration::from_secs(10)), connecting);
+        let (mut stream, certificate) = accepted?;
+        // The client gets its ticket when it first reads.
+        stream.write_u8(1).await?;
+        stream.flush().await?;
+        connected?.read_u8().await?;
+        Ok((stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed), certificate.is_some()))
+    }
+
+    /// With the clock at 1970, no certificate is valid yet. A certificate that starts in 2080 simulates this.
+    #[tokio::test]
+    async fn tls_server_accepts_device_certificate_that_is_not_yet_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let (config, device) = server_and_client(dir.path(), 2080);
+        let server = ServerTls::load(config, &Clock::system()).unwrap();
+        assert_eq!(connect(&server, &device).await.unwrap(), (false, true));
+    }
+
+    #[tokio::test]
+    async fn resumed_tls_session_outlasts_neither_a_reload_nor_its_client_certificate() {
+        use ClientCertificates::{Optional, Required};
+        for (stored_sessions, client_certificates) in [(Some(8), Optional), (None, Required)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (config, client) = server_and_client(dir.path(), 2020);
+            let config = Tls { stored_sessions, client_certificates, ..config };
+            let (clock, hand) = Clock::set_to(1_800_000_000_000); // 2027
+            let server = ServerTls::load(config.clone(), &clock).unwrap();
+            let gauges = TlsMetrics::new(&Metrics::default());
+            let mut watcher =
+                Watcher { shared: server.shared.clone(), files: watched(&config), gauges, logged_urgency: 0 };
+            for is_resumed in [false, true, true] {
+                assert_eq!(connect(&server, &client).await.unwrap(), (is_resumed, true));
+            }
+            watcher.load();
+            assert_eq!(connect(&server, &client).await.unwrap(), (false, true));
+            hand.store(4_000_000_000_000, Ordering::Relaxed); // 2096
+            let expired = connect(&server, &client).await.ok();
+            assert_eq!(expired, (client_certificates == Optional).then_some((true, false)));
+        }
     }
 }

@@ -119,6 +119,7 @@ fn connector() -> Connector {
         credentials: Credentials::None,
         ca_file: None,
         identity: None,
+        proxy: Default::default(),
         connect_timeout: Duration::from_secs(10),
         traffic: Default::default(),
     }

@@ -22,7 +22,7 @@ use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Check, KeepAlive};
 use super::requests;
 use crate::credentials::Credentials;
-use tidegate_common::net::{ByteCounter, CountingStream, DialError, dial};
+use tidegate_common::net::{ByteCounter, CountingStream, DialError, ProxyRule};
 use tidegate_common::security::tls;
 use tidegate_config::edge;
 
@@ -65,6 +65,7 @@ pub struct Connector {
     /// Paths of the client certificate and its key. Without a token, the broker uses the certificate's name as the
     /// client's role.
     pub identity: Option<(PathBuf, PathBuf)>,
+    pub proxy: ProxyRule,
     /// Total time limit for the TCP, TLS and Pulsar handshakes.
     pub connect_timeout: Duration,
     /// Counts the bytes sent and received on all connections of this connector.
@@ -111,6 +112,7 @@ impl From<&edge::Uplink> for Connector {
             credentials: Credentials::from(uplink),
             ca_file: uplink.ca_file.clone(),
             identity: uplink.certificate_file.clone().zip(uplink.key_file.clone()),
+            proxy: uplink.pulsar_proxy_rule(),
             connect_timeout: uplink.connect_timeout,
             traffic: ByteCounter::default(),
         }
@@ -132,7 +134,9 @@ impl Connector {
 
     async fn connect_unbounded(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
         let broker = address.authority();
-        let stream = dial(&address.host, address.port, &self.traffic).await.map_err(|error| match error {
+        let dialed = self.proxy.dial(&address.host, address.port, &self.traffic, self.connect_timeout).await;
+        let stream = dialed.map_err(|error| match error {
+            DialError::Proxy(error) => LinkError::Proxy { broker: broker.clone(), error },
             DialError::Dns(e) => LinkError::Dns { host: address.host.clone(), reason: e.to_string() },
             DialError::Connect(e) => LinkError::Connect { broker: broker.clone(), reason: e.to_string() },
         })?;
@@ -166,7 +170,7 @@ fn tls_advice(error: &std::io::Error) -> &'static str {
             // A different CA with the same name results in `BadSignature`.
             C::UnknownIssuer | C::BadSignature => {
                 "the broker's CA is not trusted: add its certificate to uplink.ca_file, or log in first if the \
-                 network has a captive portal"
+                 network has a captive portal. A proxy that inspects TLS also causes this"
             }
             C::NotValidForName | C::NotValidForNameContext { .. } => {
                 "the broker's certificate is for another host name: use that name in uplink.pulsar"

@@ -14,6 +14,7 @@ fn connector() -> Connector {
         credentials: Credentials::None,
         ca_file: None,
         identity: None,
+        proxy: Default::default(),
         connect_timeout: Duration::from_millis(300),
         traffic: ByteCounter::default(),
     }

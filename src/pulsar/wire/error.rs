@@ -9,6 +9,7 @@ use pulsar::message::proto::ServerError;
 use super::address::Address;
 use super::frame::WireError;
 use crate::credentials::CredentialsError;
+use tidegate_common::net::ProxyError;
 use tidegate_common::security::tls::TlsError;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -24,6 +25,9 @@ pub enum LinkError {
          connection"
     )]
     Connect { broker: String, reason: String },
+    /// The HTTP proxy opened no tunnel to `broker`.
+    #[error("{error}")]
+    Proxy { broker: String, error: ProxyError },
     /// The broker that a topic lookup returned is unreachable.
     #[error(
         "the topic's broker {broker} is unreachable: {reason}; if it is running, set advertisedAddress in its \
@@ -56,7 +60,7 @@ pub enum LinkError {
     /// The received bytes do not follow Pulsar's binary protocol.
     #[error(
         "invalid response from {broker}: {reason}; check that this is Pulsar's binary port (usually 6650, TLS 6651) \
-         and that no captive portal intercepts the connection"
+         and that no captive portal or proxy that inspects TLS intercepts the connection"
     )]
     Protocol { broker: String, reason: String },
     #[error("broker {broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]
@@ -175,6 +179,7 @@ impl LinkError {
             Self::Url { .. } | Self::Trust(_) | Self::Credentials(_) => "configuration",
             Self::Dns { .. } => "dns",
             Self::Connect { .. } | Self::OwnerUnreachable { .. } => "connect",
+            Self::Proxy { .. } => "proxy",
             Self::Tls { .. } => "tls",
             Self::Timeout { .. } | Self::Silent { .. } => "timeout",
             Self::Lost { .. } => "lost",
@@ -196,6 +201,9 @@ impl LinkError {
         match self {
             Self::Dns { host, reason } => Self::OwnerUnreachable { broker: host, reason },
             Self::Connect { broker, reason } => Self::OwnerUnreachable { broker, reason },
+            Self::Proxy { broker, error } if error.is_about_server => {
+                Self::OwnerUnreachable { broker, reason: error.problem }
+            }
             Self::Timeout { broker, step, limit } => {
                 Self::OwnerUnreachable { broker, reason: format!("{step} took longer than {} ms", limit.as_millis()) }
             }

@@ -1,9 +1,9 @@
 //! Builds Pulsar requests and parses their responses. [pure]
 
 use pulsar::message::proto::{
-    BaseCommand, CommandAck, CommandCloseConsumer, CommandCloseProducer, CommandConsumerStats, CommandFlow,
-    CommandGetLastMessageId, CommandGetLastMessageIdResponse, CommandPartitionedTopicMetadata, CommandPing,
-    CommandPong, CommandProducer, CommandRedeliverUnacknowledgedMessages, CommandSubscribe, MessageIdData,
+    BaseCommand, CommandAck, CommandCloseConsumer, CommandCloseProducer, CommandConnect, CommandConsumerStats,
+    CommandFlow, CommandGetLastMessageId, CommandGetLastMessageIdResponse, CommandPartitionedTopicMetadata,
+    CommandPing, CommandPong, CommandProducer, CommandRedeliverUnacknowledgedMessages, CommandSubscribe, MessageIdData,
     ProducerAccessMode, ServerError,
     base_command::Type,
     command_ack::AckType,
@@ -29,6 +29,14 @@ pub enum Start {
     Ago(u64),
     /// Starts at the oldest message in the topic.
     First,
+}
+
+/// Builds a handshake without credentials, which any broker answers. It contains an empty line, so that an HTTP server
+/// answers it too.
+pub fn probe() -> BaseCommand {
+    let (client_version, auth_data) = ("Tidegate-probe".to_owned(), Some(b"\r\n\r\n".to_vec()));
+    let connect = CommandConnect { client_version, auth_data, ..CommandConnect::default() };
+    BaseCommand { r#type: Type::Connect as i32, connect: Some(connect), ..BaseCommand::default() }
 }
 
 /// Builds the request that opens a reader, which is a non-durable subscription that ends with its connection.

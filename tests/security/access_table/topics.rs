@@ -44,6 +44,7 @@ async fn connections(installation: &Installation, actor: &Actor, topic: &str) ->
             credentials: token.map_or(Credentials::None, |_| Credentials::File(file.path().to_owned())),
             ca_file: installation.pulsar_ca.clone(),
             identity: None,
+            proxy: Default::default(),
             connect_timeout: Duration::from_secs(30),
             traffic: Default::default(),
         };

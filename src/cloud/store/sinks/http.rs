@@ -12,7 +12,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds an HTTP client without connecting.
 ///
-/// The client trusts only the CA certificates in `ca_file`, or the public roots if there is no file. `timeout` is
+/// The client trusts only the CA certificates in `ca_file`, or the system's if there is no file. `timeout` is
 /// the default timeout for a whole request.
 pub fn agent(ca_file: Option<&Path>, timeout: Duration) -> Result<Agent, TlsError> {
     let agent = Agent::config_builder()

@@ -18,7 +18,7 @@ use ureq::http::HeaderMap;
 use ureq::http::header::RETRY_AFTER;
 
 use super::otlp::{self, ServiceIdentity};
-use super::{Collector, FinishedSpan, SpanQueue, TlsConfigLoader};
+use super::{Collector, FinishedSpan, SpanQueue};
 use crate::observe::metrics::Metrics;
 use crate::sys::clock::Clock;
 use crate::sys::files;
@@ -70,7 +70,7 @@ pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metri
 }
 
 struct Exporter {
-    /// The HTTP client, reused while requests succeed. It is rebuilt after a failure, which rereads the CA file.
+    /// The HTTP client, reused while requests succeed. It is rebuilt after a failure, which rereads its files.
     agent: Option<Agent>,
     collector: Arc<Collector>,
     url: String,
@@ -132,7 +132,7 @@ impl Exporter {
         let (agent, collector, url) = (self.agent.take(), self.collector.clone(), self.url.clone());
         let (body, count) = (otlp::request(&self.sender, spans), spans.len());
         let posted = tokio::task::spawn_blocking(move || {
-            let agent = agent.map_or_else(|| client(&collector.load_tls), Ok)?;
+            let agent = agent.map_or_else(|| client(&collector, &url), Ok)?;
             post(&agent, &url, collector.token_file.as_deref(), &body, count).map(|()| agent)
         });
         let rejected_count = match posted.await.unwrap_or_else(|e| Err(ExportError::Permanent(e.to_string(), count))) {
@@ -185,9 +185,10 @@ async fn collect_batch(queue: &mut mpsc::Receiver<FinishedSpan>, spans: &mut Vec
     let _ = timeout(BATCH_DELAY, more).await;
 }
 
-fn client(load_tls: &TlsConfigLoader) -> Result<Agent, ExportError> {
+fn client(collector: &Collector, url: &str) -> Result<Agent, ExportError> {
     let agent = Agent::config_builder()
-        .tls_config(load_tls().map_err(transient)?)
+        .tls_config((collector.load_tls)().map_err(transient)?)
+        .proxy(collector.proxy.for_ureq(url).map_err(transient)?)
         .http_status_as_error(false)
         // A redirect would turn the POST into a GET without the spans, and its response would be mistaken for success.
         .max_redirects(0)
@@ -276,7 +277,15 @@ mod tests {
 
     fn collector(ca_file: Option<PathBuf>, token_file: Option<PathBuf>) -> Collector {
         let load_tls = Box::new(move || tls::web(ca_file.as_deref()).map_err(|e| e.to_string()));
-        Collector { url: None, token_file, load_tls, sample: 0.0, mode: "edge", instance: "press-7".to_owned() }
+        Collector {
+            url: None,
+            token_file,
+            load_tls,
+            proxy: Default::default(),
+            sample: 0.0,
+            mode: "edge",
+            instance: "press-7".to_owned(),
+        }
     }
 
     /// Returns an exporter whose fake collector sends each of `answers` on its own connection.

@@ -25,6 +25,7 @@ use ureq::tls::TlsConfig;
 
 use crate::event::trace::{self, TraceContext, TraceParent};
 use crate::event::{Event, EventRef};
+use crate::net::ProxyRule;
 use crate::observe::metrics::Metrics;
 use crate::sys::clock::Clock;
 use crate::sys::random;
@@ -49,6 +50,7 @@ pub struct Collector {
     pub token_file: Option<PathBuf>,
     /// Builds the TLS configuration used to verify the collector's certificate.
     pub load_tls: TlsConfigLoader,
+    pub proxy: ProxyRule,
     /// Fraction of untraced events for which a new trace is started (`trace.sample`).
     pub sample: f64,
     /// The kind of process, `edge` or `cloud`, used in `service.name`.

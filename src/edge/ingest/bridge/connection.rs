@@ -9,7 +9,6 @@ use bytes::BytesMut;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -17,6 +16,7 @@ use super::codec::{Codec, CodecError, ConnectOptions, Incoming, IncomingPublish}
 use super::error::BridgeError;
 use super::window::AckWindow;
 use crate::ingest::mqtt::transport::Stream;
+use tidegate_common::net::{ByteCounter, DialError, ProxyRule};
 use tidegate_mqtt::packet::Oversized;
 
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
@@ -117,20 +117,23 @@ impl Writer {
 
 impl Connection {
     /// Connects and completes the MQTT handshake within [`CONNECT_TIMEOUT`].
-    pub async fn open(target: Target) -> Result<Self, BridgeError> {
+    pub async fn open(target: Target, proxy: &ProxyRule) -> Result<Self, BridgeError> {
         let url = target.url.clone();
-        let opened = timeout(CONNECT_TIMEOUT, Self::connect(target)).await;
+        let opened = timeout(CONNECT_TIMEOUT, Self::connect(target, proxy)).await;
         let late = || unreachable(&url, format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()));
         opened.unwrap_or_else(|_| Err(late()))
     }
 
-    async fn connect(target: Target) -> Result<Self, BridgeError> {
+    async fn connect(target: Target, proxy: &ProxyRule) -> Result<Self, BridgeError> {
         let Target { url, host, port, tls, codec, login } = target;
-        let tcp = TcpStream::connect((host.as_str(), port)).await.map_err(|e| unreachable(&url, e.to_string()))?;
-        // Both socket options are only optimizations, so errors are ignored.
-        let _ = tcp.set_nodelay(true);
+        let tcp =
+            proxy.dial(&host, port, &ByteCounter::default(), CONNECT_TIMEOUT).await.map_err(|error| match error {
+                DialError::Proxy(error) => BridgeError::Proxy(error),
+                other => unreachable(&url, other.to_string()),
+            })?;
+        // The socket option is only an optimization, so an error is ignored.
         #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+        let _ = socket2::SockRef::from(&tcp.stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
         let handshake = |reason: String| BridgeError::Handshake { url: url.clone(), reason };
         let stream: Box<dyn Stream> = match tls {
             None => Box::new(tcp),

@@ -11,6 +11,8 @@ pub enum BridgeError {
     Tls(#[from] tidegate_common::security::tls::TlsError),
     #[error("cannot connect to {url}: {reason}; check that the broker is running and that bridge.url is correct")]
     Unreachable { url: String, reason: String },
+    #[error("{0}")]
+    Proxy(tidegate_common::net::ProxyError),
     /// One side rejected the other's certificate, or the TLS handshake failed for another reason.
     #[error(
         "TLS handshake with {url} failed: {reason}; check bridge.ca_file and bridge.certificate_file, and that the \
@@ -32,6 +34,7 @@ impl BridgeError {
         match self {
             Self::Password { .. } | Self::Tls(_) => "files",
             Self::Unreachable { .. } => "unreachable",
+            Self::Proxy(_) => "proxy",
             Self::Handshake { .. } => "tls",
             Self::Rejected { .. } => "refused",
             Self::Lost { .. } => "lost",

@@ -47,6 +47,7 @@ use tokio::sync::mpsc;
 
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
+use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -73,13 +74,23 @@ pub struct BridgeManager {
     metrics: AllBridgeMetrics,
     statuses: BridgeStatuses,
     running: Vec<(Bridge, Tasks)>,
+    /// The rule that the running bridges were started with.
+    proxy: ProxyRule,
 }
 
 impl BridgeManager {
     /// Creates a manager without bridges. `local` publishes to local subscribers for bridges with `local = true`.
     pub fn new(upstream: EventForwarder, local: LocalPublisher, clock: Clock, metrics: &Metrics) -> Self {
         let metrics = AllBridgeMetrics::new(metrics);
-        Self { upstream, local, clock, metrics, statuses: BridgeStatuses::default(), running: Vec::new() }
+        Self {
+            upstream,
+            local,
+            clock,
+            metrics,
+            statuses: BridgeStatuses::default(),
+            running: Vec::new(),
+            proxy: ProxyRule::default(),
+        }
     }
 
     /// Returns a handle to the status of all bridges, for the status page.
@@ -91,8 +102,9 @@ impl BridgeManager {
     ///
     /// If the future is dropped before it completes, call this method again.
     pub async fn configure(&mut self, tasks: &Tasks, config: &EdgeConfig) {
-        let (keep, stop): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.running).into_iter().partition(|(bridge, _)| config.bridges.contains(bridge));
+        let proxy = std::mem::replace(&mut self.proxy, config.uplink.proxy_rule());
+        let is_kept = |(bridge, _): &(Bridge, Tasks)| proxy == self.proxy && config.bridges.contains(bridge);
+        let (keep, stop): (Vec<_>, Vec<_>) = std::mem::take(&mut self.running).into_iter().partition(is_kept);
         self.running = keep;
         stop.iter().for_each(|(bridge, _)| self.metrics.remove(&bridge.name));
         let ended = join_all(stop.iter().map(|(_, tasks)| tasks.stop(STOP_TIMEOUT))).await;
@@ -152,6 +164,7 @@ fn setup(bridge: &Bridge, config: &EdgeConfig, report: status::BridgeReporter, t
         )),
         bridge: Arc::new(bridge.clone()),
         node: node.clone(),
+        proxy: config.uplink.proxy_rule(),
         report,
         stopping: tasks.stopping().clone(),
     }

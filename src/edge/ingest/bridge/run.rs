@@ -24,6 +24,7 @@ use super::store::StoreJob;
 use super::subscriptions::{SubscriptionPlan, SubscriptionRecord};
 use super::window::{AckWindow, ArrivalKind, MessageTicket};
 use tidegate_common::event::topic;
+use tidegate_common::net::ProxyRule;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::edge::Bridge;
@@ -53,6 +54,7 @@ const CATCH_UPS_MAX: u32 = 15;
 pub struct BridgeContext {
     pub bridge: Arc<Bridge>,
     pub node: String,
+    pub proxy: ProxyRule,
     pub subscriptions: Arc<SubscriptionRecord>,
     pub report: BridgeReporter,
     pub stopping: CancellationToken,
@@ -117,7 +119,7 @@ async fn run_connection(context: &BridgeContext, session: &mut BridgeSession) ->
         let read = tokio::task::spawn_blocking(move || options::read(&bridge, &node)).await;
         let ended =
             |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
-        Connection::open(read.map_err(ended)??).await
+        Connection::open(read.map_err(ended)??, &context.proxy).await
     };
     let mut connection = match session.wait_for(opening, &context.stopping).await {
         Some(Ok(connection)) => connection,

@@ -50,6 +50,7 @@ fn bench(url: &str) -> Bench {
     let setup = BridgeContext {
         bridge: Arc::new(bridge),
         node: "n".to_owned(),
+        proxy: Default::default(),
         subscriptions: Arc::new(SubscriptionRecord::new(Path::new("/dev/null"), "old", "c", url, 1)),
         report,
         stopping: CancellationToken::new(),

@@ -80,6 +80,7 @@ fn settings() -> Settings {
             credentials: tidegate_pulsar::credentials::Credentials::None,
             ca_file: None,
             identity: None,
+            proxy: Default::default(),
             connect_timeout: Duration::from_secs(10),
             traffic: Default::default(),
         },
