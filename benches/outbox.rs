@@ -343,7 +343,7 @@ async fn wear(dir: &Path) {
         let syncs = syncs.expect("the outbox counts its syncs");
         assert!(tasks.stop(Duration::from_secs(10)).await && tasks.failure().is_none());
         println!(
-            "commit_wait {wait_ms} ms, compressed {compress}: {} events, {syncs} syncs, {} bytes written, {:?} times the events'",
+            "commit_wait {wait_ms} ms, compressed {compress}: {} events, {syncs} syncs, {:?} bytes written, {:?} times the events'",
             outbox.status()[0].last,
             wear.written_bytes,
             wear.amplification

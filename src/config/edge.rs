@@ -170,7 +170,8 @@ section! {
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/outbox.key\"");
         /// How long a commit waits for more events before it writes to disk. Every commit writes several disk blocks,
         /// so if events arrive one at a time, a wait of one second avoids most of the wear on an SD card.
-        /// Acknowledgments to devices are delayed by the same time. See docs/explanation/sizing.md.
+        /// Acknowledgments to devices are delayed by the same time. It also applies to MQTT sessions and retained
+        /// messages. See docs/explanation/sizing.md.
         commit_wait: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
         /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
         /// is not stored again, and gets the same response. "0s" disables deduplication.

@@ -75,7 +75,7 @@ pub struct ChangeOutcome<T, R> {
 pub fn settings(durable: bool, bytes_max: u64) -> Settings {
     let segment_bytes_max = (bytes_max / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1);
     let total_bytes_max = bytes_max.saturating_mul(DISK_FACTOR).max(segment_bytes_max * DISK_FACTOR);
-    Settings { durable, segment_bytes_max, total_bytes_max }
+    Settings { durable, segment_bytes_max, total_bytes_max, ..Settings::default() }
 }
 
 impl<S: JournaledState> PersistentState<S> {

@@ -96,6 +96,17 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     install(path)
 }
 
+/// Writes `bytes` over the start of the file at `path`, which is created if necessary, and syncs it.
+///
+/// This wears flash far less than [`replace`], but is atomic only for contents of a fixed size within one 512-byte
+/// sector. A power cut may leave a new file empty.
+pub fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let no_link = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
+    let mut file = OpenOptions::new().write(true).create(true).truncate(false).custom_flags(no_link).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_data()
+}
+
 /// Returns the path of the temporary file that replaces `path`.
 pub fn staged(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_os_string();

@@ -80,6 +80,13 @@ impl FileSystem {
     }
 }
 
+/// Returns the bytes of file pages that this process has changed, or `None` if the kernel does not report it. A page
+/// counts again after it was written to disk (`write_bytes` in proc_pid_io(5)).
+pub fn process_written_bytes() -> Option<u64> {
+    let io = std::fs::read_to_string("/proc/self/io").ok()?;
+    io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
+}
+
 /// Returns the bytes written since boot to the block device that holds `path`, or `None` if the kernel does not report
 /// it.
 pub fn disk_written_bytes(path: &Path) -> Option<u64> {

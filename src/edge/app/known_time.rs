@@ -9,7 +9,8 @@ use crate::blocking::run_blocking;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
 use tidegate_common::sys::files;
 
-/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`] as text.
+/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`] as text of fixed
+/// width.
 const FILE: &str = "known-time";
 
 const FILE_BYTES_MAX: u64 = 64;
@@ -35,8 +36,8 @@ pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: Cancel
     loop {
         let (is_last, KnownTime { own_ms, estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
         if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
-            let (path, text) = (data_dir.join(FILE), format!("{own_ms} {estimate_ms} {confirmed_ms}\n"));
-            if let Err(reason) = run_blocking(move || files::replace(&path, text.as_bytes())).await {
+            let (path, text) = (data_dir.join(FILE), format!("{own_ms:20} {estimate_ms:20} {confirmed_ms:20}\n"));
+            if let Err(reason) = run_blocking(move || files::overwrite(&path, text.as_bytes())).await {
                 tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
             }
             saved_ms = estimate_ms;

@@ -508,6 +508,12 @@ impl Broker {
         session.is_some_and(|session| session.persistent)
     }
 
+    /// Returns `true` if the journal holds anything whose expiry depends on how long the gateway has run.
+    pub fn has_expiring_state(&self) -> bool {
+        let is_persistent = |slot: &Slot| self.sessions.get(*slot).is_some_and(|session| session.persistent);
+        !self.timers.is_empty() || self.by_id.values().any(is_persistent)
+    }
+
     /// Adds a session to the table and its indexes. Returns `None` if the table is full.
     fn insert_session(&mut self, session: Box<ClientSession>) -> Option<Slot> {
         let (id, name) = (session.id, session.name());

@@ -9,6 +9,8 @@
 //!
 //! `settled` is the number of bytes of the segment that were durable when the frame was written. It distinguishes
 //! corruption from a torn write after a power cut: bytes below a later frame's `settled` were once on disk.
+//!
+//! Preallocated zeros may follow the last frame. They are never a valid frame, because `settled` includes the header.
 
 use std::ops::Range;
 
@@ -154,7 +156,7 @@ pub fn first_len(frames: &[u8]) -> usize {
 pub enum SegmentEnd {
     /// The records end at this offset, and all bytes before it were durable.
     At(usize),
-    /// The records extend to the end of the file, and the whole file had been synced.
+    /// The records extend to the end of the file or to its preallocated zeros, and the whole file had been synced.
     File,
     /// The segment is the last one, so it may end in a torn write.
     Torn,
@@ -187,6 +189,11 @@ pub fn scan(bytes: &[u8], header: &Header, end: SegmentEnd) -> SegmentContents {
         if let Some(torn) = walk.bad.iter().find(|b| b.end > found.durable_len) {
             cut = torn.start.max(found.durable_len);
         }
+    }
+    if end == SegmentEnd::File
+        && let Some(last) = walk.bad.last().filter(|b| bytes[b.start..].iter().all(|byte| *byte == 0))
+    {
+        cut = last.start;
     }
     found.records = walk.records.into_iter().filter(|r| r.end <= cut).collect();
     found.damage = walk.bad.into_iter().map(|b| b.start..b.end.min(cut)).filter(|b| b.start < b.end).collect();
@@ -246,7 +253,7 @@ fn frame(bytes: &[u8], at: usize, salt: u64) -> Option<Frame> {
     let head = bytes.get(at..at.checked_add(FRAME_LEN)?)?;
     let (len, settled) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
     let record = at + FRAME_LEN..(at + FRAME_LEN).checked_add(len)?;
-    let possible = len <= RECORD_BYTES_MAX && record.end <= bytes.len() && settled <= at;
+    let possible = len <= RECORD_BYTES_MAX && record.end <= bytes.len() && (HEADER_LEN..=at).contains(&settled);
     if !possible || u32_at(head, 12) != frame_crc(&head[..12], salt, u32::try_from(at).ok()?) {
         return None;
     }
@@ -330,6 +337,17 @@ mod tests {
         assert_eq!(segment(&[b"hello".to_vec()], &[]).0, golden);
         let found = scan(&golden, &Header::decode(&golden).unwrap(), SegmentEnd::File);
         assert_eq!(contents(&golden, &found), [b"hello"]);
+    }
+
+    #[test]
+    fn preallocated_zeros_in_journal_segment_are_not_damage() {
+        let records = [vec![1, 0, 0], vec![0; 30]];
+        let (mut bytes, ends) = segment(&records, &[0, 1]);
+        bytes.resize(8192, 0);
+        for end in [SegmentEnd::File, SegmentEnd::Torn, SegmentEnd::At(ends[2])] {
+            let found = scan(&bytes, &HEADER, end);
+            assert_eq!((contents(&bytes, &found), found.damage), (records.to_vec(), Vec::new()), "{end:?}");
+        }
     }
 
     /// Header checksum, then one frame.

@@ -90,6 +90,16 @@ impl Log {
         Ok(())
     }
 
+    /// Extends the open segment with zeros, ahead of a sync.
+    ///
+    /// They stay within half of the disk limit, because after a crash they count as part of the log.
+    pub fn preallocate(&mut self) {
+        let spare = (self.disk_limit / 2).saturating_sub(self.bytes());
+        if let Some(segment) = &mut self.open {
+            segment.preallocate(spare.min(segment.remaining(self.settings.segment_bytes_max) as u64));
+        }
+    }
+
     /// Syncs the open segment if it has unsynced writes.
     pub fn sync(&mut self) -> io::Result<()> {
         match &mut self.open {
@@ -140,10 +150,12 @@ impl Log {
         self.open.as_ref().map_or(self.tail, |s| LogEnd { number: s.number, len: s.durable_len })
     }
 
-    fn retire(&mut self) {
-        if let Some(old) = self.open.take() {
+    /// Closes the open segment, if there is one.
+    pub fn retire(&mut self) {
+        if let Some(mut old) = self.open.take() {
+            old.trim();
             self.tail = LogEnd { number: old.number, len: old.durable_len };
-            self.sealed.push(SealedSegment { number: old.number, bytes: old.len.into(), damaged: false });
+            self.sealed.push(SealedSegment { number: old.number, bytes: old.disk_bytes(), damaged: false });
         }
     }
 
@@ -243,10 +255,15 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the size of the log's segments on disk, in bytes.
+    /// Returns the size of the log's segments in bytes, without the zeros that the open one has preallocated.
     pub fn bytes(&self) -> u64 {
         let open = self.open.as_ref().map_or(0, |s| u64::from(s.len));
         self.sealed.iter().chain(&self.garbage).map(|k| k.bytes).sum::<u64>() + open
+    }
+
+    /// Returns the size of all the log's files, in bytes.
+    pub fn disk_bytes(&self) -> u64 {
+        self.bytes() + self.open.as_ref().map_or(0, |s| s.disk_bytes() - u64::from(s.len))
     }
 
     pub fn segments(&self) -> usize {

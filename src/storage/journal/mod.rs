@@ -33,6 +33,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -59,11 +60,13 @@ pub struct Settings {
     /// Maximum size on disk in bytes, not counting up to two damaged segments kept for inspection. The live records
     /// must fit into a third of it.
     pub total_bytes_max: u64,
+    /// How long records may wait for a sync that they share with later ones. See [`Journal::committed`].
+    pub commit_wait: Duration,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { durable: true, segment_bytes_max: 4 << 20, total_bytes_max: 96 << 20 }
+        Self { durable: true, segment_bytes_max: 4 << 20, total_bytes_max: 96 << 20, commit_wait: Duration::ZERO }
     }
 }
 
@@ -206,6 +209,20 @@ impl Journal {
     pub async fn durable(&self, position: Position) -> Result<(), JournalError> {
         self.request_sync(position);
         wait(self.0.shared.durable.subscribe(), |p| p.durable_verdict(position)).await
+    }
+
+    /// Waits like [`Journal::durable`], but lets the sync wait for [`Settings::commit_wait`]. That time counts from the
+    /// write and not from this call, so it passes while the caller waits for the outbox. Cancel-safe.
+    pub async fn committed(&self, position: Position) -> Result<(), JournalError> {
+        if !self.delays_commits() {
+            self.request_sync(position);
+        }
+        wait(self.0.shared.durable.subscribe(), |p| p.durable_verdict(position)).await
+    }
+
+    /// Returns whether [`Settings::commit_wait`] is set.
+    pub fn delays_commits(&self) -> bool {
+        !self.0.shared.settings.commit_wait.is_zero()
     }
 
     /// Waits until all records up to `position` have been passed to the kernel. Cancel-safe.

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use super::frame::{self, HEADER_LEN, Header};
 use super::metrics::JournalMetrics;
+use crate::preallocation;
 use tidegate_common::sys::{files, random};
 
 /// The open journal segment that receives new records.
@@ -16,8 +17,10 @@ pub struct Segment {
     path: PathBuf,
     file: File,
     salt: u64,
-    /// Size of the file in bytes, including the header.
+    /// Size of the header and the frames, in bytes.
     pub(super) len: u32,
+    /// Offset of the end of the preallocated zeros, if it is beyond `len`.
+    zeros_end: u64,
     /// Offset of the end of the last record. A sync marker may follow it.
     records_end: u32,
     /// Number of bytes at the start of the file that are treated as safely on disk.
@@ -53,6 +56,7 @@ impl Segment {
             file,
             salt: header.salt,
             len,
+            zeros_end: 0,
             records_end: len,
             durable_len: len,
             marked_durable: HEADER_LEN as u32,
@@ -85,6 +89,27 @@ impl Segment {
         self.write(&mut frame::sync_marker())?;
         self.records_end = records_end;
         Ok(())
+    }
+
+    /// Extends the file by up to `bytes_max` zeros, if small appends have grown it since the last sync.
+    pub fn preallocate(&mut self, bytes_max: u64) {
+        let len = u64::from(self.len);
+        if len > self.zeros_end {
+            let ahead = preallocation::bytes_ahead(len, u64::from(self.len - self.durable_len), bytes_max);
+            self.zeros_end = preallocation::extend(&self.file, len, ahead);
+        }
+    }
+
+    /// Frees the preallocated zeros that were not used. If that fails, they stay until the segment is deleted.
+    pub fn trim(&mut self) {
+        if self.zeros_end > u64::from(self.len) && self.file.set_len(self.len.into()).is_ok() {
+            self.zeros_end = 0;
+        }
+    }
+
+    /// Returns the size of the file in bytes.
+    pub fn disk_bytes(&self) -> u64 {
+        self.zeros_end.max(self.len.into())
     }
 
     pub fn has_unsynced_records(&self) -> bool {

@@ -15,7 +15,7 @@ use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::tasks::panic_message;
 use tidegate_common::sys::watchdog::WatchedWork;
 
-/// Delay after which records are synced even if no caller has requested it.
+/// Delay after which records are synced even if no caller has requested it, unless `Settings::commit_wait` is set.
 const SYNC_AFTER: Duration = Duration::from_secs(1);
 
 /// Initial and maximum delay before retrying after a disk error. Writing resumes within 5 s once the disk works again.
@@ -130,6 +130,7 @@ impl Writer {
         let is_incomplete = matches!(batch.phase, Phase::Incomplete(_));
         let overdue = self.due.is_some_and(|d| d <= Instant::now());
         if self.log.unsynced() && (sync_requested || overdue || batch.closed || is_incomplete) {
+            self.log.preallocate();
             self.log.sync()?;
             self.due = None;
         } else if self.log.needs_sync_marker() && (overdue || batch.closed) {
@@ -139,13 +140,17 @@ impl Writer {
         if batch.closed && self.log.needs_sync_marker() {
             self.log.write_sync_marker()?;
         }
+        if batch.closed {
+            self.log.retire();
+        }
         self.publish_durable();
         if let Phase::Incomplete(reason) = batch.phase {
             return Err(io::Error::other(reason.to_string()));
         }
         self.gather = Gather::after(batch.appends, start.elapsed());
         if self.due.is_none() && (self.log.unsynced() || self.log.needs_sync_marker()) {
-            self.due = Some(Instant::now() + SYNC_AFTER);
+            let wait = self.shared.settings.commit_wait;
+            self.due = Some(Instant::now() + if wait.is_zero() { SYNC_AFTER } else { wait });
         }
         Ok(())
     }
@@ -209,7 +214,7 @@ impl Writer {
     }
 
     fn update_usage(&self) {
-        let bytes = self.log.bytes();
+        let bytes = self.log.disk_bytes();
         self.shared.metrics.disk_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         let mut state = self.shared.lock();
         (state.segments, state.disk_limit) = (self.log.segments(), self.log.disk_limit);

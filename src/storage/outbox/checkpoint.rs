@@ -1,6 +1,6 @@
 //! Stores a lane's checkpoint: its last acknowledged and last confirmed sequence numbers.
 //!
-//! The checkpoint is written after every commit and synced periodically. The page cache survives a process crash, so
+//! The checkpoint is written after every commit and synced rarely. The page cache survives a process crash, so
 //! after `kill -9` the checkpoint is exact, and a segment with fewer events is damaged. After a power cut, detected by
 //! the boot ID, it is only a lower bound. The file is overwritten in place, so a confirmation can be recorded and space
 //! freed even on a full disk.

@@ -38,7 +38,7 @@ pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
     let mut committer = Committer { lane: lane.clone(), segments, window, sampler, started: Instant::now() };
     let (work, mut gather) = (WatchedWork::new(format!("commit of lane {}", lane.name)), None);
     while let Some(group) = lane.queue.take(gather) {
-        let _piece = work.start();
+        let piece = work.start();
         let appends = group.len();
         let start = Instant::now();
         let replies = catch_unwind(AssertUnwindSafe(|| committer.commit(group))).unwrap_or_else(|panic| {
@@ -50,6 +50,12 @@ pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
         gather = Gather::after(appends + lane.queue.waiting(), start.elapsed());
         for PlannedReply { append, receipt } in replies {
             let _ = append.reply.send(Ok(receipt)); // the caller may have dropped its future
+        }
+        drop(piece);
+        if appends > 0 {
+            lane.settings.maintenance.schedule();
+        } else if lane.state().refusing.is_none() {
+            lane.queue.wait_for_append();
         }
     }
     committer.segments.seal();

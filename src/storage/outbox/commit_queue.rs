@@ -26,7 +26,7 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// then costs more than syncing.
 const GATHER_BYTES_MAX: usize = 128 << 10;
 
-/// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
+/// Interval at which a lane that rejects events checks whether it can accept them again.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// One value for each event of an append. Most appends have a single event, which needs no allocation.
@@ -196,6 +196,11 @@ impl Queue {
         state.bytes -= bytes;
         state.flush_requested &= !state.waiting.is_empty();
         Some(group)
+    }
+
+    /// Sleeps until an append is queued or the queue is closed.
+    pub(super) fn wait_for_append(&self) {
+        drop(self.wait(self.lock(), (1, GROUP_BYTES_MAX), Duration::MAX));
     }
 
     /// Returns the number of queued appends.

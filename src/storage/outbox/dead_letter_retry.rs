@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::dead_letters::{DeadLetter, DeadLetterContent, RetryMark};
 use super::{AppendError, Outbox, Seq};
 
-/// Interval between scans of the dead letters. Short, because an operator waits for the result.
+/// Interval between scans while there are dead letters. Short, because an operator waits for the result.
 pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Outbox {
@@ -17,11 +17,15 @@ impl Outbox {
     pub async fn run_dead_letter_retries(&self, stop: CancellationToken) {
         let mut failing = false;
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+            let due = async {
+                self.0.context.dead_letters.wait_for_any().await;
+                tokio::time::sleep(SCAN_INTERVAL).await;
+            };
+            if stop.run_until_cancelled(due).await.is_none() {
+                return;
             }
             let done = self.resend_marked().await;
+            self.0.context.maintenance.schedule(); // exports the number of dead letters
             // Log only the first of consecutive failures.
             if let Err(reason) = &done
                 && !failing

@@ -237,11 +237,13 @@ pub struct DeadLetters {
     writing: Mutex<()>,
     /// The directory listing from the last scan.
     cached: Mutex<Vec<DeadLetter>>,
+    added: tokio::sync::Notify,
 }
 
 impl DeadLetters {
     pub fn new(letters: DeadLetterDir, bytes_max: u64, dropped: Counter) -> Self {
-        let dead = Self { letters, bytes_max, dropped, writing: Mutex::default(), cached: Mutex::default() };
+        let (writing, cached, added) = Default::default();
+        let dead = Self { letters, bytes_max, dropped, writing, cached, added };
         dead.scan();
         dead
     }
@@ -258,6 +260,13 @@ impl DeadLetters {
     /// Returns the sequence numbers of the dead letters of `lane`, as of the last scan.
     pub fn sequences(&self, lane: &str) -> Vec<Seq> {
         self.cached().iter().filter(|l| l.lane == lane).map(|l| l.seq).collect()
+    }
+
+    /// Waits until there may be a dead letter. Only one task may wait. Cancel-safe.
+    pub async fn wait_for_any(&self) {
+        if self.cached().is_empty() {
+            self.added.notified().await;
+        }
     }
 
     /// Rescans the directory for external changes, and returns the dead letters that are marked for a retry. Performs
@@ -306,6 +315,7 @@ impl DeadLetters {
         }
         letters.push(letter);
         *self.cached() = letters;
+        self.added.notify_one();
         Ok(())
     }
 

@@ -6,10 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::free_space::FreeSpaceCache;
+pub use crate::preallocation::PAGE_BYTES;
 use tidegate_common::sys::files;
-
-/// Size in bytes of a file system page, the smallest unit that is read or written.
-pub const PAGE_BYTES: u64 = 4096;
 
 /// Minimum number of bytes that the outbox leaves free on the file system.
 ///

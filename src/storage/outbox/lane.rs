@@ -17,7 +17,7 @@ use super::codec::Codec;
 use super::commit_queue::Queue;
 use super::cursor::{Cursor, SeqRange};
 use super::dead_letters::DeadLetters;
-use super::disk_budget::{DiskBudget, OutOfSpace, PAGE_BYTES};
+use super::disk_budget::{DiskBudget, OutOfSpace};
 use super::eviction::Evictor;
 use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
 use super::loss_log::{self, Loss, LossLog, LossReason};
@@ -287,7 +287,6 @@ impl OutboxLane {
         let file: Arc<File> = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner).switch_slot();
         if durable {
             file.sync_data()?;
-            self.metrics.written_bytes.inc_by(PAGE_BYTES);
         }
         self.state().cursor.mark_synced(confirmed);
         Ok(())
@@ -327,6 +326,7 @@ impl OutboxLane {
         self.record_loss(loss, || Ok(()))?;
         self.state().cursor.lose(loss.gap());
         self.changed.notify_waiters();
+        self.settings.maintenance.schedule();
         Ok(())
     }
 

@@ -2,9 +2,11 @@
 //! drained segments.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use super::Seq;
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
 use super::metadata::SegmentSummary;
 use super::metrics::OutboxMetrics;
@@ -13,12 +15,21 @@ use super::wear::WearTracker;
 use tidegate_common::sys::tasks::panic_message;
 use tidegate_common::sys::watchdog::WatchedWork;
 
-/// Interval between maintenance passes, short enough that a fast lane's next segment is ready in time.
-const TICK: Duration = Duration::from_millis(100);
+/// Delay between a change and the pass that follows it, short enough that a fast lane's next segment is ready in time.
+const PASS_DELAY: Duration = Duration::from_millis(100);
 
-/// Interval at which delivery progress is synced to disk. After a power cut, events confirmed since the last sync are
-/// sent again, and the broker drops them as duplicates.
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+/// Maximum time between passes while work is left over, or while events wait and the metric of their age must grow.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum time between passes otherwise. They find what nothing announces, such as other programs filling the disk.
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Time after which a cursor that has moved is synced. After a power cut, events confirmed since the last sync are sent
+/// again, and the broker drops them as duplicates. By default, Linux would write the page after this time anyway.
+const SYNC_AFTER: Duration = Duration::from_secs(30);
+
+/// The same, if the sync frees disk space.
+const SYNC_TO_FREE_AFTER: Duration = Duration::from_secs(1);
 
 /// Delay before retrying to prepare a segment, so that a full disk is not kept busy.
 const PREPARE_RETRY: Duration = Duration::from_secs(1);
@@ -32,6 +43,8 @@ pub const KEEP_BYTES_MAX: u64 = 64 << 20;
 pub struct MaintenanceSignal {
     pending: Mutex<PendingSignals>,
     changed: Condvar,
+    /// Whether something has changed since the last pass started. Outside the lock, because every commit sets it.
+    is_scheduled: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +54,16 @@ struct PendingSignals {
 }
 
 impl MaintenanceSignal {
-    /// Starts a maintenance pass immediately instead of at the next tick.
+    /// Starts a maintenance pass within [`PASS_DELAY`].
+    pub fn schedule(&self) {
+        if !self.is_scheduled.swap(true, Ordering::AcqRel) {
+            // The lock keeps the thread from missing the flag just before it sleeps.
+            let _pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            self.changed.notify_all();
+        }
+    }
+
+    /// Starts a maintenance pass immediately.
     pub fn wake(&self) {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).wake = true;
         self.changed.notify_all();
@@ -53,11 +75,18 @@ impl MaintenanceSignal {
         self.changed.notify_all();
     }
 
+    /// Waits for the next pass, at most for `timeout`. Returns `true` if the thread must stop.
     fn wait(&self, timeout: Duration) -> bool {
-        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let quiet = |r: &mut PendingSignals| !r.wake && !r.stop;
-        let (mut pending, _) =
-            self.changed.wait_timeout_while(pending, timeout, quiet).unwrap_or_else(PoisonError::into_inner);
+        let is_scheduled = || self.is_scheduled.load(Ordering::Acquire);
+        let idle = |r: &mut PendingSignals| quiet(r) && !is_scheduled();
+        pending = self.changed.wait_timeout_while(pending, timeout, idle).unwrap_or_else(PoisonError::into_inner).0;
+        if is_scheduled() {
+            pending =
+                self.changed.wait_timeout_while(pending, PASS_DELAY, quiet).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        self.is_scheduled.swap(false, Ordering::AcqRel);
         pending.wake = false;
         pending.stop
     }
@@ -76,23 +105,25 @@ pub fn run(
         let piece = work.start();
         // Lanes are only ever appended, so their indexes are stable.
         let lanes = lanes.read().unwrap_or_else(PoisonError::into_inner).clone();
-        timers.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), prepare_failed_at: None });
+        timers.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), written: 0, prepare_failed_at: None });
+        let mut is_busy = false;
         for (lane, lane_timers) in lanes.iter().zip(&mut timers) {
             // sled can panic on its assertions. If this thread died, disk space would never be freed again.
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| maintain(lane, lane_timers))) {
+            is_busy |= catch_unwind(AssertUnwindSafe(|| maintain(lane, lane_timers))).unwrap_or_else(|panic| {
                 tracing::error!(
                     lane = lane.name,
                     reason = panic_message(panic.as_ref()),
                     "outbox maintenance panicked"
                 );
-            }
+                true
+            });
         }
         if let Some(lane) = lanes.first() {
             metrics.room.set(lane.budget.free_ratio());
         }
         wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
         drop(piece);
-        if signal.wait(TICK) {
+        if signal.wait(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }) {
             return;
         }
     }
@@ -101,22 +132,52 @@ pub fn run(
 struct LaneTimers {
     /// When the confirmed position was last synced.
     synced: Instant,
+    /// The confirmed position at the last pass.
+    written: Seq,
     prepare_failed_at: Option<Instant>,
 }
 
-fn maintain(lane: &OutboxLane, LaneTimers { synced, prepare_failed_at: unprepared }: &mut LaneTimers) {
+/// Runs one pass over `lane`. Returns whether the next one is due within [`BUSY_INTERVAL`].
+fn maintain(lane: &OutboxLane, LaneTimers { synced, written, prepare_failed_at: unprepared }: &mut LaneTimers) -> bool {
     lane.drop_retired();
     if unprepared.is_none_or(|at| at.elapsed() >= PREPARE_RETRY) {
         prepare(lane, unprepared);
     }
     seal(lane);
     let under_pressure = lane.budget.is_under_pressure();
-    if lane.state().cursor.unsynced().is_some() && (under_pressure || synced.elapsed() >= SYNC_EVERY) {
-        *synced = Instant::now();
-        sync_position(lane);
+    let (unsynced, frees_space) = {
+        let state = lane.state();
+        (state.cursor.unsynced(), sync_frees_space(&state))
+    };
+    let sync_after = match (frees_space, under_pressure) {
+        (true, true) => Duration::ZERO,
+        (true, false) => SYNC_TO_FREE_AFTER,
+        (false, _) => SYNC_AFTER,
+    };
+    if let Some(confirmed) = unsynced {
+        if synced.elapsed() >= sync_after {
+            *synced = Instant::now();
+            sync_position(lane);
+        } else if confirmed != *written {
+            // The page cache survives `kill -9`. The next sync reports a failure.
+            let _ = lane.write_checkpoint(false);
+        }
+        *written = confirmed;
     }
     remove_drained(lane, under_pressure);
-    lane.metrics.export(&lane.status(), lane.clock.unix_ms());
+    let status = lane.status();
+    lane.metrics.export(&status, lane.clock.unix_ms());
+    let state = lane.state();
+    let is_failing = unprepared.is_some() || !state.stuck.is_empty() || status.refusing.is_some();
+    is_failing || status.backlog_events > 0 || sync_frees_space(&state)
+}
+
+/// Returns whether a sync of the cursor would allow deleting a segment, or merging entries of the loss log.
+fn sync_frees_space(state: &LaneState) -> bool {
+    let unsynced = state.cursor.synced() + 1..=state.cursor.confirmed();
+    let full = state.segments.len().saturating_sub(usize::from(state.active));
+    let segments = state.segments.iter().take(full).map(|segment| segment.summary.last);
+    segments.chain(state.loss_log.gaps().map(|gap| gap.1)).any(|last| unsynced.contains(&last))
 }
 
 /// Creates the next segment shortly before it is needed, and reserves its sequence numbers.

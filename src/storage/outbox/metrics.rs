@@ -28,7 +28,6 @@ tidegate_common::metrics! {
     pub struct LaneMetrics of Label in OutboxMetrics {
         pub committed_events: Counter = "outbox_committed_events", "Events written to the outbox";
         pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events written to the outbox";
-        pub written_bytes: Counter = "outbox_written_bytes", "Bytes written to disk for events, rounded up to whole pages";
         /// Commit duration, in buckets from 50 µs (memory) to 13 s (a failing SD card).
         pub commit_seconds: Histogram = "outbox_commit_seconds", "Duration of outbox commits",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
@@ -51,6 +50,7 @@ tidegate_common::metrics! {
         pub room: FloatGauge = "outbox_room_ratio",
             "Fraction of outbox.max_bytes available for new events, limited by free disk space; 0 when full";
         pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped", "Dead letters deleted to make space for newer ones";
+        pub written_bytes: Counter = "written_bytes", "Bytes that the gateway wrote to all its files, in whole pages";
         pub disk_written_bytes: Counter = "disk_written_bytes",
             "Bytes written by all programs to the outbox's disk since the gateway started";
         pub fsyncs: Counter = "outbox_fsyncs", "Syncs of stored events, across all lanes";

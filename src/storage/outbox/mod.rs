@@ -358,6 +358,7 @@ impl Outbox {
     /// Applies a new `outbox.max_bytes`. Open lanes keep their segment size until the next start.
     pub fn set_budget(&self, max_bytes: u64) {
         self.0.context.budget.set(max_bytes);
+        self.0.context.maintenance.schedule();
     }
 
     /// Sets the eviction policy of each open lane. Lanes that are not in `lanes` never evict.
@@ -379,6 +380,7 @@ impl Outbox {
             lane.set_policy(policy);
         }
         self.0.context.budget.set_headroom(rest);
+        self.0.context.maintenance.schedule();
     }
 
     /// Returns a lane's losses, merged into about the given number of ranges. Only ranges with the same reason are
@@ -481,9 +483,8 @@ impl Inner {
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
         let mut lanes = self.lanes.write().unwrap_or_else(PoisonError::into_inner);
         lanes.push(lane);
-        if lanes.len() > 1 {
-            sled_threads::release_surplus();
-        }
+        sled_threads::allow(lanes.len());
+        self.context.maintenance.schedule();
         Ok(())
     }
 

@@ -164,6 +164,8 @@ impl OutboxReader {
             state.redelivery.confirmed(confirmed, Instant::now());
         }
         state.redelivery.arrived(through);
+        drop(state);
+        self.lane.settings.maintenance.schedule();
     }
 
     /// Keeps delivered events on disk for `keep`, so that they can be resent after a Pulsar failover.
@@ -171,6 +173,7 @@ impl OutboxReader {
     /// The period is measured back from the latest confirmation. Events are deleted earlier if disk space runs low.
     pub fn retain_confirmed(&self, keep: Duration) {
         self.lane.state().redelivery.set_retention(keep);
+        self.lane.settings.maintenance.schedule();
     }
 
     /// Moves the read position back, so that recently delivered events that are still on disk are sent again before the

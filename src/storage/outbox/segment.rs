@@ -16,6 +16,7 @@ use super::Seq;
 use super::block::EncodedBlock;
 use super::disk_budget::PAGE_BYTES;
 use super::{block_index, sled_threads};
+use crate::preallocation;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
@@ -102,6 +103,8 @@ pub struct ActiveSegment {
     file: File,
     /// Length of `file` after the last flush.
     file_bytes: u64,
+    /// Value of `bytes` at the last flush.
+    flushed_bytes: u64,
 }
 
 /// Returns the directory name of the segment whose first sequence number is `first`.
@@ -141,7 +144,17 @@ impl PreparedSegment {
             files::sync_dir(lane_dir)?;
         }
         let file = File::options().write(true).open(dir.join(block_index::FILE))?;
-        Ok(ActiveSegment { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file, file_bytes: 0 })
+        Ok(ActiveSegment {
+            tree: None,
+            db: self.db,
+            in_tree: 0,
+            trees: 0,
+            bytes: 0,
+            first,
+            file,
+            file_bytes: 0,
+            flushed_bytes: 0,
+        })
     }
 
     pub fn disk_bytes(&self) -> u64 {
@@ -177,7 +190,8 @@ impl ActiveSegment {
     /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`] and [`ActiveSegment::sync`].
     pub fn insert(&mut self, block: &EncodedBlock) -> io::Result<()> {
         if self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX {
-            self.tree = Some(self.db.get()?.open_tree(block.key()).map_err(io_error)?);
+            // The name is short, because sled writes all names again for each new tree.
+            self.tree = Some(self.db.get()?.open_tree((self.trees as u16).to_be_bytes()).map_err(io_error)?);
             self.in_tree = 0;
             self.trees += 1;
         }
@@ -189,19 +203,25 @@ impl ActiveSegment {
         Ok(())
     }
 
-    /// Writes the inserted blocks to the file.
-    ///
-    /// After a small commit, the file is extended to a whole page. Further commits into that page then leave the size
-    /// unchanged, so their sync need not write the file system's metadata.
-    pub fn flush(&mut self) -> io::Result<()> {
+    /// Writes the inserted blocks to the file. Returns the bytes that [`ActiveSegment::preallocate`] should add, which
+    /// is 0 unless a small commit has grown the file.
+    pub fn flush(&mut self, bytes_max: u64) -> io::Result<u64> {
         self.db.flush()?;
+        let appended = self.bytes - std::mem::replace(&mut self.flushed_bytes, self.bytes);
         let before = std::mem::replace(&mut self.file_bytes, self.file.metadata()?.len());
-        let padded = self.file_bytes.next_multiple_of(PAGE_BYTES);
-        if padded > self.file_bytes && self.file_bytes < before + PAGE_BYTES {
-            self.file.set_len(padded)?;
-            self.file_bytes = padded;
+        if self.file_bytes <= before {
+            return Ok(0);
         }
-        Ok(())
+        // Small commits fill a segment by their number. Zeros beyond the last one would be wasted.
+        let values = (self.trees.saturating_sub(1) * TREE_VALUES_MAX + self.in_tree).max(1) as u64;
+        let values_left = ((TREES_MAX * TREE_VALUES_MAX) as u64).saturating_sub(values);
+        let remaining = (values_left * self.file_bytes / values + PAGE_BYTES).min(bytes_max.saturating_sub(self.bytes));
+        Ok(preallocation::bytes_ahead(self.file_bytes, appended, remaining))
+    }
+
+    /// Extends the file by up to `bytes` zeros. Call it only directly after a flush, while sled writes nothing.
+    pub fn preallocate(&mut self, bytes: u64) {
+        self.file_bytes = preallocation::extend(&self.file, self.file_bytes, bytes);
     }
 
     /// Blocks until the flushed blocks are on disk. sled's own flush does not guarantee that (see `crate::native`).

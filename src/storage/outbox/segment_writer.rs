@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 
 use super::block::EncodedBlock;
-use super::disk_budget::{OutOfSpace, PAGE_BYTES};
+use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
 use super::maintenance;
 use super::metadata::SegmentSummary;
@@ -168,12 +168,17 @@ impl SegmentWriter {
     /// Completes `write`, the commit's part in the active segment, if there is one. Syncs it if the lane is durable.
     fn flush(&mut self, write: Option<&mut SegmentWrite>) -> io::Result<()> {
         let Some((active, write)) = self.active.as_mut().zip(write) else { return Ok(()) };
-        active.flush()?;
-        write.disk = active.disk_bytes();
+        let ahead = active.flush(self.lane.settings.segment_bytes_max)?;
         if self.lane.settings.durable {
+            // Without space, the commit goes ahead without zeros. Nothing is evicted for them.
+            if ahead > 0 && self.lane.reserve(ahead, self.reserved, None).is_ok() {
+                self.reserved += ahead;
+                active.preallocate(ahead);
+            }
             active.sync()?;
             self.lane.metrics.fsyncs.inc();
         }
+        write.disk = active.disk_bytes();
         Ok(())
     }
 
@@ -232,10 +237,6 @@ impl SegmentWriter {
                 segment.newest = Instant::now();
                 // The commit's reservation covers the segment's growth; release_reservation() returns the rest.
                 let grown = entry.disk.saturating_sub(segment.disk);
-                // The file's last page is written again, because the previous commit has rarely filled it.
-                let last_page = segment.disk.min(entry.disk).saturating_sub(1) / PAGE_BYTES;
-                let pages = entry.disk.div_ceil(PAGE_BYTES) - last_page;
-                self.lane.metrics.written_bytes.inc_by(pages * PAGE_BYTES);
                 segment.disk += grown;
                 let covered = grown.min(self.reserved);
                 self.reserved -= covered;

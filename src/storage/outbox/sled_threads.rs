@@ -1,39 +1,44 @@
-//! Reduces sled's pool of I/O threads to one, as long as the outbox has a single lane.
+//! Reduces sled's pool of I/O threads to one per lane.
 //!
-//! sled 0.34.7 starts seven threads and wakes all of them for every write. It has no setting for that. One lane needs
-//! only one thread. Several lanes get all seven, so that a blocked write in one lane does not hold up the others.
+//! sled 0.34.7 starts seven threads, and wakes all of them for every write and once a second. It has no setting for
+//! that. Each lane gets a thread, so that a blocked write in one lane does not hold up the others.
 
 use std::pin::pin;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Condvar, Mutex, Once, PoisonError};
 use std::task::{Context, Wake, Waker};
 
-/// sled's `DESIRED_WAITING_THREADS`, minus the thread that keeps working.
-const SURPLUS_THREADS: usize = 6;
+/// sled's `DESIRED_WAITING_THREADS`.
+const THREADS: usize = 7;
 
-static RELEASED: Once = Once::new();
+/// Number of threads that may work.
+static ALLOWED: Mutex<usize> = Mutex::new(1);
+static RAISED: Condvar = Condvar::new();
 
-/// A waker that blocks until [`release_surplus`]. sled calls it on the I/O thread that finishes a task.
-struct Park;
+/// A waker that blocks until this many threads may work. sled calls it on the I/O thread that finishes a task.
+struct Park(usize);
 
 impl Wake for Park {
     fn wake(self: Arc<Self>) {
-        RELEASED.wait();
+        let allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(RAISED.wait_while(allowed, |allowed| *allowed < self.0));
     }
 }
 
-/// Returns the surplus threads to sled for the rest of the process.
-pub fn release_surplus() {
-    RELEASED.call_once(|| ());
+/// Lets sled use at least `threads` of its threads for the rest of the process.
+pub fn allow(threads: usize) {
+    let mut allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
+    *allowed = threads.max(*allowed);
+    RAISED.notify_all();
 }
 
-/// Parks the surplus threads, unless they have been released. Only the first call has an effect. `db` is not changed.
+/// Parks the threads that are not allowed to work. Only the first call has an effect. `db` is not changed.
 pub fn park_surplus(db: &sled::Db) {
     static PARKED: Once = Once::new();
     PARKED.call_once(|| {
-        let waker = Waker::from(Arc::new(Park));
         // A transaction blocks all flushes, so that none can finish before it has the waker.
         let _aborted = db.transaction(|_| {
-            for _ in 0..SURPLUS_THREADS {
+            for thread in 2..=THREADS {
+                let waker = Waker::from(Arc::new(Park(thread)));
                 let _pending = pin!(db.flush_async()).poll(&mut Context::from_waker(&waker));
             }
             sled::transaction::abort::<(), ()>(())
@@ -78,11 +83,11 @@ mod tests {
         assert!((0..100).any(|round| woken_by_writes(round) == 1), "{:?}", sleeps());
         let (_dir, two_lanes) = testing::config(&["a", "b"]);
         let _outbox = testing::open(&two_lanes);
-        assert!((100..200).any(|round| woken_by_writes(round) == SURPLUS_THREADS + 1), "{:?}", sleeps());
+        assert!((100..200).any(|round| woken_by_writes(round) == 2), "{:?}", sleeps());
     }
 
     #[test]
-    fn single_lane_outbox_wakes_only_one_database_thread_for_writes() {
+    fn outbox_wakes_one_database_thread_per_lane_for_writes() {
         let arguments = [
             "--exact",
             "outbox::sled_threads::tests::helper_process_counts_sled_database_threads_woken_by_writes",

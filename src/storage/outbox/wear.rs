@@ -1,4 +1,4 @@
-//! Measures how much the outbox writes to its disk, because writes wear out flash storage.
+//! Measures how much the gateway writes to its disk, because writes wear out flash storage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,9 +15,11 @@ use tidegate_common::sys::machine;
 /// Name of the file with the last run's statistics, which is read while the gateway is stopped.
 const FILE: &str = "wear";
 
-/// Interval between reads of the disk's write counter.
+/// Minimum interval between reads of the kernel's write counters.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Interval between saves of the statistics, which are also saved when the gateway stops.
+const SAVE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Bytes after which the disk's write counter wraps around. A 32-bit kernel counts 512-byte sectors in 32 bits (`struct
 /// disk_stats`).
@@ -34,8 +36,9 @@ pub struct Wear {
     pub seconds: u64,
     /// Bytes of the events that were stored in this period.
     pub events_bytes: u64,
-    /// Bytes that the outbox wrote, in whole pages. File system metadata is not included.
-    pub written_bytes: u64,
+    /// Bytes that the gateway's process wrote to all its files, in whole pages, or `None` if the system does not report
+    /// it. The file system's own journal is not included.
+    pub written_bytes: Option<u64>,
     /// Write amplification: `written_bytes` divided by `events_bytes`.
     pub amplification: Option<f64>,
     /// `written_bytes`, extrapolated to one day.
@@ -47,19 +50,19 @@ pub struct Wear {
 }
 
 impl Wear {
-    fn new(seconds: u64, events_bytes: u64, written_bytes: u64, disk_written_bytes: Option<u64>) -> Self {
+    fn new(seconds: u64, events_bytes: u64, written_bytes: Option<u64>, disk_written_bytes: Option<u64>) -> Self {
         let daily = |bytes: u64| {
             let bytes = u128::from(bytes) * 86_400 / u128::from(seconds.max(1));
             u64::try_from(bytes).ok().filter(|_| seconds >= SECONDS_MIN)
         };
         // Round to two decimal places.
-        let ratio = (written_bytes as f64 / events_bytes as f64 * 100.0).round() / 100.0;
+        let ratio = |written: u64| (written as f64 / events_bytes as f64 * 100.0).round() / 100.0;
         Self {
             seconds,
             events_bytes,
             written_bytes,
-            amplification: (events_bytes > 0).then_some(ratio),
-            written_bytes_per_day: daily(written_bytes),
+            amplification: written_bytes.filter(|_| events_bytes > 0).map(ratio),
+            written_bytes_per_day: written_bytes.and_then(daily),
             disk_written_bytes,
             disk_written_bytes_per_day: disk_written_bytes.and_then(daily),
         }
@@ -71,11 +74,13 @@ impl Wear {
     }
 }
 
-/// Measures the disk writes of the outbox during one run of the gateway.
+/// Measures the disk writes during one run of the gateway.
 #[derive(Debug)]
 pub struct WearTracker {
     dir: PathBuf,
     started: Instant,
+    /// Bytes that the process had written at `started`.
+    written_before: u64,
     disk: Option<Mutex<DiskWriteCounter>>,
 }
 
@@ -104,21 +109,22 @@ impl DiskWriteCounter {
 pub struct WearSchedule {
     sampled: Instant,
     saved: Instant,
-    seen: u64,
 }
 
 impl WearTracker {
     pub fn new(dir: PathBuf) -> Self {
         let disk =
             machine::disk_written_bytes(&dir).map(|last_value| Mutex::new(DiskWriteCounter { last_value, written: 0 }));
-        Self { dir, started: Instant::now(), disk }
+        Self { dir, started: Instant::now(), written_before: machine::process_written_bytes().unwrap_or(0), disk }
     }
 
     pub fn read(&self, lanes: &[Arc<OutboxLane>]) -> Wear {
-        let sum = |of: fn(&OutboxLane) -> u64| lanes.iter().map(|lane| of(lane)).sum();
-        let events = sum(|lane| lane.metrics.committed_bytes.get());
-        let written = sum(|lane| lane.metrics.written_bytes.get());
-        Wear::new(self.started.elapsed().as_secs(), events, written, self.disk_written())
+        let events = lanes.iter().map(|lane| lane.metrics.committed_bytes.get()).sum();
+        Wear::new(self.started.elapsed().as_secs(), events, self.written(), self.disk_written())
+    }
+
+    fn written(&self) -> Option<u64> {
+        Some(machine::process_written_bytes()?.saturating_sub(self.written_before))
     }
 
     fn disk_written(&self) -> Option<u64> {
@@ -134,18 +140,20 @@ impl WearTracker {
     }
 
     pub fn schedule(&self) -> WearSchedule {
-        WearSchedule { sampled: self.started, saved: self.started, seen: 0 }
+        WearSchedule { sampled: self.started, saved: self.started }
     }
 
-    /// Updates the disk write metric and saves the statistics, each when it is due.
+    /// Updates the disk write metrics and saves the statistics, each when it is due.
     pub fn tick(&self, schedule: &mut WearSchedule, lanes: &[Arc<OutboxLane>], metrics: &OutboxMetrics) {
         if schedule.sampled.elapsed() < SAMPLE_INTERVAL {
             return;
         }
         schedule.sampled = Instant::now();
-        let written = self.disk_written().unwrap_or(0);
-        metrics.disk_written_bytes.inc_by(written.saturating_sub(schedule.seen));
-        schedule.seen = schedule.seen.max(written);
+        for (metric, total) in
+            [(&metrics.written_bytes, self.written()), (&metrics.disk_written_bytes, self.disk_written())]
+        {
+            metric.inc_by(total.unwrap_or(0).saturating_sub(metric.get()));
+        }
         if schedule.saved.elapsed() >= SAVE_INTERVAL {
             schedule.saved = schedule.sampled;
             self.save(lanes);
@@ -159,10 +167,10 @@ mod tests {
 
     #[test]
     fn daily_disk_wear_is_estimated_after_one_minute() {
-        let wear = Wear::new(3600, 1_000, 4_096, Some(10_000));
+        let wear = Wear::new(3600, 1_000, Some(4_096), Some(10_000));
         assert_eq!((wear.amplification, wear.written_bytes_per_day), (Some(4.1), Some(98_304)));
         assert_eq!(wear.disk_written_bytes_per_day, Some(240_000));
-        let wear = Wear::new(59, 0, 0, None);
+        let wear = Wear::new(59, 0, Some(0), None);
         assert_eq!(
             (wear.amplification, wear.written_bytes_per_day, wear.disk_written_bytes_per_day),
             (None, None, None)

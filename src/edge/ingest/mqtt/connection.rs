@@ -214,7 +214,7 @@ impl Connection {
         let Some(position) = self.output.waits_for() else { return Poll::Pending };
         let wait = self.durable.get_or_insert_with(|| {
             let journal = self.handle.journal().clone();
-            Box::pin(async move { journal.durable(position).await })
+            Box::pin(async move { journal.committed(position).await })
         });
         let result = wait.as_mut().poll(cx);
         if result.is_ready() {

@@ -119,7 +119,8 @@ impl SharedBroker {
         }));
         let downtime_ms = shared.0.session_store.downtime_ms();
         shared.with_broker(|broker, now| broker.finish_restore(now, downtime_ms));
-        if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
+        // Without sessions the time is not saved, so the downtime would include idle time.
+        if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS && shared.counts().sessions > 0 {
             let days = downtime_ms / 86_400_000;
             tracing::warn!(
                 days,
@@ -270,9 +271,13 @@ impl SharedBroker {
         };
         effects.unanswered = state.broker.unanswered(connection);
         if !records.is_empty() {
+            // No reply promises that a delivery is finished. If the next one waited for that record, a subscriber would
+            // force a sync for each message in spite of `outbox.commit_wait`.
+            let is_unpromised = self.journal().delays_commits()
+                && records.iter().all(|record| matches!(record, BrokerRecord::OutgoingDone { .. }));
             // Append under the lock, so that the journal has the changes in the order in which they were made.
             match self.0.session_store.append(&records) {
-                Ok(position) => effects.after = Some(position),
+                Ok(position) => effects.after = (!is_unpromised).then_some(position),
                 Err(e) => {
                     state.broker.records_rejected(connection, connects);
                     effects.journal_error = Some(e);

@@ -72,6 +72,36 @@ async fn journal_syncs_unawaited_records_within_seconds() {
     assert!((500..8000).contains(&took), "{took} ms");
 }
 
+#[tokio::test]
+async fn small_journal_appends_rarely_grow_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = open(dir.path(), small());
+    let len = || std::fs::metadata(dir.path().join(segment::name(1))).unwrap().len();
+    let mut lengths = std::collections::BTreeSet::new();
+    for _ in 0..200 {
+        journal.durable(journal.append(&[[7; 200]]).unwrap()).await.unwrap();
+        lengths.insert(len());
+    }
+    assert!(lengths.len() <= 4 && len() <= small().segment_bytes_max, "{lengths:?}");
+    journal.close().await;
+    assert_eq!(len() as usize, HEADER_LEN + 200 * (FRAME_LEN + 200) + FRAME_LEN, "unused zeros are freed");
+}
+
+#[tokio::test]
+async fn journal_with_commit_wait_syncs_when_it_is_over_or_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = open(dir.path(), Settings { commit_wait: Duration::from_secs(3600), ..small() });
+    let first = journal.append(&[b"first"]).unwrap();
+    assert!(tokio::time::timeout(Duration::from_millis(1500), journal.committed(first)).await.is_err());
+    journal.durable(journal.append(&[b"urgent"]).unwrap()).await.unwrap();
+    journal.committed(first).await.unwrap();
+    journal.close().await;
+
+    let (journal, _) = open(dir.path(), Settings { commit_wait: Duration::from_millis(50), ..small() });
+    let position = journal.append(&[b"record"]).unwrap();
+    tokio::time::timeout(Duration::from_secs(60), journal.committed(position)).await.unwrap().unwrap();
+}
+
 /// Waits until the journal has more than `bytes` on disk, and its writer has done all requests and sleeps.
 async fn wait_asleep(journal: &Journal, bytes: usize) {
     let (shared, start) = (&journal.0.shared, std::time::Instant::now());

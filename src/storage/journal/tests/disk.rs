@@ -43,7 +43,7 @@ async fn fill(journal: &Journal) -> (Vec<Vec<u8>>, String) {
 }
 
 fn vast() -> Settings {
-    Settings { durable: true, segment_bytes_max: 1 << 20, total_bytes_max: 64 << 20 }
+    Settings { durable: true, segment_bytes_max: 1 << 20, total_bytes_max: 64 << 20, ..small() }
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn journal_rejects_appends_over_its_disk_limit_until_compaction() {
 #[tokio::test]
 async fn journal_limits_queue_and_record_size() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: 1 << 30 };
+    let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: 1 << 30, ..small() };
     let (journal, _) = open(dir.path(), settings);
     assert!(matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. })));
     assert!(matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. })));

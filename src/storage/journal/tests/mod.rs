@@ -15,7 +15,7 @@ fn meter() -> JournalMetrics {
 }
 
 fn small() -> Settings {
-    Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: (6 * 64) << 10 }
+    Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: (6 * 64) << 10, ..Settings::default() }
 }
 
 /// Opens the journal and returns it with the recovered records.

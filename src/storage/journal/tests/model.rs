@@ -161,13 +161,19 @@ impl ModelRun {
             let path = self.dir.join(segment::name(number));
             let bytes = fs::read(&path).unwrap();
             let synced = faults::synced_len(&path) as usize;
-            let mut left = bytes[..synced + part_of(cut, bytes.len() - synced + 1)].to_vec();
+            let zeros =
+                if synced > 0 { bytes[synced..].iter().rev().take_while(|byte| **byte == 0).count() } else { 0 };
+            let mut left = bytes[..synced + part_of(cut, bytes.len() - zeros - synced + 1)].to_vec();
             if let Some((place, flip)) = flip
                 && left.len() > synced
             {
                 let at = synced + part_of(place, left.len() - synced);
                 left[at] ^= flip;
                 self.torn_header |= at < HEADER_LEN && left.len() > HEADER_LEN;
+            }
+            // In a preallocated file, lost writes leave zeros.
+            if synced > 0 && cut % 2 == 1 {
+                left.resize(bytes.len(), 0);
             }
             fs::write(&path, left).unwrap();
         }

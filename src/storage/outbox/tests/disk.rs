@@ -262,19 +262,73 @@ async fn failed_sync_is_never_acknowledged_and_retires_its_segment() {
 }
 
 #[tokio::test]
-async fn durable_commit_syncs_once_and_grows_file_by_whole_pages() {
-    for (durability, syncs) in [(Durability::Disk, 20), (Durability::Os, 0)] {
+async fn durable_commit_syncs_once_and_rarely_grows_its_file() {
+    for (durability, syncs) in [(Durability::Disk, 200), (Durability::Os, 0)] {
         let (_dir, mut config) = config(&["a"]);
         config.outbox.durability = durability;
         let outbox = open(&config);
-        let writer = outbox.writer("a").unwrap();
-        for _ in 0..20 {
+        let (writer, mut lengths) = (outbox.writer("a").unwrap(), std::collections::BTreeSet::new());
+        for _ in 0..200 {
             writer.append(vec![ours(vec![7; 300])]).await.unwrap();
-            let file = stores(&config, "a").remove(0).join(block_index::FILE);
-            assert_eq!(fs::metadata(file).unwrap().len() % 4096, 0);
+            let file = fs::metadata(stores(&config, "a").remove(0).join(block_index::FILE)).unwrap();
+            assert_eq!(outbox.status()[0].disk_bytes, file.len() + segment::OVERHEAD_BYTES, "zeros count as used");
+            lengths.insert(file.len());
         }
         assert_eq!(writer.lane.metrics.fsyncs.get(), syncs);
-        assert!(outbox.wear().written_bytes >= 20 * 4096, "each commit writes a page, even if the file does not grow");
-        assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 1).await.len(), 20);
+        assert_eq!(lengths.len() <= 4, durability == Durability::Disk, "{lengths:?}");
+        drop((outbox, writer));
+        fs::remove_file(stores(&config, "a")[0].join("seal")).unwrap();
+        checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), 0, 0);
+        let outbox = open(&config);
+        assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 1).await.len(), 200);
+        assert_eq!((outbox.status()[0].last, outbox.status()[0].lost.len()), (200, 0), "zeros are not damage");
     }
+}
+
+#[tokio::test]
+async fn preallocation_stays_within_disk_budget_and_leaves_it_usable() {
+    let (_dir, mut config) = config(&["a"]);
+    config.outbox.durability = Durability::Disk;
+    config.outbox.max_bytes = 400 << 10;
+    let outbox = open(&config);
+    let writer = outbox.writer("a").unwrap();
+    while writer.append(vec![ours(vec![7; 3000])]).await.is_ok() {
+        assert!(outbox.0.context.budget.used() <= config.outbox.max_bytes);
+    }
+    assert!(outbox.status()[0].backlog_bytes > 200 << 10, "{:?}", outbox.status());
+}
+
+#[tokio::test]
+#[ignore = "needs root and mounts"]
+async fn wear_counts_files_outside_the_outbox() {
+    let mount = Mount::tmpfs(64 << 20);
+    let (image, place) = (mount.path().join("image"), mount.path().join("fs"));
+    fs::File::create(&image).unwrap().set_len(40 << 20).unwrap();
+    assert!(Command::new("mke2fs").args(["-q", "-t", "ext4", "-b", "4096"]).arg(&image).status().unwrap().success());
+    fs::create_dir(&place).unwrap();
+    let _file_system = mounted("loop", &image, &place);
+    let (_dir, config) = config(&["a"]);
+    let outbox = open(&config);
+    for _ in 0..100 {
+        files::replace(&place.join("state"), b"x").unwrap();
+    }
+    assert!(outbox.wear().written_bytes >= Some(100 * 4096), "{:?}", outbox.wear());
+}
+
+#[tokio::test]
+async fn confirmed_position_reaches_its_file_without_a_sync() {
+    let (_dir, mut config) = config(&["a"]);
+    config.outbox.durability = Durability::Disk;
+    let (outbox, start) = (open(&config), Instant::now());
+    let writer = outbox.writer("a").unwrap();
+    writer.append(vec![ours("x")]).await.unwrap();
+    outbox.reader("a").unwrap().confirm(1);
+    while checkpoint::CheckpointFile::peek(&writer.lane.settings.dir)
+        .unwrap()
+        .is_none_or(|c| c.checkpoint.confirmed < 1)
+    {
+        assert!(start.elapsed() < Duration::from_secs(25), "`kill -9` would lose the position");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(writer.lane.state().cursor.unsynced(), Some(1));
 }

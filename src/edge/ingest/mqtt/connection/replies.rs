@@ -66,6 +66,14 @@ impl Connection {
             if self.required_position.is_some_and(|position| position <= self.handle.journal().durable_now()) {
                 self.required_position = None;
             }
+            // Only the acknowledgments of published messages wait for `outbox.commit_wait`.
+            let may_wait = |reply: &Packet| matches!(reply, Packet::Puback(_) | Packet::Pubrec(_) | Packet::Pubcomp(_));
+            if let Some(position) = self.required_position
+                && self.handle.journal().delays_commits()
+                && !replies.iter().all(may_wait)
+            {
+                self.handle.journal().request_sync(position);
+            }
             self.add_reason_strings(&mut replies);
             if let Some(Packet::Connack(connack)) = replies.first_mut() {
                 // In MQTT 3.1, the byte with this flag is reserved (§3.2).

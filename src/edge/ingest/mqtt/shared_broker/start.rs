@@ -32,6 +32,7 @@ impl SharedBroker {
         let settings = Settings {
             durable: config.outbox.durability == Durability::Disk,
             total_bytes_max: config.mqtt.disk_bytes_max(),
+            commit_wait: config.outbox.commit_wait,
             ..Settings::default()
         };
         let mut broker = Broker::new(limits(config), random::bits(), Arc::new(authenticator.clone()));

@@ -103,8 +103,10 @@ impl SharedBroker {
     /// Saves the broker's current time to the journal, so that sessions and messages expire on time even if the system
     /// clock is wrong after a restart.
     fn save_clock(&self) {
-        let _broker = self.lock();
-        if let Err(reason) = self.0.session_store.save_clock() {
+        let state = self.lock();
+        if state.broker.has_expiring_state()
+            && let Err(reason) = self.0.session_store.save_clock()
+        {
             tracing::debug!(%reason, "cannot save the clock to the MQTT session journal");
         }
     }

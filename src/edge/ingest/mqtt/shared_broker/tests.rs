@@ -23,7 +23,8 @@ use tidegate_storage::journal::{JournalMetrics, JournalMetricsFamily, Settings};
 use tidegate_storage::outbox::{Outbox, testing};
 
 /// Journal limits; a third of the total is 128 KiB.
-const SETTINGS: Settings = Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: 384 << 10 };
+const SETTINGS: Settings =
+    Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: 384 << 10, commit_wait: Duration::ZERO };
 
 fn open(dir: &Path) -> (SharedBroker, JournalMetrics) {
     let meter = JournalMetricsFamily::new(&Metrics::default()).of("mqtt");
