@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidegate_config::edge::{Lane, Mapping};
+use tidegate_config::edge::{Durability, Lane, Mapping};
 
 use super::harness::MqttServer;
 use crate::support::mqtt::{Options, Reply};
@@ -74,6 +74,29 @@ async fn pending_mqtt_acknowledgments_count_toward_memory_budget() {
     let counted = || server.metric("tidegate_mqtt_memory_bytes");
     let all = f64::from(MESSAGES) * 50.0;
     crate::support::eventually("all are counted", Duration::from_secs(60), counted, |n| *n > all).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_wait_delays_session_syncs_but_not_connects_or_deliveries() {
+    let server = MqttServer::start(|c| {
+        c.outbox.durability = Durability::Disk;
+        c.outbox.commit_wait = Duration::from_secs(3600);
+        c.mappings = vec![local("local/#")];
+    });
+    let mut subscriber = server.connect(Options::new("s").stays()).await;
+    subscriber.subscribe("local/#", 1).await;
+    let (mut client, mut sent) = (server.connect(Options::new("a")).await, Vec::new());
+    for _ in 0..3 {
+        sent.push(client.publish("local/x", "1", 1).await);
+        let Reply::Publish { id, .. } = subscriber.next().await else { panic!("not a message") };
+        subscriber.answer(0x40, id).await;
+        subscriber.ping().await;
+    }
+    assert_eq!(client.within(Duration::from_millis(1500)).await, None, "acknowledged before the sync is due");
+    subscriber.subscribe("local/other", 1).await;
+    for id in sent {
+        client.puback(id).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -66,7 +66,9 @@ async fn helper_process_writes_events_for_the_outbox_power_cut_test() {
     let (config, numbers) = (settings(&Disk(dir).root(), seed), AtomicU64::new(1));
     let logged = || Disk(dir).moment();
     let mut random = Seeded(seed);
-    while logged() < LOG_BYTES {
+    // Every second run has only short events, whose commits go into preallocated space.
+    for is_short in [true, false].into_iter().cycle().take_while(|_| logged() < LOG_BYTES) {
+        let event = |n| if is_short { ours(format!("{n} {:300}", "")) } else { event(n) };
         let outbox = open(&config);
         let account = OpenOptions::new().create(true).append(true).open(dir.join("account")).unwrap();
         let lives = (0..4).map(|task| {

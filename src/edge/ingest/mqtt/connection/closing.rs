@@ -120,6 +120,10 @@ impl Connection {
     fn start_closing(&mut self, final_packet: Option<Packet>) {
         if self.closing.is_none() {
             self.guard = None;
+            // The last replies must not wait for `outbox.commit_wait`, which may be longer than `FINISH_MAX`.
+            if let Some(position) = self.required_position.filter(|_| self.output.waits_for().is_some()) {
+                self.handle.journal().request_sync(position);
+            }
             if let Some(paused) = self.paused.take() {
                 self.discard_unprocessed(&paused);
             }

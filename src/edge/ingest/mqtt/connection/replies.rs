@@ -70,7 +70,7 @@ impl Connection {
             let may_wait = |reply: &Packet| matches!(reply, Packet::Puback(_) | Packet::Pubrec(_) | Packet::Pubcomp(_));
             if let Some(position) = self.required_position
                 && self.handle.journal().delays_commits()
-                && !replies.iter().all(may_wait)
+                && (self.closing.is_some() || !replies.iter().all(may_wait))
             {
                 self.handle.journal().request_sync(position);
             }
