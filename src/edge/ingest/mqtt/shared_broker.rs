@@ -271,13 +271,9 @@ impl SharedBroker {
         };
         effects.unanswered = state.broker.unanswered(connection);
         if !records.is_empty() {
-            // No reply promises that a delivery is finished. If the next one waited for that record, a subscriber would
-            // force a sync for each message in spite of `outbox.commit_wait`.
-            let is_unpromised = self.journal().delays_commits()
-                && records.iter().all(|record| matches!(record, BrokerRecord::OutgoingDone { .. }));
             // Append under the lock, so that the journal has the changes in the order in which they were made.
             match self.0.session_store.append(&records) {
-                Ok(position) => effects.after = (!is_unpromised).then_some(position),
+                Ok(position) => effects.after = self.must_precede_replies(&records).then_some(position),
                 Err(e) => {
                     state.broker.records_rejected(connection, connects);
                     effects.journal_error = Some(e);
@@ -307,6 +303,15 @@ impl SharedBroker {
         withheld.iter().for_each(|withheld| self.0.authenticator.record_withheld(withheld));
         published.iter().for_each(|will| self.queue_will(will));
         (result, effects)
+    }
+
+    /// Returns whether later replies must wait until `records` are on disk.
+    ///
+    /// No reply promises that a delivery is finished. If the next delivery waited for that record, a subscriber would
+    /// force a sync for each message in spite of `outbox.commit_wait`.
+    fn must_precede_replies(&self, records: &[BrokerRecord]) -> bool {
+        let ends_delivery = |record| matches!(record, &BrokerRecord::OutgoingDone { .. });
+        !(self.journal().delays_commits() && records.iter().all(ends_delivery))
     }
 
     /// Appends records to the journal on a best-effort basis, for changes that no client acknowledgment depends on.
