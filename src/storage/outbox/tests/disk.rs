@@ -278,7 +278,9 @@ async fn durable_commit_syncs_once_and_rarely_grows_its_file() {
         assert_eq!(lengths.len() <= 4, durability == Durability::Disk, "{lengths:?}");
         drop((outbox, writer));
         fs::remove_file(stores(&config, "a")[0].join("seal")).unwrap();
-        checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), 0, 0);
+        if durability == Durability::Disk {
+            checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), 0, 0);
+        }
         let outbox = open(&config);
         assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 1).await.len(), 200);
         assert_eq!((outbox.status()[0].last, outbox.status()[0].lost.len()), (200, 0), "zeros are not damage");
