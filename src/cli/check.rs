@@ -1,5 +1,7 @@
 //! `tidegate check FILE`: validates a configuration and prints its errors or its effective settings.
 
+mod traffic;
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -93,6 +95,7 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             lines.extend(config.effective());
             lines.push(on_disk(&config));
             lines.push(in_memory(&config));
+            lines.extend((!config.uplink.pulsar.is_empty()).then(|| traffic::describe(&config)));
             let mut report = accept(name, &edge_summary(&config), &lines, &warnings);
             report.err.extend(more.iter().map(|warning| format!("warning: {warning}\n")));
             with_files(report, name, &config)
@@ -204,6 +207,8 @@ mod tests {
         let text = "[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\n[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"rest\"";
         let (ok, out, err) = on(text, None, &env);
         assert!(ok);
+        let (out, estimate) = out.split_once("  on the link per month, about: ").unwrap();
+        assert!(estimate.contains(" MB idle; ") && estimate.lines().count() == 1, "{estimate}");
         assert_eq!(
             out,
             "a.toml: ok (edge): 2 lanes, uplink to pulsar://127.0.0.1:6650\n  node.id = \"press-7\"\n  \

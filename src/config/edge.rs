@@ -22,7 +22,7 @@ pub use super::standby::{Cluster, Standby};
 pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
-use super::units::{GIB, KIB, MIB, TIB};
+use super::units::{GIB, KIB, MIB, TIB, format_duration};
 use super::urls::{DirectHost, ProxyUrl, SERVICE_URL, ServerPattern};
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
@@ -33,6 +33,10 @@ use tidegate_common::net::proxy::Proxy;
 const RATE: Rate = Rate(1000, 10 * GIB);
 /// Valid range of the daily and monthly data limits.
 const QUOTA: Size = Size(MIB, 64 * TIB);
+/// Valid range of `linger`. The alert for a stalled uplink fires after 15 minutes without a receipt.
+const LINGER: Time = Time(Duration::ZERO, Duration::from_secs(600));
+/// Valid range of the times between reports. A gateway checks once a minute, and the cloud waits for at most two hours.
+const REPORT_INTERVAL: Time = Time(Duration::from_secs(60), Duration::from_secs(3600));
 
 /// Node ID used if neither `node.id` nor a host name is available.
 const NODE_ID_FALLBACK: &str = "edge";
@@ -233,6 +237,8 @@ section! {
         /// Relative share of the bandwidth among lanes of the same priority, and among lanes that are sending a
         /// backlog.
         weight: u32 = 1, key(Count(1, 100));
+        /// How long this lane's events may wait on disk to be sent together. Lanes with `priority = 1` never wait.
+        linger: Option<Duration> = None, key(Optional(LINGER)).default_note("`uplink.linger`").example("\"10s\"");
         /// Bandwidth limit for this lane. `uplink.max_rate` also applies.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"64kbit/s\"");
         /// Maximum data volume of this lane per day. `uplink.max_per_day` also applies.
@@ -301,6 +307,20 @@ section! {
         /// Hosts that are reached without the proxy, in addition to those in the variable NO_PROXY: domains with their
         /// subdomains, addresses and address ranges.
         no_proxy: Vec<String> = Vec::new(), key(List(DirectHost, 64)).example("[\"plant.example\", \"192.168.0.0/16\"]");
+        /// "metered" suits a link that is paid by the byte. It changes the defaults of `linger` to 1min, `keep_alive`
+        /// to 200s, `retry_max` to 15min, and `heartbeat_interval` and `progress_interval` to 30min. See
+        /// docs/reference/link.md.
+        profile: Profile = Profile::Default,
+            key(OneOf(&[("default", Profile::Default), ("metered", Profile::Metered)]));
+        /// How long events may wait on disk to be sent together, which takes far fewer bytes. Devices are acknowledged
+        /// at once. A lane can set its own `linger`, and lanes with `priority = 1` never wait.
+        linger: Duration = Duration::ZERO, key(LINGER);
+        /// Maximum time between two reports to the cloud while nothing changes. The cloud shows the gateway as offline
+        /// after twice this time without a report.
+        heartbeat_interval: Duration = Duration::from_secs(300), key(REPORT_INTERVAL);
+        /// Maximum time until the audit learns how many events the gateway has acknowledged and delivered. Losses are
+        /// always reported within a minute.
+        progress_interval: Duration = Duration::from_secs(60), key(REPORT_INTERVAL);
         /// Maximum number of events in one Pulsar batch.
         batch_events: usize = 1000, key(Count(1, 100_000));
         /// Maximum size of one Pulsar batch before compression.
@@ -391,6 +411,14 @@ section! {
     }
 }
 
+/// The kind of link for which the defaults of `[uplink]` are chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Profile {
+    Default,
+    /// A link that is paid by the byte.
+    Metered,
+}
+
 /// Compression algorithm for batches sent to Pulsar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
@@ -400,6 +428,11 @@ pub enum Compression {
 }
 
 impl Uplink {
+    /// Returns how long the events of `lane` may wait for others.
+    pub fn linger_of(&self, lane: &Lane) -> Duration {
+        if lane.priority == 1 { Duration::ZERO } else { lane.linger.unwrap_or(self.linger) }
+    }
+
     /// Returns how far back already confirmed events are resent after a failover, or zero if there are no standby
     /// clusters.
     pub fn resend_window(&self) -> Duration {
@@ -492,9 +525,15 @@ impl EdgeConfig {
                 OnFull::DropOldest => "; when full the oldest events are evicted",
                 OnFull::Thin => "; when full old events are thinned out",
             };
+            let linger = match self.uplink.linger_of(lane) {
+                Duration::ZERO => String::new(),
+                linger => format!("; events linger for up to {}", format_duration(linger)),
+            };
             match types.chain(topics).collect::<Vec<_>>().join(", ") {
-                takes if takes.is_empty() => format!("lane {}: takes what no other lane matches{full}", lane.name),
-                takes => format!("lane {}: takes {takes}{full}", lane.name),
+                takes if takes.is_empty() => {
+                    format!("lane {}: takes what no other lane matches{full}{linger}", lane.name)
+                }
+                takes => format!("lane {}: takes {takes}{full}{linger}", lane.name),
             }
         }));
         lines.extend(changes(&self.uplink, &default.uplink));

@@ -74,6 +74,12 @@ fn lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
             );
         }
     }
+    for (index, lane) in lanes.iter().enumerate() {
+        if lane.priority == 1 && lane.linger.is_some_and(|linger| !linger.is_zero()) {
+            let text = "has no effect, because a lane with priority 1 never waits; remove it or change the priority";
+            reader.warn(KeyPath::in_table::<Lane>(index, "linger"), text);
+        }
+    }
     let last = lanes.len().saturating_sub(1);
     if !lanes.iter().any(|lane| patterns(lane).iter().any(|pattern| covers(pattern, "*"))) {
         let text = "no lane receives the remaining event types; add a last [[lane]] with a name and without types";

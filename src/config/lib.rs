@@ -29,6 +29,7 @@ mod names;
 pub mod overlay;
 mod presets;
 pub mod problem;
+mod profile;
 mod proxy;
 mod reader;
 mod rules;

@@ -10,7 +10,7 @@ use super::overlay::{self, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
 use super::reader::{ConfigReader, FileChecks, OtherMode};
 use super::table::Section;
-use super::{cloud_rules, edge_rules, presets, proxy};
+use super::{cloud_rules, edge_rules, presets, profile, proxy};
 
 impl EdgeConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
@@ -49,6 +49,7 @@ impl EdgeConfig {
     fn apply_rules(mut config: Self, reader: &mut ConfigReader<'_>, env: &Env) -> Self {
         edge_rules::default_node_id(&mut config.node, reader, env);
         proxy::apply_variables(&mut config.uplink, reader, env);
+        profile::apply(&mut config.uplink, reader);
         let first = reader.problem_count();
         edge_rules::check(&config, reader);
         let tables = config.mappings.iter().enumerate();

@@ -137,11 +137,11 @@ impl GatewayReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReportBody {
-    /// A heartbeat, sent on every connect and periodically afterward.
+    /// A heartbeat, sent on every connect, when something has changed, and otherwise rarely.
     Present {
         /// Uptime of the process, in seconds.
         uptime_s: u64,
-        /// Seconds until the next heartbeat is due.
+        /// Maximum time until the next heartbeat, in seconds.
         next_s: u64,
         #[serde(default)]
         lanes: Vec<LaneBacklog>,
@@ -184,7 +184,7 @@ pub enum ReportBody {
     /// Reports that a second gateway, such as one with a cloned disk, is trying to send to Pulsar under this gateway's
     /// identity.
     ///
-    /// Sent at once, and then with every heartbeat while that lasts.
+    /// Sent at once, and then every minute while that lasts.
     DuplicateIdentity,
     /// The gateway rejected a configuration message from the cloud, for example because it was unsigned, outdated,
     /// expired or meant for another gateway.

@@ -3,6 +3,7 @@
 mod control;
 mod control_link;
 mod hostile_configs;
+mod metered;
 mod scale;
 mod trial;
 mod trial_clusters;

@@ -5,8 +5,8 @@
 
 use tidegate_fleet::report::ReportBody;
 
-/// Time without a report after which a process counts as ended, in milliseconds. It spans two heartbeats.
-const SILENT_MAX_MS: u64 = 150_000;
+/// A process counts as ended once its second heartbeat in a row is this late, in milliseconds.
+const LATE_MAX_MS: u64 = 30_000;
 
 /// Maximum number of processes kept per node. Two are enough to detect a clone, and the others allow for restarts.
 const PROCESSES_MAX: usize = 8;
@@ -18,14 +18,15 @@ pub struct Processes(Vec<Process>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Process {
     id: u64,
-    last_seen_ms: u64,
+    /// Time at which it counts as ended unless it reports again, in Unix milliseconds.
+    ends_ms: u64,
     /// Whether it is known to have run at the same time as another one.
     is_concurrent: bool,
 }
 
 impl Processes {
-    /// Records a report of the process whose hexadecimal ID is `id`.
-    pub fn record(&mut self, id: &str, what: &ReportBody, received_ms: u64) {
+    /// Records a report of the process whose hexadecimal ID is `id`. Its heartbeats come every `next_s` seconds.
+    pub fn record(&mut self, id: &str, what: &ReportBody, received_ms: u64, next_s: u64) {
         let Ok(id) = u64::from_str_radix(id, 16) else { return };
         self.0.retain(|process| process.is_running(received_ms));
         let position = self.0.iter().position(|process| process.id == id);
@@ -41,7 +42,8 @@ impl Processes {
         if !matches!(what, ReportBody::Leaving) {
             // Keep the oldest. Among many clones, they are the next to report again.
             self.0.truncate(PROCESSES_MAX - 1);
-            self.0.push(Process { id, last_seen_ms: received_ms, is_concurrent });
+            let ends_ms = received_ms.saturating_add(2_000 * next_s + LATE_MAX_MS);
+            self.0.push(Process { id, ends_ms, is_concurrent });
         }
     }
 
@@ -53,7 +55,7 @@ impl Processes {
 
 impl Process {
     fn is_running(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.last_seen_ms) < SILENT_MAX_MS
+        now_ms < self.ends_ms
     }
 }
 
@@ -71,7 +73,7 @@ mod tests {
                 Some('.') => ReportBody::Leaving,
                 _ => ReportBody::Refused { reason: String::new(), detail: String::new() },
             };
-            processes.record(word.trim_end_matches(['!', '.']), &what, second * 1000);
+            processes.record(word.trim_end_matches(['!', '.']), &what, second * 1000, 1800);
         }
         processes
     }
@@ -89,7 +91,8 @@ mod tests {
     #[test]
     fn duplicate_identity_ends_when_one_process_falls_silent() {
         let processes = play("a b a");
-        assert_eq!([SILENT_MAX_MS, SILENT_MAX_MS + 1000].map(|now_ms| processes.concurrent(now_ms)), [2, 1]);
+        let silent_ms = 3_600_000 + LATE_MAX_MS;
+        assert_eq!([silent_ms, silent_ms + 1000].map(|now_ms| processes.concurrent(now_ms)), [2, 1]);
     }
 
     #[test]

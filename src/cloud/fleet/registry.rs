@@ -183,13 +183,12 @@ impl Fleet {
         seen.lost_record &= seen.committed.sha256.is_none();
         let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
         seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
-        seen.processes.record(&report.process, &report.what, received_ms);
-        seen.stopped = matches!(report.what, ReportBody::Leaving) && seen.processes.concurrent(received_ms) == 0;
+        seen.record_process(&report.process, &report.what, received_ms);
         match report.what {
-            ReportBody::Present { uptime_s, next_s, lanes, models } => {
+            ReportBody::Present { uptime_s, lanes, models, .. } => {
                 seen.present_ms = received_ms;
                 seen.models = models.into_iter().take(MODELS_MAX).collect();
-                (seen.uptime_s, seen.next_s) = (uptime_s, next_s.min(NEXT_S_MAX));
+                seen.uptime_s = uptime_s;
                 let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
@@ -295,6 +294,15 @@ impl ReportedState {
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
         Self { first_seen_ms, committed: report.committed, ..Self::default() }
+    }
+
+    /// Records that `process` has reported, and when its next report is due.
+    fn record_process(&mut self, process: &str, what: &ReportBody, received_ms: u64) {
+        if let ReportBody::Present { next_s, .. } = *what {
+            self.next_s = next_s.min(NEXT_S_MAX);
+        }
+        self.processes.record(process, what, received_ms, self.next_s);
+        self.stopped = matches!(what, ReportBody::Leaving) && self.processes.concurrent(received_ms) == 0;
     }
 
     /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.

@@ -60,6 +60,8 @@ pub struct NodeView {
     software: Option<String>,
     incarnation: Option<String>,
     uptime_s: Option<u64>,
+    /// Maximum time between the gateway's heartbeats, in seconds. It counts as online for at least twice as long.
+    heartbeat_interval_s: Option<u64>,
     lanes: Vec<LaneBacklog>,
     /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
     committed: Option<RunningView>,
@@ -210,6 +212,7 @@ impl NodeView {
             software: text(|seen| &seen.software),
             incarnation: text(|seen| &seen.incarnation),
             uptime_s: seen.map(|seen| seen.uptime_s),
+            heartbeat_interval_s: seen.map(|seen| seen.next_s).filter(|seconds| *seconds > 0),
             lanes: seen.map(|seen| seen.lanes.clone()).unwrap_or_default(),
             committed: seen.map(|seen| running(&seen.committed)),
             trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),

@@ -43,6 +43,8 @@ pub struct LinkStatus {
     pub cluster: Option<String>,
     /// Number of events sent to Pulsar but not yet confirmed.
     pub in_flight: u64,
+    /// Number of events that wait to be sent together (`linger`).
+    pub lingering: u64,
     /// TCP payload bytes sent and received by the lane's connections since startup.
     pub wire_bytes: u64,
     /// Bytes sent and received today, if a daily data limit is set.

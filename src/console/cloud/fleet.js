@@ -170,7 +170,7 @@ function about(n) {
     {},
     h("h2", {}, n.node),
     facts(
-      ["State", [presence(n), n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : ""]],
+      ["State", [presence(n), n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : "", n.heartbeat_interval_s ? `; reports at least every ${duration(n.heartbeat_interval_s)}` : ""]],
       ["Software", n.software ? [`version ${n.software}, uptime ${duration(n.uptime_s)} at the last report`] : "unknown"],
       ["Groups", n.groups.join(", ") || "none"],
       ["Configuration", configuration(n)],

@@ -13,6 +13,7 @@ pub mod device_access;
 mod disk_jobs;
 mod fallback_link;
 pub mod gateway;
+mod heartbeat;
 mod models;
 mod probe;
 mod reopen;

@@ -29,7 +29,7 @@ use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
 use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
-use tidegate_uplink::{AckCounters, AddressAllowlist, Uplink};
+use tidegate_uplink::{AckCounters, AddressAllowlist, Lingers, Uplink};
 
 /// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -136,10 +136,13 @@ impl Reconfigurable for RunningEdge {
     }
 
     fn backlog(&self) -> Vec<report::LaneBacklog> {
-        let lanes = self.outbox.status().into_iter();
-        lanes
-            .map(|lane| report::LaneBacklog { name: lane.lane, events: lane.backlog_events, bytes: lane.backlog_bytes })
-            .collect()
+        let links = self.uplink.links().snapshot();
+        let of_lane = |lane: LaneStatus| {
+            // Events that linger are no sign of trouble, and must not fail a rollout's gate.
+            let events = lane.backlog_events.saturating_sub(links.get(&lane.lane).map_or(0, |link| link.lingering));
+            report::LaneBacklog { name: lane.lane, events, bytes: if events == 0 { 0 } else { lane.backlog_bytes } }
+        };
+        self.outbox.status().into_iter().map(of_lane).collect()
     }
 
     fn progress(&self) -> Vec<report::LaneProgress> {
@@ -313,6 +316,7 @@ impl Reconfigurable for RunningEdge {
             probes: self.probes.clone(),
             outbox: self.outbox.clone(),
             links: self.uplink.links().clone(),
+            lingers: self.uplink.lingers().clone(),
         };
         run.until_acknowledged(probe)
     }
@@ -331,6 +335,7 @@ struct ProbeRun {
     probes: Arc<AtomicU64>,
     outbox: Outbox,
     links: Links,
+    lingers: Lingers,
 }
 
 /// A lane being checked for delivery to Pulsar. It passes once its count of confirmed events exceeds `from`.
@@ -351,6 +356,7 @@ impl ProbeRun {
             if self.lanes.is_empty() {
                 return probe.acknowledged().await;
             }
+            self.lingers.flush();
             let refused = self.append().await.err();
             let reason = refused.or_else(|| (poll % POLLS_PER_REPORT == 0).then(|| self.failure()).flatten());
             if let Some(detail) = reason.filter(|reason| reported.as_ref() != Some(reason)) {

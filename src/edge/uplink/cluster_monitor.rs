@@ -69,7 +69,8 @@ impl ClusterMonitor {
             let now = links.keys().map(confirmed).sum();
             let status = self.outbox.status();
             let backlog_of = |lane: &String| {
-                let has_backlog = status.iter().any(|l| l.lane == *lane && l.confirmed < l.last);
+                let lingering = links.get(lane).map_or(0, |link| link.lingering);
+                let has_backlog = status.iter().any(|l| l.lane == *lane && l.confirmed + lingering < l.last);
                 let had = at_failover.as_ref().map(|had| had.get(lane).copied().unwrap_or(0));
                 has_relevant_backlog(has_backlog, confirmed(lane), had)
             };

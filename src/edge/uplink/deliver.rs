@@ -16,11 +16,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, sleep};
-use tokio_util::sync::CancellationToken;
 
 use super::batch::OpenBatch;
 use super::error::LaneError;
 use super::lane::LaneTask;
+use super::linger::BATCH_WIRE_BYTES;
 use super::open::{PRODUCER_ID, Producer};
 use super::pump::{self, BROKER_MESSAGES_MAX, BrokerMessage, Pipe};
 use super::resume::{Effect, Input, Resume, Seq};
@@ -38,8 +38,8 @@ use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
 use tidegate_storage::outbox::{DeadLetterError, RunId, StoredEvent};
 
-/// An event is marked as late if it waited in the outbox for longer than this. Events stored before the connection to
-/// Pulsar was established are always late.
+/// An event is marked as late if it waited in the outbox for this much longer than its lane's `linger`. Events stored
+/// before the connection to Pulsar was established are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval for sending pings, checking timeouts and updating the status.
@@ -161,6 +161,8 @@ pub struct DeliverySession<'a> {
     /// Whether a data limit or quiet hours currently forbid sending.
     is_paused: bool,
     late: bool,
+    /// The lane's `linger`, as of the last grant.
+    linger: Duration,
     /// Whether sending is blocked by an event that can be neither sent nor dead-lettered.
     blocked: bool,
     producer: String,
@@ -219,6 +221,7 @@ impl<'a> DeliverySession<'a> {
             compression_ratio: 1.0,
             is_paused: false,
             late,
+            linger: Duration::ZERO,
             blocked: false,
             producer,
             probe: None,
@@ -229,7 +232,12 @@ impl<'a> DeliverySession<'a> {
     }
 
     /// Delivers the events from `chunks` until an error, a pause or `stop`.
-    pub async fn run(&mut self, mut chunks: mpsc::Receiver<Vec<StoredEvent>>, stop: &CancellationToken) -> SessionEnd {
+    pub async fn run(
+        &mut self,
+        mut chunks: mpsc::Receiver<Vec<StoredEvent>>,
+        stop: impl Future<Output = ()>,
+    ) -> SessionEnd {
+        let mut stop = std::pin::pin!(stop);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.update_grant();
@@ -245,7 +253,7 @@ impl<'a> DeliverySession<'a> {
             }
             let outcome = tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
+                () = &mut stop => break,
                 error = &mut self.driver => Err(error.into()),
                 Some(answer) = self.broker_messages.recv() => self.handle_broker_message(answer).await,
                 Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
@@ -316,7 +324,10 @@ impl<'a> DeliverySession<'a> {
             Ok(grant) => {
                 let limits = &self.lane.limits;
                 let batch = limits.batch_bytes.min(self.message_max.saturating_sub(MESSAGE_OVERHEAD));
-                self.core.set_limits(limits.window.min(grant.window), batch.min(grant.batch));
+                self.linger = self.lane.lingers.of(&self.lane.name);
+                let least = if self.linger.is_zero() { 0 } else { BATCH_WIRE_BYTES };
+                let least = batch.min((least as f64 / self.compression_ratio) as usize);
+                self.core.set_limits(limits.window.min(grant.window.max(least)), batch.min(grant.batch.max(least)));
                 self.grant = grant;
             }
             Err(_) => self.is_paused = true,
@@ -331,7 +342,7 @@ impl<'a> DeliverySession<'a> {
             Err(e) => return Ok(SendOutcome::Undecodable(e.to_string())),
         };
         let late_by = now_ms.saturating_sub(stored.accepted_ms);
-        let late = seq <= self.backlog_end || late_by > LATE_AFTER.as_millis() as i64;
+        let late = seq <= self.backlog_end || late_by > (self.linger + LATE_AFTER).as_millis() as i64;
         self.late = late;
         let span = spans::uplink(&event);
         let traceparent = span.as_ref().map(Span::traceparent);

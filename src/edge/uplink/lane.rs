@@ -15,6 +15,7 @@ use super::batch::Limits;
 use super::data_budget::PauseReason;
 use super::deliver::{DeliverySession, SessionEnd};
 use super::error::LaneError;
+use super::linger::{Linger, Lingers};
 use super::metrics::LaneMetrics;
 use super::migration::{self, Migration};
 use super::open::Producer;
@@ -36,11 +37,11 @@ const READ_BYTES: usize = 256 << 10;
 
 /// Pause after a read that has caught up with a busy outbox. Each batch costs gateway and broker much more than an
 /// event does, so the next one should be large. A backlog is read without pauses.
-const LINGER: Duration = Duration::from_millis(10);
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Number of events in one read from which the outbox counts as busy. Below about 3,000 events per second, events are
 /// sent immediately.
-const LINGER_EVENTS: usize = 32;
+const BUSY_EVENTS: usize = 32;
 
 /// Minimum interval between updates of the outbox cursor, which records how far Pulsar has confirmed events.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
@@ -102,6 +103,7 @@ pub struct LaneTask {
     pub retry_max: Duration,
     /// Handle to the scheduler that divides the uplink's bandwidth among lanes.
     pub schedule: ScheduleHandle,
+    pub lingers: Lingers,
     /// Writer for events that can never be delivered.
     pub dead_letters: DeadLetterWriter,
     pub links: Links,
@@ -241,9 +243,11 @@ async fn run_session(
     let (chunks, queue) = mpsc::channel(1);
     let (confirmed, through) = watch::channel(from - 1);
     let mut delivery = DeliverySession::new(lane, core, producer, backlog_end, &confirmed);
+    let linger = Linger { lane: &lane.name, lingers: &lane.lingers, limits: lane.limits, links: &lane.links, stop };
+    let stopped = linger.stopped(reader.second_handle(), through.clone());
     let end = tokio::select! {
-        end = delivery.run(queue, stop) => end,
-        error = feed(reader, from, chunks, through) => SessionEnd::Failed(error.into()),
+        end = delivery.run(queue, stopped) => end,
+        error = feed(reader, &linger, from, chunks, through) => SessionEnd::Failed(error.into()),
         end = stable => end,
     };
     delivery.wait_for_dead_letters().await;
@@ -259,6 +263,7 @@ async fn run_session(
 /// Reads ahead from the outbox and advances the cursor as events are confirmed. Returns only on a read error.
 async fn feed(
     reader: &mut OutboxReader,
+    linger: &Linger<'_>,
     mut next: Seq,
     chunks: mpsc::Sender<Vec<StoredEvent>>,
     mut confirmed: watch::Receiver<Seq>,
@@ -276,17 +281,17 @@ async fn feed(
     };
     let reading = async {
         loop {
-            let events = match reader.read(next, READ_BYTES).await {
+            let events = match linger.read(reader, next, READ_BYTES).await {
                 Ok(events) => events,
                 Err(error) => break error,
             };
             next = events.last().map_or(next, |e| e.seq + 1);
-            let lingers = events.len() >= LINGER_EVENTS && next > reader.last_durable();
+            let is_busy = events.len() >= BUSY_EVENTS && next > reader.last_durable();
             if chunks.send(events).await.is_err() {
                 break std::future::pending().await;
             }
-            if lingers {
-                sleep(LINGER).await;
+            if is_busy {
+                sleep(BUSY_PAUSE).await;
             }
         }
     };
@@ -453,6 +458,17 @@ mod tests {
     use tidegate_common::event::testing::sample;
     use tidegate_storage::outbox::testing;
 
+    async fn feed(
+        reader: &mut OutboxReader,
+        next: Seq,
+        chunks: mpsc::Sender<Vec<StoredEvent>>,
+        confirmed: watch::Receiver<Seq>,
+    ) -> ReadError {
+        let (lingers, links, stop) = &Default::default();
+        let limits = Limits { batch_events: 1, batch_bytes: 1, window: 1 };
+        super::feed(reader, &Linger { lane: "a", lingers, limits, links, stop }, next, chunks, confirmed).await
+    }
+
     /// The only blocking thread is kept busy after the first read, so a second read would never finish.
     #[test]
     fn pulsar_receipt_does_not_cancel_the_uplinks_pending_outbox_read() {
@@ -496,7 +512,7 @@ mod tests {
     /// The clock is paused, so it advances only by the pauses of `feed`.
     #[tokio::test(start_paused = true)]
     async fn uplink_delays_next_outbox_read_only_after_draining_a_large_backlog() {
-        for (events, pause) in [(LINGER_EVENTS - 1, Duration::ZERO), (LINGER_EVENTS, LINGER), (10_000, LINGER)] {
+        for (events, pause) in [(BUSY_EVENTS - 1, Duration::ZERO), (BUSY_EVENTS, BUSY_PAUSE), (10_000, BUSY_PAUSE)] {
             let (_dir, config) = testing::config(&["a"]);
             let outbox = testing::open(&config);
             let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());

@@ -24,6 +24,7 @@ mod deliver;
 mod error;
 mod failover;
 mod lane;
+mod linger;
 mod metrics;
 mod migration;
 mod open;
@@ -58,6 +59,7 @@ use tidegate_storage::outbox::{Outbox, OutboxReader};
 pub use address_allowlist::AddressAllowlist;
 pub use deliver::LATE_AFTER;
 pub use error::LaneError;
+pub use linger::Lingers;
 pub use metrics::AckCounters;
 pub use open::Destination;
 pub use route::{Route, Routes, SequenceIds};
@@ -83,6 +85,7 @@ pub struct Uplink {
     running: BTreeMap<String, Tasks>,
     config: Option<edge::Uplink>,
     schedule: SharedSchedule,
+    lingers: Lingers,
     /// Whether the task that saves the data usage has been started.
     saves_usage: bool,
     /// Pulsar addresses that may receive events.
@@ -108,6 +111,7 @@ impl Uplink {
             running: BTreeMap::new(),
             config: None,
             schedule,
+            lingers: Lingers::default(),
             saves_usage: false,
             allowed,
             current_cluster: watch::Sender::new(0),
@@ -165,6 +169,7 @@ impl Uplink {
         } else {
             self.allowed.send_replace(allowed);
         }
+        self.lingers.configure(config);
         for reader in outbox.readers() {
             let name = reader.lane().to_owned();
             if config.uplink.pulsar.is_empty() {
@@ -223,6 +228,10 @@ impl Uplink {
         &self.links
     }
 
+    pub fn lingers(&self) -> &Lingers {
+        &self.lingers
+    }
+
     /// Returns live counters of the events that Pulsar has confirmed for `lane`.
     pub fn acknowledged(&self, lane: &str) -> AckCounters {
         self.metrics.of(lane).acknowledged()
@@ -253,6 +262,7 @@ impl Uplink {
             cluster_changed: self.cluster_changed,
             retry_max: uplink.retry_max,
             schedule,
+            lingers: self.lingers.clone(),
             dead_letters: reader.dead_letter_writer(),
             links: self.links.clone(),
             log_throttle: LogThrottle::default(),
@@ -269,7 +279,9 @@ impl Uplink {
 /// Changing a limit requires no reconnect, because [`SharedSchedule`] applies limits at run time.
 fn without_limits(uplink: &edge::Uplink) -> edge::Uplink {
     let edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
-    edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink.clone() }
+    let edge::Uplink { linger, heartbeat_interval, progress_interval, .. } = edge::Uplink::default();
+    let uplink = edge::Uplink { linger, heartbeat_interval, progress_interval, ..uplink.clone() };
+    edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink }
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ impl AuditedSite {
         self.links[gateway].open();
     }
 
-    /// Makes every client of the broker reconnect. Gateways then report at once, instead of within a minute.
+    /// Makes every client of the broker reconnect. Gateways then report at once, instead of minutes later.
     pub fn reconnect_all(&self) {
         self.broker.proxy().cut();
     }

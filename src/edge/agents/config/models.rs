@@ -129,7 +129,7 @@ impl ModelReports {
         }
     }
 
-    /// Marks all unacknowledged model reports to be resent with the next heartbeat. Called after a send has failed.
+    /// Marks all unacknowledged model reports to be resent within a minute. Called after a send has failed.
     pub(super) fn resend_all(&mut self) {
         self.queued_seq = 0;
     }
@@ -176,7 +176,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let Some(store) = self.store.clone() else { return };
         let Some(waiting) = store.pending_models() else { return };
         if let Err(refused) = self.models.retry_assign(&waiting).await {
-            // Repeated with every presence report while the failure lasts.
+            // Repeated every minute while the failure lasts.
             for what in refused {
                 self.reporter.send(self.report(what), reporter::ReportKind::Transient);
             }
@@ -220,7 +220,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         for pending in reports.iter().filter(|told| told.seq > self.models.queued_seq) {
             let report = self.report(ReportBody::from(pending));
             if !self.reporter.send(report, reporter::ReportKind::Model(pending.seq)) {
-                break; // the rest is sent with the next presence report
+                break; // the rest is sent at the next check for changes
             }
             queued_up_to = pending.seq;
         }
@@ -231,6 +231,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if settled != self.models.present {
             self.models.present = settled;
             self.models.changed_at = Some(Instant::now());
+            self.reporter.heartbeats.watch(Instant::now());
             self.reporter.request_presence();
         }
     }

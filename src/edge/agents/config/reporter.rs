@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
+use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::report_key::report_key;
@@ -25,11 +26,8 @@ const QUEUE_MAX: usize = 32;
 /// changes no state.
 const REJECTIONS_MAX: usize = 16;
 
-/// Maximum interval between two heartbeats (presence reports) to the cloud.
-const PRESENCE_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Interval for repeating the whole progress of the lanes, in case a sink has started over with empty state.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
+const WHOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +55,9 @@ pub struct Reporter {
     process: String,
     queue: mpsc::Sender<(GatewayReport, ReportKind)>,
     unsent_rejections: VecDeque<GatewayReport>,
-    /// Time of the next heartbeat to the cloud. `None` while disconnected.
+    /// Time of the next check whether a heartbeat is due. `None` while disconnected.
     presence_due: Option<Instant>,
+    pub heartbeats: Heartbeats,
     /// When the whole progress of the lanes was last sent, and what the cloud knows of it now.
     progress: Option<(Instant, Vec<LaneProgress>)>,
 }
@@ -83,6 +82,7 @@ impl Reporter {
                 queue,
                 unsent_rejections: VecDeque::new(),
                 presence_due: None,
+                heartbeats: Heartbeats::default(),
                 progress: None,
             },
             reported,
@@ -91,6 +91,9 @@ impl Reporter {
 
     /// Queues a report for sending. Returns `false` if the queue is full.
     pub fn send(&mut self, report: GatewayReport, kind: ReportKind) -> bool {
+        if kind == ReportKind::Rejection {
+            self.heartbeats.watch(Instant::now());
+        }
         let sent = self.queue.try_send((report, kind));
         let queued = sent.is_ok();
         if let Err(e) = sent {
@@ -104,6 +107,9 @@ impl Reporter {
         if !report.progress.is_empty() {
             self.progress = None;
         }
+        if matches!(report.what, ReportBody::Present { .. }) {
+            self.heartbeats.request();
+        }
         if kind != ReportKind::Rejection {
             return;
         }
@@ -113,13 +119,14 @@ impl Reporter {
         self.unsent_rejections.push_back(report);
     }
 
-    /// Returns when the next heartbeat should be sent to the cloud, or `None` while disconnected.
+    /// Returns when to check next whether a heartbeat is due, or `None` while disconnected.
     pub fn next_presence(&self) -> Option<Instant> {
         self.presence_due
     }
 
     /// Schedules an immediate heartbeat to the cloud, if connected.
     pub fn request_presence(&mut self) {
+        self.heartbeats.request();
         if self.presence_due.is_some() {
             self.presence_due = Some(Instant::now());
         }
@@ -128,6 +135,7 @@ impl Reporter {
     /// Handles a new connection to the cloud: sends the queued rejection reports and schedules an immediate heartbeat.
     pub fn link_up(&mut self) {
         self.presence_due = Some(Instant::now());
+        self.heartbeats.request();
         self.progress = None;
         self.resend_rejections();
     }
@@ -173,19 +181,18 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Sends a heartbeat and any overdue reports to the cloud, then schedules the next heartbeat.
+    /// Sends a heartbeat if one is due, and any overdue reports. Then schedules the next check.
     pub(super) async fn report_presence(&mut self) {
         self.assign_pending_models().await;
-        let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), PRESENCE_INTERVAL.as_secs());
-        let report = self.report(ReportBody::Present {
-            uptime_s,
-            next_s,
-            lanes: self.edge.backlog(),
-            models: self.models.status().0,
-        });
-        let report = self.with_progress(report);
-        self.reporter.send(report, ReportKind::Transient);
-        if self.edge.links().snapshot().values().any(|link| link.duplicate_identity.is_some()) {
+        let (uplink, links) = (&self.edge.desired_config().uplink, self.edge.links().snapshot());
+        let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
+        let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
+        let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
+        if self.reporter.heartbeats.check(summary, Instant::now()) {
+            let report = self.with_progress(self.report(ReportBody::Present { uptime_s, next_s, lanes, models }));
+            self.reporter.send(report, ReportKind::Transient);
+        }
+        if links.values().any(|link| link.duplicate_identity.is_some()) {
             self.reporter.send(self.report(ReportBody::DuplicateIdentity), ReportKind::Transient);
         }
         self.report_models();
@@ -193,7 +200,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.ensure_report_key();
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
-        let every = self.models.report_interval().unwrap_or(PRESENCE_INTERVAL);
+        let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
         self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
     }
 
@@ -201,7 +208,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) fn with_progress(&mut self, report: GatewayReport) -> GatewayReport {
         let (now, sent) = (self.edge.progress(), self.reporter.progress.take());
         let (at, known) =
-            sent.filter(|(at, _)| at.elapsed() < PROGRESS_INTERVAL).unwrap_or((Instant::now(), Vec::new()));
+            sent.filter(|(at, _)| at.elapsed() < WHOLE_PROGRESS_INTERVAL).unwrap_or((Instant::now(), Vec::new()));
         let news = |lane: &LaneProgress| match known.iter().find(|known| known.lane == lane.lane) {
             Some(known) => (known != lane).then(|| lane.clone().since(known)),
             None => Some(lane.clone()),

@@ -131,3 +131,25 @@ async fn batches_never_exceed_the_broker_message_size_limit() {
     let largest = delivery.sent.iter().map(|(_, bytes)| *bytes).max();
     assert!(largest.is_some_and(|bytes| bytes <= 3000), "{largest:?}");
 }
+
+/// The scheduler's first window would cut these readings into more than ten batches.
+#[tokio::test]
+async fn events_that_lingered_are_sent_as_one_batch_and_are_not_late() {
+    let (_dir, mut config) = testing::config(&["telemetry"]);
+    config.uplink.linger = Duration::from_secs(60);
+    let outbox = testing::open(&config);
+    let uplink = Uplink::new(Links::default(), Clock::set_to(1_800_000_000_000).0, &Metrics::default());
+    uplink.schedule.configure(&config);
+    uplink.lingers.configure(&config);
+    let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
+    let session = session(&lane, &outbox, None).await;
+    let mut core = Resume::new(0, lane.limits);
+    core.opened(None);
+    let (confirmed, _through) = watch::channel(0);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
+    delivery.compression_ratio = 0.1;
+    let lingered = |event: StoredEvent| StoredEvent { accepted_ms: event.accepted_ms - 61_000, ..event };
+    delivery.queue.extend(readings(&lane, 200).into_iter().map(lingered).collect());
+    while delivery.fill().unwrap() {}
+    assert_eq!((delivery.sent.len(), delivery.core.outstanding_events(), delivery.late), (1, 200, false));
+}

@@ -1,0 +1,178 @@
+//! Decides whether a heartbeat is worth its bytes: when something has changed, and otherwise rarely. [pure]
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_config::edge::Uplink;
+use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
+
+/// Maximum time between two checks for changes.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A backlog of fewer events is no news while the lane is connected, because that many may just be in flight.
+const BACKLOG_EVENTS_MIN: u64 = 64;
+
+/// While a rollout may be watching, the time since its cause is divided by this to get the time between heartbeats.
+/// The gateway's silence then delays a decision by at most a tenth.
+const WATCHED_DIVISOR: u32 = 10;
+
+/// What the cloud learns from a heartbeat, reduced to what is worth another one.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    condition: Condition,
+    /// The confirmed and the last sequence number of each lane.
+    positions: Vec<(u64, u64)>,
+    progress_interval: Duration,
+}
+
+/// The part of a [`Summary`] whose changes are reported at the next check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Condition {
+    /// The cloud must learn of a longer interval before the shorter one ends.
+    heartbeat_interval: Duration,
+    is_signed: bool,
+    /// For each lane: whether events wait for its link, and how often its backlog has doubled.
+    backlogs: Vec<(bool, Option<u32>)>,
+    lost_events: u64,
+    downloads: Vec<FetchProgress>,
+}
+
+impl Summary {
+    pub fn new(
+        uplink: &Uplink,
+        links: &BTreeMap<String, LinkStatus>,
+        (backlogs, progress): (&[LaneBacklog], &[LaneProgress]),
+        models: &[ModelStatus],
+        is_signed: bool,
+    ) -> Self {
+        let backlog = |lane: &LaneBacklog| {
+            let is_up = links.get(&lane.name).is_some_and(|link| link.state == LinkState::Up);
+            (lane.events > 0 && !is_up, (lane.events / BACKLOG_EVENTS_MIN).checked_ilog2())
+        };
+        let condition = Condition {
+            heartbeat_interval: uplink.heartbeat_interval,
+            is_signed,
+            backlogs: backlogs.iter().map(backlog).collect(),
+            lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
+            downloads: models.iter().filter_map(|model| model.fetching).collect(),
+        };
+        let position = |lane: &LaneProgress| (lane.confirmed, lane.runs.last().map_or(0, |run| run.last));
+        Self {
+            condition,
+            positions: progress.iter().map(position).collect(),
+            progress_interval: uplink.progress_interval,
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Heartbeats {
+    /// The last heartbeat, unless the next check must send one in any case.
+    last: Option<(Instant, Summary)>,
+    watched_since: Option<Instant>,
+}
+
+impl Heartbeats {
+    /// Makes the next check send a heartbeat.
+    pub fn request(&mut self) {
+        self.last = None;
+    }
+
+    /// Notes a rejection or a change of a model. The cloud judges them only when later reports arrive.
+    pub fn watch(&mut self, now: Instant) {
+        self.watched_since = Some(now);
+    }
+
+    /// Returns whether to send a heartbeat, because the next check could be too late. If so, it counts as sent.
+    pub fn check(&mut self, summary: Summary, now: Instant) -> bool {
+        let is_due = self.last.as_ref().is_none_or(|(at, last)| {
+            let is_over = |interval| now + CHECK_INTERVAL > *at + interval;
+            summary.condition != last.condition
+                || is_over(summary.condition.heartbeat_interval)
+                || summary.positions != last.positions && is_over(summary.progress_interval)
+                || self.watched_since.is_some_and(|since| is_over((now - since) / WATCHED_DIVISOR))
+        });
+        if is_due {
+            self.last = Some((now, summary));
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_fleet::report::LostEvents;
+
+    struct Gateway {
+        uplink: Uplink,
+        link: LinkState,
+        confirmed: u64,
+        backlog: u64,
+        lost: u64,
+        heartbeats: Heartbeats,
+        now: Instant,
+    }
+
+    fn metered() -> Uplink {
+        let rarely = Duration::from_secs(1800);
+        Uplink { heartbeat_interval: rarely, progress_interval: rarely, ..Uplink::default() }
+    }
+
+    /// Checks once a minute, after `change`. Returns the minutes with a heartbeat.
+    fn heartbeats(uplink: Uplink, minutes: u64, change: impl Fn(u64, &mut Gateway)) -> Vec<u64> {
+        let (heartbeats, now) = (Heartbeats::default(), Instant::now());
+        let mut gateway = Gateway { uplink, link: LinkState::Up, confirmed: 0, backlog: 0, lost: 0, heartbeats, now };
+        let check = |minute: &u64| {
+            gateway.now += CHECK_INTERVAL;
+            change(*minute, &mut gateway);
+            let links = [("a".to_owned(), LinkStatus { state: gateway.link, ..LinkStatus::default() })].into();
+            let backlog = LaneBacklog { name: "a".into(), events: gateway.backlog, bytes: 0 };
+            let losses = vec![LostEvents { first: 1, last: 9, events: gateway.lost, reason: "full".into() }];
+            let progress = LaneProgress { lane: "a".into(), confirmed: gateway.confirmed, runs: Vec::new(), losses };
+            let summary = Summary::new(&gateway.uplink, &links, (&[backlog], &[progress]), &[], true);
+            gateway.heartbeats.check(summary, gateway.now)
+        };
+        (0..=minutes).filter(check).collect()
+    }
+
+    #[test]
+    fn steady_gateway_reports_only_at_its_intervals() {
+        let busy = |minute: u64, gateway: &mut Gateway| (gateway.confirmed, gateway.backlog) = (minute, minute % 3);
+        assert_eq!(heartbeats(Uplink::default(), 12, |_, _| {}), [0, 5, 10]);
+        assert_eq!(heartbeats(Uplink::default(), 3, busy), [0, 1, 2, 3]);
+        assert_eq!(heartbeats(metered(), 70, busy), [0, 30, 60]);
+    }
+
+    #[test]
+    fn metered_gateway_reports_each_change_at_the_next_check() {
+        let sent = heartbeats(metered(), 25, |minute, gateway| match minute {
+            2 => gateway.lost = 5,
+            4 => gateway.link = LinkState::Down,
+            5 => gateway.backlog = 1,
+            7 => gateway.backlog = 100,
+            8 => gateway.backlog = 120,
+            9 => gateway.backlog = 200,
+            11 => gateway.link = LinkState::Up,
+            13 => gateway.backlog = 0,
+            15 => gateway.uplink.heartbeat_interval *= 2,
+            17 => gateway.heartbeats.request(),
+            _ => {}
+        });
+        assert_eq!(sent, [0, 2, 5, 7, 9, 11, 13, 15, 17]);
+    }
+
+    #[test]
+    fn metered_gateway_delays_a_rollout_by_at_most_a_tenth_and_then_falls_quiet() {
+        let sent = heartbeats(metered(), 600, |minute, gateway| {
+            if minute == 0 {
+                gateway.heartbeats.watch(gateway.now);
+            }
+        });
+        assert!(sent.windows(2).all(|pair| pair[1] - pair[0] <= (pair[1] / 10).max(1)), "{sent:?}");
+        assert_eq!(sent.iter().filter(|minute| **minute > 540).count(), 2, "{sent:?}");
+    }
+}
