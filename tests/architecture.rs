@@ -237,11 +237,11 @@ fn source_files_are_short_and_start_with_module_comment() {
 }
 
 #[test]
-fn unsafe_code_is_confined_to_one_file() {
+fn unsafe_code_is_confined_to_two_files() {
     let unsafe_files: Vec<_> =
         sources(Path::new("src")).into_iter().filter(|p| code(p).split_whitespace().any(|w| w == "unsafe")).collect();
-    let only = PathBuf::from("src/storage/native.rs");
-    assert!(unsafe_files.iter().all(|p| *p == only), "{unsafe_files:?}");
+    let allowed = ["src/storage/native.rs", "src/common/net/tcp_info.rs"].map(PathBuf::from);
+    assert!(unsafe_files.iter().all(|p| allowed.contains(p)), "{unsafe_files:?}");
 }
 
 #[test]

@@ -241,9 +241,9 @@ section! {
         linger: Option<Duration> = None, key(Optional(LINGER)).default_note("`uplink.linger`").example("\"10s\"");
         /// Bandwidth limit for this lane. `uplink.max_rate` also applies.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"64kbit/s\"");
-        /// Maximum data volume of this lane per day. `uplink.max_per_day` also applies.
+        /// Maximum IP bytes of this lane per day. `uplink.max_per_day` also applies.
         max_per_day: Option<u64> = None, key(Optional(QUOTA)).example("\"20MB\"");
-        /// Maximum data volume of this lane per calendar month. `uplink.max_per_month` also applies.
+        /// Maximum IP bytes of this lane per calendar month. `uplink.max_per_month` also applies.
         max_per_month: Option<u64> = None, key(Optional(QUOTA)).example("\"500MB\"");
         /// Local times of day during which this lane sends nothing, in addition to `uplink.quiet_hours`.
         quiet_hours: Vec<Hours> = Vec::new(), key(List(HoursOfDay, 8)).example("[\"06:00-18:00\"]");
@@ -331,16 +331,17 @@ section! {
         /// Percentage of the bandwidth guaranteed to the backlog of older events, for example after an outage. New
         /// events are sent first and may use the rest.
         backlog_share: u32 = 30, key(Count(5, 90));
-        /// Bandwidth limit for all lanes together, counting both directions and TLS overhead. This key, `max_per_day`,
+        /// Bandwidth limit for all lanes together, counting IP packets in both directions. This key, `max_per_day`,
         /// `max_per_month` and `quiet_hours` can be changed without interrupting delivery.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"1Mbit/s\"");
-        /// Maximum data volume per day. Lanes with `priority = 1` count toward the limit but keep sending when it is
-        /// reached.
+        /// Maximum IP bytes per day in both directions, for lanes, control link and model downloads, including failed
+        /// attempts. The last 5% (at most 2 MiB) are a reserve for the control link. Lanes with `priority = 1` count
+        /// toward the limit but keep sending when it is reached.
         max_per_day: Option<u64> = None, key(Optional(QUOTA)).example("\"100MB\"");
-        /// Maximum data volume per calendar month. Lanes with `priority = 1` count toward the limit but keep sending
-        /// when it is reached.
+        /// Like `max_per_day`, per calendar month. The reserve is at most 62 MiB.
         max_per_month: Option<u64> = None, key(Optional(QUOTA)).example("\"2GB\"");
-        /// Times of day, in the gateway's time zone, during which only lanes with `priority = 1` send.
+        /// Times of day, in the gateway's time zone, during which only the control link and lanes with
+        /// `priority = 1` send.
         quiet_hours: Vec<Hours> = Vec::new(), key(List(HoursOfDay, 8)).example("[\"06:00-18:00\"]");
         /// Compression of Pulsar batches. Every Pulsar client can read all choices. "zstd" shrinks typical readings to
         /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/reference/link.md.

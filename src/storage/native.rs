@@ -1,4 +1,4 @@
-//! Defines and calls C functions. This is the only file with `unsafe` code, and it contains nothing else.
+//! Defines and calls C functions. This file has the crate's `unsafe` code, and nothing else.
 #![allow(unsafe_code)] // defines and calls C symbols
 
 /// Replaces libc's `sync_file_range`, which only sled calls, with a function that does nothing.

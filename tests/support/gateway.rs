@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_common::event::Event;
+use tidegate_common::sys::clock::Clock;
 
 use super::BINARY;
 use super::mqtt::{Client, Options};
@@ -247,6 +248,11 @@ impl GatewayBuilder {
         let process = Tidegate::start(Path::new(BINARY), "edge", &dir, &(toml + &sections));
         Gateway { process, name, https, mqtt, mqtts, ws, wss, dir, _temporary: temporary }
     }
+}
+
+/// Returns a value for `TZ` in which midnight is hours away.
+pub fn zone_far_from_midnight() -> &'static str {
+    if (6..18).contains(&(Clock::system().unix_ms() / 3_600_000 % 24)) { "UTC0" } else { "UTC12" }
 }
 
 fn free_address() -> SocketAddr {

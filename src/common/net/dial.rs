@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use super::traffic::{connect, lookup};
 use super::{ByteCounter, CountingStream, ProxyError};
 
 /// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
@@ -33,13 +33,13 @@ pub enum DialError {
 
 /// Connects directly to `host`, and counts the connection's bytes in `traffic`. The caller sets the time limit.
 pub(super) async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result<CountingStream, DialError> {
-    let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await.map_err(DialError::Dns)?.collect();
-    let stream = connect_any(&found).await.map_err(DialError::Connect)?;
+    let found = lookup(host, port, traffic).await.map_err(DialError::Dns)?;
+    let counting = connect_any(&found, traffic).await.map_err(DialError::Connect)?;
     // Both socket options are optimizations, so errors are ignored.
-    let _ = stream.set_nodelay(true);
+    let _ = counting.stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
-    Ok(CountingStream { stream, traffic: traffic.clone() })
+    let _ = socket2::SockRef::from(&counting.stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+    Ok(counting)
 }
 
 /// Connects to whichever of `addresses` responds first. Fails only after every address has failed.
@@ -47,7 +47,7 @@ pub(super) async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result
 /// One address may keep failing immediately (IPv6 on a host without it) while another is only slow. The first attempt
 /// at each address waits for as long as it takes. Later ones end before the kernel repeats their SYN, which would
 /// multiply the cost of a dead link.
-async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+async fn connect_any(addresses: &[SocketAddr], traffic: &ByteCounter) -> io::Result<CountingStream> {
     let mut failed = Vec::new();
     let mut attempts = FuturesUnordered::new();
     for (number, address) in addresses.iter().copied().cycle().enumerate() {
@@ -55,7 +55,7 @@ async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
             continue;
         }
         let limit = if number < addresses.len() { Duration::MAX } else { DIAL_INTERVAL };
-        attempts.push(async move { (address, timeout(limit, TcpStream::connect(address)).await) });
+        attempts.push(async move { (address, timeout(limit, connect(address, traffic)).await) });
         let mut interval = std::pin::pin!(sleep(DIAL_INTERVAL));
         loop {
             match tokio::select! {
@@ -79,6 +79,8 @@ async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpStream;
+
     use super::*;
 
     #[tokio::test]
@@ -101,9 +103,9 @@ mod tests {
                 streams.push(stream);
             }
         };
-        let addresses = [refusing.local_addr().unwrap(), slow];
+        let (addresses, traffic) = ([refusing.local_addr().unwrap(), slow], ByteCounter::default());
         tokio::select! {
-            connected = connect_any(&addresses) => drop(connected.unwrap()),
+            connected = connect_any(&addresses, &traffic) => drop(connected.unwrap()),
             () = answer => unreachable!(),
         }
     }

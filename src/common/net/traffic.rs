@@ -1,48 +1,196 @@
-//! Counts the bytes on outgoing connections at the TCP level, including TLS overhead, handshakes and responses.
+//! Counts what a carrier counts: the IP packets of outgoing connections in both directions, with headers,
+//! acknowledgments, retransmissions, failed attempts and name lookups.
+//!
+//! The kernel counts a socket's packets. What it cannot tell is estimated: lookups, and the packets that follow the
+//! closing of a socket. `tests/uplink/data_limits.rs` compares the sum with the counters of a network interface.
 
 use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
-#[derive(Clone, Debug, Default)]
-pub struct ByteCounter(Arc<AtomicU64>);
+use super::{ByteCounter, tcp_info};
 
-/// Treats all counters as equal, so that byte counts are ignored when connection settings are compared.
-impl PartialEq for ByteCounter {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
+/// A read or write fetches the kernel's counters once this much time has passed, or [`SAMPLE_BYTES`].
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+const SAMPLE_BYTES: u64 = 512 << 10;
 
-impl Eq for ByteCounter {}
+/// Bytes of TCP options in a SYN, and in every later packet if both ends use timestamps.
+const SYN_OPTIONS_BYTES: u64 = 20;
+const TIMESTAMPS_BYTES: u64 = 12;
 
-impl ByteCounter {
-    pub fn bytes(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
+/// From Linux's `tcp.h` and `tcp_states.h`.
+const TCPI_OPT_TIMESTAMPS: u8 = 1;
+const TCP_CLOSE: u8 = 7;
+const TCP_CLOSE_WAIT: u8 = 8;
+const TCP_LAST_ACK: u8 = 9;
 
-    pub fn add(&self, bytes: usize) {
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-}
+/// A lookup that is faster than this was answered on this machine or in its local network.
+const LOCAL_LOOKUP_MAX: Duration = Duration::from_millis(5);
 
-/// A TCP stream that adds all bytes read and written to a [`ByteCounter`].
+/// Bytes of a lookup apart from the name, which each of its four packets has: queries and answers for IPv4 and IPv6.
+const LOOKUP_BYTES: usize = 280;
+
+/// A TCP stream that adds its IP bytes to a [`ByteCounter`].
+///
+/// The count lags by the packets since the last read or write, until the stream is dropped.
 #[derive(Debug)]
 pub struct CountingStream {
     pub stream: TcpStream,
-    pub traffic: ByteCounter,
+    traffic: ByteCounter,
+    /// Bytes of the IP and TCP headers of one packet, without options.
+    header: u64,
+    read: u64,
+    written: u64,
+    /// Number of reads and writes.
+    calls: u64,
+    /// IP bytes added to `traffic`.
+    counted: u64,
+    sample: Sample,
+}
+
+/// What the kernel's counters said when they were last fetched.
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    /// Bytes read and written until then.
+    payload: u64,
+    /// IP bytes beyond `payload`.
+    overhead: u64,
+    /// Bytes of headers and options per packet.
+    per_packet: u64,
+    /// Payload of a full packet, in bytes.
+    segment: u64,
+    /// The kernel's packet counters, which wrap, and their true sum.
+    segments: u32,
+    packets: u64,
+}
+
+/// Resolves `host`, and counts an estimate for it even if the future is dropped.
+pub(super) async fn lookup(host: &str, port: u16, traffic: &ByteCounter) -> io::Result<Vec<SocketAddr>> {
+    let is_name = host.parse::<std::net::IpAddr>().is_err();
+    let _guard = is_name.then(|| LookupGuard { started: Instant::now(), name_bytes: host.len(), traffic });
+    Ok(tokio::net::lookup_host((host, port)).await?.collect())
+}
+
+/// Connects to `address`, and counts the attempt even if it fails or the future is dropped.
+pub(super) async fn connect(address: SocketAddr, traffic: &ByteCounter) -> io::Result<CountingStream> {
+    let (socket, header) = if address.is_ipv4() { (TcpSocket::new_v4()?, 40) } else { (TcpSocket::new_v6()?, 60) };
+    let mut attempt = AttemptGuard { socket: Some(socket.as_fd().try_clone_to_owned()?), header, traffic };
+    let stream = socket.connect(address).await?;
+    attempt.socket = None;
+    let sample =
+        Sample { at: Instant::now(), payload: 0, overhead: 0, per_packet: header, segment: 1, segments: 0, packets: 0 };
+    let traffic = traffic.clone();
+    let mut stream = CountingStream { stream, traffic, header, read: 0, written: 0, calls: 0, counted: 0, sample };
+    stream.fetch_sample();
+    stream.count();
+    Ok(stream)
+}
+
+struct LookupGuard<'a> {
+    started: Instant,
+    name_bytes: usize,
+    traffic: &'a ByteCounter,
+}
+
+impl Drop for LookupGuard<'_> {
+    fn drop(&mut self) {
+        if self.started.elapsed() > LOCAL_LOOKUP_MAX {
+            self.traffic.add(LOOKUP_BYTES + 4 * self.name_bytes);
+        }
+    }
+}
+
+/// Counts the SYNs and the reset of an attempt that did not become a stream.
+struct AttemptGuard<'a> {
+    /// A second descriptor, because a failed attempt closes the first.
+    socket: Option<OwnedFd>,
+    header: u64,
+    traffic: &'a ByteCounter,
+}
+
+impl Drop for AttemptGuard<'_> {
+    fn drop(&mut self) {
+        let Some(info) = self.socket.as_ref().map(tcp_info::read) else { return };
+        let (sent, received) = (u64::from(info.tcpi_segs_out), u64::from(info.tcpi_segs_in));
+        self.traffic.add((sent * (self.header + SYN_OPTIONS_BYTES) + received * self.header) as usize);
+    }
+}
+
+impl CountingStream {
+    /// Fetches the kernel's counters, and returns the state of the connection.
+    fn fetch_sample(&mut self) -> u8 {
+        let (info, sample) = (tcp_info::read(&self.stream), &mut self.sample);
+        let options = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { TIMESTAMPS_BYTES };
+        (sample.at, sample.payload) = (Instant::now(), self.read + self.written);
+        (sample.per_packet, sample.segment) = (self.header + options, u64::from(info.tcpi_snd_mss).max(536));
+        let segments = info.tcpi_segs_out.wrapping_add(info.tcpi_segs_in);
+        sample.packets += u64::from(segments.wrapping_sub(std::mem::replace(&mut sample.segments, segments)));
+        // Linux before 4.2 counts no packets. Assume the handshake, and an acknowledgment for every second packet.
+        let estimate = 3 + (self.calls + sample.payload / sample.segment) * 3 / 2;
+        let packets = if sample.packets == 0 { estimate } else { sample.packets };
+        let unsent_packets = u64::from(info.tcpi_notsent_bytes) / sample.segment;
+        // Linux before 4.19 counts retransmitted packets, but not their bytes.
+        let retransmitted = match info.tcpi_bytes_sent {
+            0 => u64::from(info.tcpi_total_retrans) * (sample.payload / self.calls.max(1)).min(sample.segment),
+            _ => info.tcpi_bytes_retrans,
+        };
+        let unread = info.tcpi_bytes_received.saturating_sub(self.read);
+        let headers = (packets + unsent_packets) * sample.per_packet + 2 * (SYN_OPTIONS_BYTES - options);
+        sample.overhead = headers + retransmitted;
+        // Unread bytes become payload later, so they must not stay in the overhead.
+        let total = sample.payload + sample.overhead + unread;
+        self.raise_to(total);
+        info.tcpi_state
+    }
+
+    /// Counts the payload since the last sample as full packets. The next sample adds what that misses.
+    fn count(&mut self) {
+        let Sample { payload: sampled, overhead, per_packet, segment, .. } = self.sample;
+        let payload = self.read + self.written;
+        self.raise_to(payload + overhead + (payload - sampled) * per_packet / segment);
+    }
+
+    fn raise_to(&mut self, total: u64) {
+        self.traffic.add(total.saturating_sub(self.counted) as usize);
+        self.counted = self.counted.max(total);
+    }
+
+    fn record(&mut self, read: usize, written: usize) {
+        (self.read, self.written, self.calls) =
+            (self.read + read as u64, self.written + written as u64, self.calls + 1);
+        let unsampled = self.read + self.written - self.sample.payload;
+        if unsampled >= SAMPLE_BYTES || self.sample.at.elapsed() >= SAMPLE_INTERVAL {
+            self.fetch_sample();
+        } else {
+            self.count();
+        }
+    }
+}
+
+impl Drop for CountingStream {
+    fn drop(&mut self) {
+        let closing_packets = match self.fetch_sample() {
+            TCP_CLOSE => 0,
+            TCP_LAST_ACK => 1,
+            TCP_CLOSE_WAIT => 2,
+            _ => 3,
+        };
+        self.traffic.add((closing_packets * self.sample.per_packet) as usize);
+    }
 }
 
 impl AsyncRead for CountingStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
-        self.traffic.add(buffer.filled().len() - before);
+        self.record(buffer.filled().len() - before, 0);
         Poll::Ready(read)
     }
 }
@@ -50,7 +198,7 @@ impl AsyncRead for CountingStream {
 impl AsyncWrite for CountingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        self.traffic.add(written);
+        self.record(0, written);
         Poll::Ready(Ok(written))
     }
 
@@ -60,7 +208,7 @@ impl AsyncWrite for CountingStream {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices))?;
-        self.traffic.add(written);
+        self.record(0, written);
         Poll::Ready(Ok(written))
     }
 
@@ -74,5 +222,38 @@ impl AsyncWrite for CountingStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    fn bound() -> TcpSocket {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        socket
+    }
+
+    #[tokio::test]
+    async fn refused_attempt_counts_its_syn_and_the_reset() {
+        let (closed, traffic) = (bound(), ByteCounter::default());
+        connect(closed.local_addr().unwrap(), &traffic).await.unwrap_err();
+        assert_eq!(traffic.bytes(), 60 + 40);
+    }
+
+    #[tokio::test]
+    async fn abandoned_attempt_counts_its_syn() {
+        let (listener, mut streams) = (bound().listen(1).unwrap(), Vec::new());
+        loop {
+            // The kernel ignores connection attempts once the accept queue is full.
+            let traffic = ByteCounter::default();
+            match timeout(Duration::from_millis(300), connect(listener.local_addr().unwrap(), &traffic)).await {
+                Ok(stream) => streams.push(stream.unwrap()),
+                Err(_) => break assert!(traffic.bytes() > 0 && traffic.bytes() % 60 == 0, "{traffic:?}"),
+            }
+        }
     }
 }

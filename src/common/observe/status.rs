@@ -45,12 +45,12 @@ pub struct LinkStatus {
     pub in_flight: u64,
     /// Number of events that wait to be sent together (`linger`).
     pub lingering: u64,
-    /// TCP payload bytes sent and received by the lane's connections since startup.
+    /// IP bytes sent and received since startup, including failed connection attempts.
     pub wire_bytes: u64,
-    /// Bytes sent and received today, if a daily data limit is set.
+    /// IP bytes that the lane sent and received today, if a data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_today: Option<u64>,
-    /// Bytes sent and received this month, if a monthly data limit is set.
+    /// IP bytes that the lane sent and received this month, if a data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_month: Option<u64>,
     /// Warning shown for some minutes after another gateway was found to publish with the same identity.
@@ -60,11 +60,32 @@ pub struct LinkStatus {
     pub warning: Option<String>,
 }
 
+/// IP bytes that lanes, control link, model downloads and failover probes sent and received together. The data limits
+/// of `[uplink]` apply to these numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Traffic {
+    /// Bytes since startup.
+    pub wire_bytes: u64,
+    /// Bytes today, if a data limit is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wire_bytes_today: Option<u64>,
+    /// Bytes this month, if a data limit is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wire_bytes_month: Option<u64>,
+}
+
+/// Tells the current traffic of one lane, or for `None` that of the whole link.
+pub trait TrafficSource: std::fmt::Debug + Send + Sync {
+    fn traffic(&self, lane: Option<&str>) -> Traffic;
+}
+
 /// Shared map from lane name to link status. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
     lanes: Arc<Mutex<BTreeMap<String, LinkStatus>>>,
     duplicate_identity: Arc<Notify>,
+    traffic: Arc<Mutex<Option<Box<dyn TrafficSource>>>>,
 }
 
 impl Links {
@@ -79,7 +100,23 @@ impl Links {
     }
 
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for (lane, link) in &mut lanes {
+            let Traffic { wire_bytes, wire_bytes_today, wire_bytes_month } = self.traffic(Some(lane));
+            (link.wire_bytes, link.wire_bytes_today, link.wire_bytes_month) =
+                (wire_bytes, wire_bytes_today, wire_bytes_month);
+        }
+        lanes
+    }
+
+    pub fn set_traffic_source(&self, source: impl TrafficSource + 'static) {
+        *self.traffic.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(source));
+    }
+
+    /// See [`TrafficSource`].
+    pub fn traffic(&self, lane: Option<&str>) -> Traffic {
+        let source = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        source.as_ref().map(|source| source.traffic(lane)).unwrap_or_default()
     }
 
     /// Completes when a lane has found a duplicate identity since this last completed. Only one task may wait.

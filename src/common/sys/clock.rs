@@ -29,6 +29,8 @@ pub struct LocalTime {
     pub day: i32,
     /// Number of months since year 0, used to detect that the month has changed.
     pub month: i32,
+    /// Days since the first of the month.
+    pub day_of_month: u8,
     /// Minutes since local midnight.
     pub minute: u16,
 }
@@ -154,6 +156,7 @@ impl Clock {
         (now >= EARLIEST_MS).then(|| LocalTime {
             day: time.num_days_from_ce(),
             month: 12 * time.year() + time.month0() as i32, // at most 11
+            day_of_month: time.day0() as u8,                // at most 30
             minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
         })
     }

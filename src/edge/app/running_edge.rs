@@ -19,6 +19,7 @@ use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::Router;
 use tidegate_common::event::Event;
+use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::security::certificates::ClientCertificateMonitor;
@@ -29,7 +30,7 @@ use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
 use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
-use tidegate_uplink::{AckCounters, AddressAllowlist, Lingers, Uplink};
+use tidegate_uplink::{AckCounters, AddressAllowlist, Lingers, LinkUser, Uplink};
 
 /// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -186,13 +187,18 @@ impl Reconfigurable for RunningEdge {
         self.uplink.links().clone()
     }
 
+    fn counter(&self, user: LinkUser) -> ByteCounter {
+        self.uplink.counter(user)
+    }
+
     /// Applies `new` for a trial, deferring the changes that could lose accepted events if the trial is reverted.
     ///
     /// - Routing and eviction settings (lanes, mappings) wait for [`RunningEdge::commit`]. A new lane may have no
     ///   topic, and a mapping may withhold events from the cloud.
     /// - The uplink waits for [`RunningEdge::switch_uplink`], because the wrong Pulsar cluster may accept events too.
     ///
-    /// The larger of the old and the new disk budget applies.
+    /// The larger of the old and the new disk budget applies. So do the larger data limits, without which the
+    /// control link may be unable to connect.
     async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
         let changes = Changes::between(&self.config, &new);
         Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
@@ -206,6 +212,9 @@ impl Reconfigurable for RunningEdge {
             ..new.clone()
         };
         first.outbox.max_bytes = new.outbox.max_bytes.max(self.config.outbox.max_bytes);
+        let larger = |old: Option<u64>, new: Option<u64>| Some(old?.max(new?));
+        first.uplink.max_per_day = larger(uplink.max_per_day, new.uplink.max_per_day);
+        first.uplink.max_per_month = larger(uplink.max_per_month, new.uplink.max_per_month);
         self.apply(first, self.allowlist.clone()).await?;
         self.on_trial = Some(new);
         Ok(changes)
@@ -393,8 +402,8 @@ impl ProbeRun {
     fn failure(&self) -> Option<String> {
         let name = self.lanes.first()?.writer.lane();
         let links = self.links.snapshot();
-        let error =
-            links.get(name).filter(|link| link.state != LinkState::Up).and_then(|link| link.last_error.as_deref());
+        let link = links.get(name).filter(|link| link.state != LinkState::Up);
+        let error = link.and_then(|link| link.paused_by.as_deref().or(link.last_error.as_deref()));
         Some(format!("lane {name}: {}", error.unwrap_or("no receipt yet")))
     }
 }

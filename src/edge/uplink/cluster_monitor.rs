@@ -78,6 +78,9 @@ impl ClusterMonitor {
             selector.record_progress(now != stored || idle, Instant::now());
             stored = now;
             for (number, cluster) in self.clusters.iter().enumerate().take(selector.current()) {
+                if self.connector.traffic.available(1).is_err() {
+                    break;
+                }
                 let is_reachable = self.probe(cluster).await;
                 selector.record_probe(number, is_reachable, Instant::now());
             }

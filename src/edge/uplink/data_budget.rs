@@ -1,4 +1,7 @@
 //! Enforces daily and monthly data limits and quiet hours on the uplink. [pure]
+//!
+//! The last part of each limit of the whole link is a reserve, which only the control link may use. Its use is counted
+//! separately, so that lanes of priority 1 do not take it when they exceed the limit.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -13,35 +16,63 @@ use tidegate_config::units::format_size;
 const DAY: Duration = Duration::from_secs(86_400);
 const MONTH: Duration = Duration::from_secs(31 * 86_400);
 
+/// The reserve is 1/20 of a limit, and at most [`RESERVE_PER_DAY_MAX`].
+const RESERVE_DIVISOR: u64 = 20;
+
+/// Enough for a control link that stays connected all day.
+const RESERVE_PER_DAY_MAX: u64 = 2 << 20;
+
+/// Part of the reserve that is available from the start of a day or month. The rest follows evenly until its end.
+const RESERVE_AT_START: f64 = 1.0 / 3.0;
+
+/// Usage is saved in advance, so that no crash leaves traffic uncounted. A crash wastes the advance, and each save
+/// wears the flash. The advance is therefore 1/8 of the traffic since the start, at most 1/100 of the limit, and at
+/// least [`ADVANCE_MIN`].
+const ADVANCE_DIVISORS: (u64, u64) = (8, 100);
+
+/// About the cost of one connection.
+const ADVANCE_MIN: u64 = 4 << 10;
+
 /// Data limits and quiet hours of the whole uplink or of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataLimits {
     per_day: Option<u64>,
     per_month: Option<u64>,
     quiet: Vec<Hours>,
+    has_reserve: bool,
 }
 
 impl From<&edge::Uplink> for DataLimits {
     fn from(uplink: &edge::Uplink) -> Self {
-        Self { per_day: uplink.max_per_day, per_month: uplink.max_per_month, quiet: uplink.quiet_hours.clone() }
+        Self {
+            per_day: uplink.max_per_day,
+            per_month: uplink.max_per_month,
+            quiet: uplink.quiet_hours.clone(),
+            has_reserve: true,
+        }
     }
 }
 
 impl From<&edge::Lane> for DataLimits {
     fn from(lane: &edge::Lane) -> Self {
-        Self { per_day: lane.max_per_day, per_month: lane.max_per_month, quiet: lane.quiet_hours.clone() }
+        Self {
+            per_day: lane.max_per_day,
+            per_month: lane.max_per_month,
+            quiet: lane.quiet_hours.clone(),
+            has_reserve: false,
+        }
     }
 }
 
 impl DataLimits {
     /// Returns whether no limit and no quiet hours are configured.
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        !self.limits_volume() && self.quiet.is_empty()
     }
 
-    /// Returns the smaller of the daily and monthly limits, in bytes.
-    pub fn smallest(&self) -> Option<u64> {
-        self.per_day.into_iter().chain(self.per_month).min()
+    /// Returns whether a daily or monthly limit is configured.
+    pub fn limits_volume(&self) -> bool {
+        self.per_day.or(self.per_month).is_some()
     }
 }
 
@@ -84,6 +115,9 @@ pub struct DataUsage {
     pub day_bytes: u64,
     month: i32,
     pub month_bytes: u64,
+    /// Bytes that the control link has taken from the daily and the monthly reserve.
+    #[serde(default)]
+    from_reserve: [u64; 2],
     /// Time since the daily and monthly usage counters were reset, measured while the system clock is not set.
     ///
     /// Persisted, so that a gateway that restarts every night is not paused forever.
@@ -97,9 +131,40 @@ pub struct DataUsage {
 pub struct DataBudget {
     pub limits: DataLimits,
     pub used: DataUsage,
+    /// Bytes counted since the process started.
+    since_start: u64,
+    /// The value of `since_start` up to which the saved usage covers the traffic.
+    saved_until: u64,
+}
+
+/// The limit of the current day or month, and its usage, in bytes.
+struct Period {
+    /// The limit without the reserve.
+    regular: u64,
+    reserve: u64,
+    used: u64,
+    reason: PauseReason,
 }
 
 impl DataBudget {
+    pub fn new(used: DataUsage) -> Self {
+        Self { used, ..Self::default() }
+    }
+
+    /// Returns the day and the month. A period without a limit is `None`.
+    fn periods(&self) -> [Option<Period>; 2] {
+        let period = |limit: u64, used, length: Duration, reason| {
+            let reserve_max = RESERVE_PER_DAY_MAX * (length.as_secs() / DAY.as_secs());
+            let reserve = if self.limits.has_reserve { (limit / RESERVE_DIVISOR).min(reserve_max) } else { 0 };
+            Period { regular: limit - reserve, reserve, used, reason }
+        };
+        let (DataLimits { per_day, per_month, .. }, used) = (&self.limits, &self.used);
+        [
+            per_day.map(|limit| period(limit, used.day_bytes, DAY, PauseReason::DailyLimit(limit))),
+            per_month.map(|limit| period(limit, used.month_bytes, MONTH, PauseReason::MonthlyLimit(limit))),
+        ]
+    }
+
     /// Resets the daily and monthly data usage based on elapsed time. Used while the system clock is not set, so that
     /// an exhausted limit does not block sending forever.
     ///
@@ -133,22 +198,81 @@ impl DataBudget {
             (used.day, used.month) = (now.day, now.month);
             (used.undated, used.counted) = ([Duration::ZERO; 2], None);
         }
-        used.day_bytes += bytes;
-        used.month_bytes += bytes;
+        // The reserve is full again in a new period, and after the limit was raised.
+        for (period, taken) in self.periods().iter().zip(&mut self.used.from_reserve) {
+            if period.as_ref().is_none_or(|period| period.used < period.regular) {
+                *taken = 0;
+            }
+        }
+        self.used.day_bytes += bytes;
+        self.used.month_bytes += bytes;
+        self.since_start += bytes;
     }
 
-    /// Returns the number of bytes that may still be sent, or the reason why delivery is paused.
-    pub fn remaining(&self, now: Option<LocalTime>) -> Result<u64, PauseReason> {
-        let DataLimits { per_day, per_month, quiet } = &self.limits;
-        if let Some(hours) = now.and_then(|now| quiet.iter().find(|hours| hours.contains(now.minute))) {
+    /// Like [`DataBudget::count`], for bytes of the control link.
+    pub fn count_control(&mut self, bytes: u64, now: Option<LocalTime>) {
+        self.count(bytes, now);
+        for (period, taken) in self.periods().iter().zip(&mut self.used.from_reserve) {
+            *taken += period.as_ref().map_or(0, |period| period.used.saturating_sub(period.regular).min(bytes));
+        }
+    }
+
+    /// Returns whether the traffic has passed what was saved in advance.
+    pub fn needs_saving(&self) -> bool {
+        self.limits.limits_volume() && self.since_start > self.saved_until
+    }
+
+    /// Returns the usage to save, which includes an advance. `is_last` means that only the closing of the connections
+    /// will follow.
+    pub fn save(&mut self, is_last: bool) -> DataUsage {
+        let (of_traffic, of_limit) = ADVANCE_DIVISORS;
+        // Lanes of priority 1 may exceed a limit many times over.
+        let limit = self.periods().iter().flatten().map(|period| period.used.max(period.regular)).min();
+        let advance = match limit.filter(|_| self.since_start > 0) {
+            None => 0,
+            Some(_) if is_last => ADVANCE_MIN / 2,
+            Some(limit) => (self.since_start / of_traffic).min(limit / of_limit).max(ADVANCE_MIN),
+        };
+        self.saved_until = self.since_start + advance;
+        let (mut ahead, of_control) = (self.clone(), advance.min(ADVANCE_MIN));
+        ahead.count(advance - of_control, None);
+        ahead.count_control(of_control, None);
+        ahead.used
+    }
+
+    /// Returns the number of bytes that may still be sent, or the reason why they are fewer than `needed`.
+    pub fn remaining(&self, needed: u64, now: Option<LocalTime>) -> Result<u64, PauseReason> {
+        if let Some(hours) = now.and_then(|now| self.limits.quiet.iter().find(|hours| hours.contains(now.minute))) {
             return Err(PauseReason::QuietHours(*hours));
         }
-        let left = |limit: &Option<u64>, used: u64| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
-        match (left(per_day, self.used.day_bytes), left(per_month, self.used.month_bytes)) {
-            (_, 0) => Err(PauseReason::MonthlyLimit(per_month.unwrap_or_default())),
-            (0, _) => Err(PauseReason::DailyLimit(per_day.unwrap_or_default())),
-            (day, month) => Ok(day.min(month)),
+        self.least(needed, [0.0; 2])
+    }
+
+    /// Like [`DataBudget::remaining`], for the control link. It has the reserve, and no quiet hours.
+    pub fn remaining_for_control(&self, needed: u64, now: Option<LocalTime>) -> Result<u64, PauseReason> {
+        let elapsed = now.map_or(self.used.undated, |now| {
+            let today = Duration::from_secs(60 * u64::from(now.minute));
+            [today, today + DAY * u32::from(now.day_of_month)]
+        });
+        let released = |at: usize, length| {
+            RESERVE_AT_START + (1.0 - RESERVE_AT_START) * elapsed[at].div_duration_f64(length).min(1.0)
+        };
+        self.least(needed, [released(0, DAY), released(1, MONTH)])
+    }
+
+    /// Returns what the tighter limit leaves, with the given parts of the daily and the monthly reserve.
+    fn least(&self, needed: u64, released: [f64; 2]) -> Result<u64, PauseReason> {
+        let mut least = u64::MAX;
+        // The month comes first, because its end is the later one.
+        for (at, period) in self.periods().into_iter().enumerate().rev() {
+            let Some(Period { regular, reserve, used, reason }) = period else { continue };
+            let of_reserve = ((reserve as f64 * released[at]) as u64).saturating_sub(self.used.from_reserve[at]);
+            least = least.min(regular.saturating_sub(used) + of_reserve);
+            if least < needed {
+                return Err(reason);
+            }
         }
+        Ok(least)
     }
 }
 
@@ -157,36 +281,36 @@ mod tests {
     use super::*;
 
     fn at(day: i32, month: i32, minute: u16) -> Option<LocalTime> {
-        Some(LocalTime { day, month, minute })
+        Some(LocalTime { day, month, day_of_month: 0, minute })
     }
 
     #[test]
     fn daily_and_monthly_data_limits_hold_despite_wrong_clock() {
-        let limits = DataLimits { per_day: Some(100), per_month: Some(250), quiet: Vec::new() };
-        let mut budget = DataBudget { limits, used: DataUsage::default() };
+        let limits = DataLimits { per_day: Some(100), per_month: Some(250), ..DataLimits::default() };
+        let mut budget = DataBudget { limits, ..DataBudget::default() };
         budget.count(60, at(10, 1, 0));
-        assert_eq!(budget.remaining(at(10, 1, 0)), Ok(40));
+        assert_eq!(budget.remaining(1, at(10, 1, 0)), Ok(40));
         budget.count(50, None);
-        assert_eq!(budget.remaining(None), Err(PauseReason::DailyLimit(100)));
+        assert_eq!(budget.remaining(1, None), Err(PauseReason::DailyLimit(100)));
         budget.count(0, at(9, 1, 0));
-        assert_eq!(budget.remaining(at(9, 1, 0)), Err(PauseReason::DailyLimit(100)), "the clock was set back");
+        assert_eq!(budget.remaining(1, at(9, 1, 0)), Err(PauseReason::DailyLimit(100)), "the clock was set back");
         budget.count(99, at(11, 1, 0));
-        assert_eq!(budget.remaining(at(11, 1, 0)), Ok(1));
+        assert_eq!(budget.remaining(1, at(11, 1, 0)), Ok(1));
         budget.count(50, at(12, 1, 0));
-        assert_eq!(budget.remaining(at(12, 1, 0)), Err(PauseReason::MonthlyLimit(250)));
+        assert_eq!(budget.remaining(1, at(12, 1, 0)), Err(PauseReason::MonthlyLimit(250)));
         budget.count(1, at(32, 2, 0));
-        assert_eq!(budget.remaining(at(32, 2, 0)), Ok(99));
+        assert_eq!(budget.remaining(1, at(32, 2, 0)), Ok(99));
     }
 
     #[test]
     fn data_limits_reset_while_the_date_is_unknown() {
-        let limits = DataLimits { per_day: Some(100), per_month: Some(150), quiet: Vec::new() };
-        let mut budget = DataBudget { limits, used: DataUsage::default() };
+        let limits = DataLimits { per_day: Some(100), per_month: Some(150), ..DataLimits::default() };
+        let mut budget = DataBudget { limits, ..DataBudget::default() };
         let (start, hour) = (Instant::now(), Duration::from_secs(3600));
         let mut left = |hours: u32, bytes| {
             budget.advance_undated(start + hour * hours);
             budget.count(bytes, None);
-            budget.remaining(None)
+            budget.remaining(1, None)
         };
         assert_eq!(left(0, 100), Err(PauseReason::DailyLimit(100)));
         assert_eq!(left(23, 0), Err(PauseReason::DailyLimit(100)));
@@ -200,7 +324,7 @@ mod tests {
     fn uplink_daily_data_usage_resets_despite_unset_clock_and_nightly_restarts() {
         let (start, mut used) = (Instant::now(), DataUsage { day_bytes: 100, ..DataUsage::default() });
         for _ in 0..2 {
-            let mut budget = DataBudget { limits: DataLimits::default(), used };
+            let mut budget = DataBudget::new(used);
             let hours = (0..24).filter(|hour: &u64| budget.advance_undated(start + Duration::from_secs(*hour * 3600)));
             assert_eq!(hours.count(), 23);
             used = serde_json::from_slice(&serde_json::to_vec(&budget.used).unwrap()).unwrap();
@@ -211,9 +335,84 @@ mod tests {
     #[test]
     fn quiet_hours_pause_the_uplink_only_when_the_clock_is_set() {
         let quiet = vec![Hours::parse("22:00-06:00").unwrap()];
-        let budget = DataBudget { limits: DataLimits { quiet, ..DataLimits::default() }, used: DataUsage::default() };
-        let held = budget.remaining(at(1, 1, 23 * 60)).unwrap_err().to_string();
+        let budget = DataBudget { limits: DataLimits { quiet, ..DataLimits::default() }, ..DataBudget::default() };
+        let held = budget.remaining(1, at(1, 1, 23 * 60)).unwrap_err().to_string();
         assert_eq!(held, "delivery is paused during 22:00-06:00 (quiet_hours)");
-        assert_eq!((budget.remaining(at(1, 1, 6 * 60)), budget.remaining(None)), (Ok(u64::MAX), Ok(u64::MAX)));
+        assert_eq!((budget.remaining(1, at(1, 1, 6 * 60)), budget.remaining(1, None)), (Ok(u64::MAX), Ok(u64::MAX)));
+    }
+
+    const LIMIT: u64 = 1_200_000;
+
+    fn link(used: DataUsage) -> DataBudget {
+        let limits = DataLimits { per_day: Some(LIMIT), has_reserve: true, ..DataLimits::default() };
+        DataBudget { limits, ..DataBudget::new(used) }
+    }
+
+    #[test]
+    fn control_link_that_takes_all_it_gets_lasts_the_day_within_the_limit() {
+        let (mut budget, mut contacts) = (link(DataUsage::default()), Vec::new());
+        budget.count(budget.remaining(1, at(1, 1, 0)).unwrap(), at(1, 1, 0));
+        assert_eq!(budget.remaining(1, at(1, 1, 0)), Err(PauseReason::DailyLimit(LIMIT)));
+        for minute in 0..24 * 60 {
+            if let Ok(bytes) = budget.remaining_for_control(8000, at(1, 1, minute)) {
+                budget.count_control(bytes, at(1, 1, minute));
+                contacts.push(minute / 60);
+            }
+        }
+        assert_eq!(contacts, [0, 4, 9, 14, 19]);
+        assert!(budget.used.day_bytes <= LIMIT);
+        budget.count(0, at(2, 1, 0));
+        assert!(budget.remaining_for_control(1, at(2, 1, 0)).unwrap() > LIMIT * 96 / 100);
+    }
+
+    #[test]
+    fn reserve_is_untouched_by_exempt_lanes_and_quiet_hours() {
+        let mut budget = link(DataUsage::default());
+        budget.limits.quiet = vec![Hours::parse("00:00-24:00").unwrap()];
+        budget.count(10 * LIMIT, at(1, 1, 0));
+        assert!(budget.remaining_for_control(LIMIT / 61, at(1, 1, 0)).is_ok());
+    }
+
+    #[test]
+    fn reserve_is_released_by_running_time_while_the_date_is_unknown() {
+        let (mut budget, start) = (link(DataUsage::default()), Instant::now());
+        budget.advance_undated(start);
+        budget.count_control(budget.remaining_for_control(1, None).unwrap(), None);
+        assert!(budget.remaining_for_control(1, None).is_err());
+        budget.advance_undated(start + DAY / 4);
+        assert!(budget.remaining_for_control(8000, None).is_ok());
+    }
+
+    #[test]
+    fn crash_loop_stays_within_the_limit() {
+        for attempts_per_start in [1, 2, 30] {
+            let (mut saved, mut carried) = (DataUsage::default(), 0);
+            for _ in 0..1000 {
+                let mut budget = link(saved);
+                for _ in 0..attempts_per_start {
+                    if budget.remaining_for_control(3000, at(0, 0, 1439)).is_ok() {
+                        budget.count_control(3000, at(0, 0, 1439));
+                        carried += 3000;
+                    }
+                    if budget.needs_saving() {
+                        saved = budget.save(false);
+                    }
+                }
+            }
+            assert!((LIMIT / 3..=LIMIT).contains(&carried), "{carried} bytes with {attempts_per_start} attempts");
+        }
+    }
+
+    #[test]
+    fn idle_gateway_saves_its_usage_a_few_dozen_times_a_day() {
+        let (mut budget, mut saves) = (link(DataUsage::default()), 0);
+        for minute in 0..24 * 60 {
+            budget.count_control(230, at(1, 1, minute));
+            if budget.needs_saving() {
+                budget.save(false);
+                saves += 1;
+            }
+        }
+        assert!((1..50).contains(&saves), "{saves}");
     }
 }

@@ -46,9 +46,6 @@ const BUSY_EVENTS: usize = 32;
 /// Minimum interval between updates of the outbox cursor, which records how far Pulsar has confirmed events.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
-/// Interval at which a paused lane checks whether it may resume.
-const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Uptime after which a link counts as stable, so that the next failure is logged as a new one.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
@@ -170,7 +167,7 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
     for attempt in 0.. {
         let successor = migration.target().cloned();
         let opening = async {
-            lane.wait_while_paused().await;
+            lane.wait_while_paused(reader, attempt > 0).await;
             lane.set_state(LinkState::Connecting);
             let url = match &successor {
                 Some(address) => address.to_string(),
@@ -356,10 +353,20 @@ impl LaneTask {
 
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
     /// connection uses data.
-    async fn wait_while_paused(&self) {
-        while let Err(reason) = self.schedule.check_not_paused() {
+    ///
+    /// A lane of priority 1 is exempt for the sake of its events. Without any, it does not retry beyond the limit.
+    async fn wait_while_paused(&self, reader: &mut OutboxReader, is_retry: bool) {
+        let mut changes = self.schedule.limit_changes();
+        loop {
+            let (paused, next) = (self.schedule.check_not_paused().err(), reader.read_start());
+            let is_idle = is_retry && next > reader.last_durable();
+            let used_up = || is_idle.then(|| self.schedule.check_link_not_used_up().err()).flatten();
+            let Some(reason) = paused.or_else(used_up) else { return };
             self.report_paused(reason);
-            sleep(PAUSE_POLL_INTERVAL).await;
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = reader.read(next, 1), if paused.is_none() => return reader.release(),
+            }
         }
     }
 
@@ -437,15 +444,10 @@ impl LaneTask {
         self.links.update(&self.name, |l| l.warning = warning.or(l.warning.take().filter(|w| w.starts_with(MIGRATED))));
     }
 
-    /// Exports the in-flight counts and the data usage to the metrics and the link status.
+    /// Exports the in-flight counts to the metrics and the link status.
     pub fn export_in_flight(&self, core: &Resume) {
         self.metrics.in_flight.set(core.outstanding_bytes() as i64);
-        let (carried, used) = (self.schedule.traffic.bytes(), self.schedule.usage());
-        self.links.update(&self.name, |l| {
-            l.in_flight = core.outstanding_events() as u64;
-            l.wire_bytes = carried;
-            (l.wire_bytes_today, l.wire_bytes_month) = (used.map(|u| u.day_bytes), used.map(|u| u.month_bytes));
-        });
+        self.links.update(&self.name, |l| l.in_flight = core.outstanding_events() as u64);
     }
 }
 

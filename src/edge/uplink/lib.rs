@@ -45,6 +45,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
+use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::{LinkState, Links};
@@ -63,6 +64,7 @@ pub use linger::Lingers;
 pub use metrics::AckCounters;
 pub use open::Destination;
 pub use route::{Route, Routes, SequenceIds};
+pub use shared_schedule::LinkUser;
 use shared_schedule::SharedSchedule;
 
 /// Maximum time to wait for a lane task to stop. A task stops immediately unless it is waiting for the disk.
@@ -102,8 +104,10 @@ pub struct Uplink {
 impl Uplink {
     /// Creates an idle uplink. [`Uplink::configure`] starts the lanes.
     pub fn new(links: Links, clock: Clock, metrics: &Metrics) -> Self {
-        let metrics = metrics::UplinkMetrics::new(metrics);
         let (schedule, allowed) = (SharedSchedule::new(clock.clone()), watch::Sender::default());
+        links.set_traffic_source(schedule.clone());
+        metrics.register(|registry| registry.register_collector(Box::new(metrics::TrafficMetrics(links.clone()))));
+        let metrics = metrics::UplinkMetrics::new(metrics);
         Self {
             links,
             clock,
@@ -143,8 +147,9 @@ impl Uplink {
         outbox: &Outbox,
     ) -> Result<(), StartError> {
         Self::check(&config.uplink)?;
-        if self.schedule.configure(config) && !self.saves_usage {
-            tasks.spawn("link usage", self.schedule.clone().persist_usage(tasks.stopping().clone()));
+        self.schedule.configure(config);
+        if !self.saves_usage {
+            tasks.spawn("link usage", self.schedule.clone().maintain(tasks.stopping().clone()));
             self.saves_usage = true;
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
@@ -200,7 +205,7 @@ impl Uplink {
             delays: cluster_monitor::ClusterMonitor::delays(&config.uplink),
             current: self.current_cluster.clone(),
             allowed: lane.allowed,
-            connector: lane.connector,
+            connector: Connector { traffic: self.counter(LinkUser::Background), ..lane.connector },
             topic: lane.topic,
             node: config.node.id.clone(),
             outbox: outbox.clone(),
@@ -222,6 +227,11 @@ impl Uplink {
     pub fn cluster_of(&self, config: &edge::Uplink) -> usize {
         let same = self.config.as_ref().is_some_and(|now| now.clusters() == config.clusters());
         if same { *self.current_cluster.borrow() } else { 0 }
+    }
+
+    /// Returns the counter for the connections of `user`, with the data limit that applies to it.
+    pub fn counter(&self, user: LinkUser) -> ByteCounter {
+        self.schedule.counter(user)
     }
 
     pub fn links(&self) -> &Links {

@@ -1,10 +1,14 @@
 //! Prometheus metrics of the uplink, per lane.
 
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+
+use tidegate_common::observe::status::Links;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct LaneLabels {
@@ -43,6 +47,27 @@ tidegate_common::metrics! {
             "Failed or lost connections to Pulsar, by error class";
         pub token_end: Gauge = "uplink_token_expiry_timestamp_seconds",
             "Expiry of the Pulsar token in seconds since the Unix epoch, or 0 if it has none";
+    }
+}
+
+/// Exports the traffic of the whole link.
+#[derive(Debug)]
+pub struct TrafficMetrics(pub Links);
+
+impl Collector for TrafficMetrics {
+    fn encode(&self, mut to: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let traffic = self.0.traffic(None);
+        let help = "IP bytes of lanes, control link and model downloads, in both directions";
+        let total = to.encode_descriptor("uplink_wire_bytes", help, None, MetricType::Counter)?;
+        ConstCounter::new(traffic.wire_bytes).encode(total)?;
+        for (name, help, bytes) in [
+            ("uplink_used_today_bytes", "IP bytes that count toward uplink.max_per_day", traffic.wire_bytes_today),
+            ("uplink_used_month_bytes", "IP bytes that count toward uplink.max_per_month", traffic.wire_bytes_month),
+        ] {
+            let Some(bytes) = bytes else { continue };
+            ConstGauge::new(bytes as i64).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
-//! Shares the link scheduler and the data budgets between lanes, and persists the data usage across restarts.
+//! Shares the link scheduler and the data budgets between all users of the link, and persists the data usage across
+//! restarts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -7,35 +8,43 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::data_budget::{DataBudget, DataLimits, DataUsage, PauseReason};
 use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
-use tidegate_common::net::ByteCounter;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::net::{ByteCounter, DataLimit};
+use tidegate_common::observe::status::{Traffic, TrafficSource};
+use tidegate_common::sys::clock::{Clock, LocalTime};
 use tidegate_common::sys::files;
 use tidegate_config::{EdgeConfig, edge};
 
 /// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
 
-/// Interval between checks for unsaved data usage.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two saves.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Maximum time for which changed data usage stays unsaved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// A grant leaves 1/16 of the remaining bytes for the headers and receipts that its events will cause.
+const HEADERS_DIVISOR: u64 = 16;
 
-/// Divisor that sets how much data usage may stay unsaved: 1/200 of the smallest data limit.
-///
-/// This bounds the amount of traffic that a crash leaves uncounted.
-const SAVE_DIVISOR: u64 = 200;
+/// A user of the link that is not a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkUser {
+    /// The control link, which may use the reserve and ignores quiet hours.
+    Control,
+    /// Model downloads and failover probes, which pause like a lane.
+    Background,
+}
 
-/// Link scheduler and data budgets, shared by all lanes. Cheap to clone.
+/// Link scheduler and data budgets, shared by all users of the link. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedSchedule {
     state: Arc<Mutex<ScheduleState>>,
     clock: Clock,
+    /// Changes when a pause may have started or ended.
+    changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -44,10 +53,13 @@ struct ScheduleState {
     link: DataBudget,
     /// Per-lane state, indexed like the lanes in `schedule`.
     lanes: Vec<LaneBudget>,
+    control: Counted,
+    background: Counted,
     file: Option<PathBuf>,
     /// Data usage loaded from disk for lanes that have not started yet, by lane name.
     saved: BTreeMap<String, DataUsage>,
-    unsaved: u64,
+    save_due: Arc<Notify>,
+    needs_saving: bool,
 }
 
 struct LaneBudget {
@@ -55,9 +67,23 @@ struct LaneBudget {
     budget: DataBudget,
     /// Whether the lane has priority 1, which exempts it from the uplink's data limits and quiet hours.
     is_exempt: bool,
+    counted: Counted,
+    /// Bytes that the lane is about to put on the wire.
+    pending: u64,
+}
+
+/// A user's traffic, and the bytes of it that the budgets already contain.
+#[derive(Default)]
+struct Counted {
     traffic: ByteCounter,
-    /// Bytes of this lane's traffic that have already been counted toward the daily and monthly data limits.
-    counted: u64,
+    bytes: u64,
+}
+
+impl Counted {
+    fn take_new(&mut self) -> u64 {
+        let carried = self.traffic.bytes();
+        carried - std::mem::replace(&mut self.bytes, carried)
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,16 +103,17 @@ pub struct ScheduleHandle {
 
 impl SharedSchedule {
     pub fn new(clock: Clock) -> Self {
-        Self { state: Arc::default(), clock }
+        Self { state: Arc::default(), clock, changes: watch::Sender::default() }
     }
 
-    /// Applies the limits in `config`. Returns `true` if data limits are set, so that [`SharedSchedule::persist_usage`]
-    /// must run.
-    pub fn configure(&self, config: &EdgeConfig) -> bool {
+    /// Applies the limits in `config`.
+    pub fn configure(&self, config: &EdgeConfig) {
         let (mut state, uplink) = (self.state(), &config.uplink);
         if state.file.is_none() {
             state.load_usage(&config.node.data_dir);
         }
+        // Earlier traffic falls under the earlier limits.
+        state.count(&self.clock);
         state.schedule.configure(uplink.backlog_share, uplink.max_rate);
         state.link.limits = DataLimits::from(uplink);
         for lane in &config.lanes {
@@ -100,24 +127,45 @@ impl SharedSchedule {
             let of = &mut state.lanes[number];
             (of.budget.limits, of.is_exempt) = (DataLimits::from(lane), lane.priority == 1);
         }
-        state.smallest().is_some()
+        self.changes.send_replace(());
     }
 
     /// Returns the handle for the lane `name`, registering the lane if it is new.
     pub fn handle(&self, name: &str) -> ScheduleHandle {
         let mut state = self.state();
         let lane = state.lane(name);
-        ScheduleHandle { shared: self.clone(), lane, traffic: state.lanes[lane].traffic.clone() }
+        ScheduleHandle { shared: self.clone(), lane, traffic: state.lanes[lane].counted.traffic.clone() }
     }
 
-    /// Periodically saves the data usage to disk until `stop`.
-    pub async fn persist_usage(self, stop: CancellationToken) -> Result<(), Infallible> {
-        let mut saved = Instant::now();
+    /// Returns the counter for the connections of `user`, with the limit that applies to it.
+    pub fn counter(&self, user: LinkUser) -> ByteCounter {
+        let state = self.state();
+        let counted = if user == LinkUser::Control { &state.control } else { &state.background };
+        counted.traffic.limited_by(UserLimit { shared: self.clone(), user })
+    }
+
+    /// Saves the data usage when that is due, and wakes paused users at every full minute, until `stop`.
+    ///
+    /// Days and quiet hours end at a full minute. A longer sleep would miss that the clock was set.
+    pub async fn maintain(self, stop: CancellationToken) -> Result<(), Infallible> {
+        let save_due = self.state().save_due.clone();
         loop {
-            let is_running = stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some();
-            let unsaved = self.state().unsaved(!is_running || saved.elapsed() >= SAVE_INTERVAL);
+            let to_minute = Duration::from_millis(60_000 - self.clock.unix_ms_or_zero() % 60_000);
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = save_due.notified() => {}
+                () = sleep(to_minute) => {}
+            }
+            let is_last = stop.is_cancelled();
+            let (unsaved, is_limited) = {
+                let mut state = self.state();
+                state.count(&self.clock);
+                (state.unsaved(is_last), state.is_limited())
+            };
+            if is_limited {
+                self.changes.send_replace(());
+            }
             if let Some((file, text)) = unsaved {
-                saved = Instant::now();
                 let write = move || files::replace(&file, &text).map_err(|e| format!("{}: {e}", file.display()));
                 // Write on a blocking thread, so that connections are not stalled.
                 if let Ok(Err(reason)) = tokio::task::spawn_blocking(write).await {
@@ -127,8 +175,9 @@ impl SharedSchedule {
                          restart"
                     );
                 }
+                stop.run_until_cancelled(sleep(SAVE_PAUSE)).await;
             }
-            if !is_running {
+            if is_last {
                 return Ok(());
             }
         }
@@ -136,6 +185,56 @@ impl SharedSchedule {
 
     fn state(&self) -> MutexGuard<'_, ScheduleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TrafficSource for SharedSchedule {
+    fn traffic(&self, lane: Option<&str>) -> Traffic {
+        let mut state = self.state();
+        let shows_usage = state.limits_volume();
+        if shows_usage {
+            state.count(&self.clock);
+        }
+        let (wire_bytes, used) = match lane.map(|name| state.lanes.iter().find(|lane| lane.name == name)) {
+            Some(Some(lane)) => (lane.counted.traffic.bytes(), lane.budget.used),
+            Some(None) => return Traffic::default(),
+            None => {
+                let users = state.lanes.iter().map(|lane| &lane.counted).chain([&state.control, &state.background]);
+                (users.map(|user| user.traffic.bytes()).sum(), state.link.used)
+            }
+        };
+        let [wire_bytes_today, wire_bytes_month] = [used.day_bytes, used.month_bytes].map(|b| shows_usage.then_some(b));
+        Traffic { wire_bytes, wire_bytes_today, wire_bytes_month }
+    }
+}
+
+impl std::fmt::Debug for SharedSchedule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SharedSchedule")
+    }
+}
+
+struct UserLimit {
+    shared: SharedSchedule,
+    user: LinkUser,
+}
+
+impl DataLimit for UserLimit {
+    fn available(&self, needed: u64) -> Result<u64, String> {
+        let mut state = self.shared.state();
+        if state.link.limits.is_empty() {
+            return Ok(u64::MAX);
+        }
+        let now = state.count(&self.shared.clock);
+        let remaining = match self.user {
+            LinkUser::Control => state.link.remaining_for_control(needed, now),
+            LinkUser::Background => state.link.remaining(needed, now),
+        };
+        remaining.map_err(|reason| reason.to_string())
+    }
+
+    fn changes(&self) -> watch::Receiver<()> {
+        self.shared.changes.subscribe()
     }
 }
 
@@ -161,46 +260,67 @@ impl ScheduleState {
             return known;
         }
         let used = self.saved.remove(name).unwrap_or_default();
-        let (budget, traffic) = (DataBudget { limits: DataLimits::default(), used }, ByteCounter::default());
-        self.lanes.push(LaneBudget { name: name.to_owned(), budget, is_exempt: false, traffic, counted: 0 });
+        let (name, budget, counted) = (name.to_owned(), DataBudget::new(used), Counted::default());
+        self.lanes.push(LaneBudget { name, budget, is_exempt: false, counted, pending: 0 });
         self.schedule.add(lane_share(&edge::Lane::default()))
     }
 
-    /// Counts the lane's recent traffic toward the daily and monthly data limits, and returns how many more bytes the
-    /// lane may send.
-    fn remaining(&mut self, lane: usize, clock: &Clock) -> Result<u64, PauseReason> {
-        let lane = &mut self.lanes[lane];
-        let carried = lane.traffic.bytes();
-        let new = carried - std::mem::replace(&mut lane.counted, carried);
-        if self.link.limits.is_empty() && lane.budget.limits.is_empty() {
-            return Ok(u64::MAX);
-        }
-        let now = clock.local();
-        self.unsaved += new;
-        for budget in [&mut self.link, &mut lane.budget] {
-            if now.is_none() && budget.advance_undated(Instant::now()) {
-                self.unsaved += 1;
-            }
-            budget.count(new, now);
-        }
-        let of_lane = lane.budget.remaining(now)?;
-        Ok(if lane.is_exempt { of_lane } else { of_lane.min(self.link.remaining(now)?) })
+    fn budgets(&self) -> impl Iterator<Item = &DataBudget> {
+        self.lanes.iter().map(|lane| &lane.budget).chain([&self.link])
     }
 
-    fn smallest(&self) -> Option<u64> {
-        let all = self.lanes.iter().map(|lane| &lane.budget.limits).chain([&self.link.limits]);
-        all.filter_map(DataLimits::smallest).min()
+    fn is_limited(&self) -> bool {
+        self.budgets().any(|budget| !budget.limits.is_empty())
+    }
+
+    fn limits_volume(&self) -> bool {
+        self.budgets().any(|budget| budget.limits.limits_volume())
+    }
+
+    /// Adds the recent traffic of all users to the budgets, and returns the time to which it was counted.
+    fn count(&mut self, clock: &Clock) -> Option<LocalTime> {
+        let (now, mut is_due) = (clock.local(), false);
+        if now.is_none() {
+            for budget in self.lanes.iter_mut().map(|lane| &mut lane.budget).chain([&mut self.link]) {
+                is_due |= budget.advance_undated(Instant::now()) && budget.limits.limits_volume();
+            }
+        }
+        let mut regular = self.background.take_new();
+        for lane in &mut self.lanes {
+            let new = lane.counted.take_new();
+            lane.budget.count(new, now);
+            regular += new;
+        }
+        self.link.count(regular, now);
+        self.link.count_control(self.control.take_new(), now);
+        if !self.needs_saving && (is_due || self.budgets().any(DataBudget::needs_saving)) {
+            self.needs_saving = true;
+            self.save_due.notify_one();
+        }
+        now
+    }
+
+    /// Returns how many more bytes the lane may send.
+    fn remaining(&mut self, number: usize, clock: &Clock) -> Result<u64, PauseReason> {
+        if self.link.limits.is_empty() && self.lanes[number].budget.limits.is_empty() {
+            return Ok(u64::MAX);
+        }
+        let (now, lane) = (self.count(clock), &self.lanes[number]);
+        let of_lane = lane.budget.remaining(1, now)?;
+        if lane.is_exempt {
+            return Ok(of_lane);
+        }
+        let of_others = self.lanes.iter().map(|lane| lane.pending).sum::<u64>() - lane.pending;
+        Ok(of_lane.min(self.link.remaining(1, now)?.saturating_sub(of_others)))
     }
 
     /// Returns the path and contents of the usage file if it needs to be written now.
-    fn unsaved(&mut self, is_due: bool) -> Option<(PathBuf, Vec<u8>)> {
-        let threshold = self.smallest()? / SAVE_DIVISOR;
-        if self.unsaved == 0 || !(is_due || self.unsaved >= threshold) {
+    fn unsaved(&mut self, is_last: bool) -> Option<(PathBuf, Vec<u8>)> {
+        if !(std::mem::take(&mut self.needs_saving) || is_last && self.limits_volume()) {
             return None;
         }
-        self.unsaved = 0;
-        let lanes = self.lanes.iter().map(|lane| (lane.name.clone(), lane.budget.used)).collect();
-        let text = serde_json::to_vec(&Usage { link: self.link.used, lanes }).ok()?;
+        let lanes = self.lanes.iter_mut().map(|lane| (lane.name.clone(), lane.budget.save(is_last))).collect();
+        let text = serde_json::to_vec(&Usage { link: self.link.save(is_last), lanes }).ok()?;
         Some((self.file.clone()?, text))
     }
 }
@@ -220,7 +340,9 @@ impl ScheduleHandle {
         let mut state = self.shared.state();
         let load = LaneLoad { in_flight, late, spent: self.traffic.bytes() + pending };
         let grant = state.schedule.grant(self.lane, load, Instant::now());
+        state.lanes[self.lane].pending = pending;
         let left = state.remaining(self.lane, &self.shared.clock)?;
+        let left = left - left / HEADERS_DIVISOR;
         let beside = |pending| usize::try_from(left.saturating_sub(pending)).unwrap_or(usize::MAX);
         Ok(SendGrant { bytes: grant.bytes.min(beside(pending)), events: beside(pending_max), ..grant })
     }
@@ -228,6 +350,18 @@ impl ScheduleHandle {
     /// Checks that no data limit or quiet hours pause this lane.
     pub fn check_not_paused(&self) -> Result<(), PauseReason> {
         self.shared.state().remaining(self.lane, &self.shared.clock).map(drop)
+    }
+
+    /// Checks that the limits of the whole link are not used up, even if this lane is exempt from them.
+    pub fn check_link_not_used_up(&self) -> Result<(), PauseReason> {
+        let mut state = self.shared.state();
+        state.count(&self.shared.clock);
+        state.link.remaining(1, None).map(drop)
+    }
+
+    /// Returns a receiver that changes when a pause may have started or ended.
+    pub fn limit_changes(&self) -> watch::Receiver<()> {
+        self.shared.changes.subscribe()
     }
 
     /// Reports the latency of a Pulsar send receipt to the bandwidth scheduler. Returns `true` if the latency was high.
@@ -242,14 +376,9 @@ impl ScheduleHandle {
     }
 
     pub fn lost(&self) {
-        self.shared.state().schedule.lost(self.lane);
-    }
-
-    /// Returns the lane's usage in the current day and month, or `None` if no data limit is configured.
-    pub fn usage(&self) -> Option<DataUsage> {
-        let state = self.shared.state();
-        let budget = &state.lanes[self.lane].budget;
-        state.smallest().map(|_| budget.used)
+        let mut state = self.shared.state();
+        state.schedule.lost(self.lane);
+        state.lanes[self.lane].pending = 0;
     }
 }
 
@@ -262,30 +391,35 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
         config.node.data_dir = dir.path().to_owned();
-        config.uplink.max_per_month = Some(1000);
+        config.uplink.max_per_month = Some(1_000_000);
         config.lanes.insert(0, edge::Lane { name: "alarms".into(), priority: 1, ..edge::Lane::default() });
         let (clock, _) = Clock::set_to(1_800_000_000_000);
         let turns = SharedSchedule::new(clock.clone());
-        assert!(turns.configure(&config));
+        turns.configure(&config);
         let [alarms, telemetry] = ["alarms", "telemetry"].map(|lane| turns.handle(lane));
-        telemetry.traffic.add(400);
-        alarms.traffic.add(200);
+        telemetry.traffic.add(400_000);
+        alarms.traffic.add(200_000);
+        turns.counter(LinkUser::Control).add(20_000);
+        turns.counter(LinkUser::Background).add(10_000);
         assert_eq!((alarms.check_not_paused(), telemetry.check_not_paused()), (Ok(()), Ok(())));
-        assert_eq!(telemetry.grant(0, false, 100, 100).unwrap().bytes, 300);
+        // 320,000 bytes are left before the reserve, and a sixteenth of them is kept for headers.
+        assert_eq!(telemetry.grant(0, false, 100_000, 100_000).unwrap().bytes, 200_000);
         let (file, text) = turns.state().unsaved(false).unwrap();
         files::replace(&file, &text).unwrap();
 
         let turns = SharedSchedule::new(clock);
         turns.configure(&config);
         let [alarms, telemetry] = ["alarms", "telemetry"].map(|lane| turns.handle(lane));
-        assert_eq!(telemetry.usage().unwrap().month_bytes, 400);
-        alarms.traffic.add(400);
+        assert_eq!(turns.traffic(Some("telemetry")).wire_bytes_month, Some(400_000));
+        alarms.traffic.add(400_000);
         assert_eq!(
             (alarms.check_not_paused(), telemetry.check_not_paused()),
-            (Ok(()), Err(PauseReason::MonthlyLimit(1000)))
+            (Ok(()), Err(PauseReason::MonthlyLimit(1_000_000)))
         );
+        assert!(turns.counter(LinkUser::Background).available(1).is_err());
+        assert!(turns.counter(LinkUser::Control).available(10_000).is_ok());
         config.uplink.max_per_month = None;
-        assert!(!turns.configure(&config));
+        turns.configure(&config);
         assert_eq!(telemetry.check_not_paused(), Ok(()));
     }
 
@@ -302,7 +436,7 @@ mod tests {
         old.traffic.add(100);
         assert_eq!(old.check_not_paused(), Err(PauseReason::DailyLimit(100)));
         config.lanes.remove(0);
-        assert!(!turns.configure(&config));
+        turns.configure(&config);
         assert_eq!(old.check_not_paused(), Ok(()));
         config.uplink.max_per_day = Some(1);
         turns.configure(&config);

@@ -1,4 +1,4 @@
-//! Tests that pack downloads respect the rate limit and work across ledger boundaries.
+//! Tests that pack downloads respect the rate limit and the data limits, and work across ledger boundaries.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +7,7 @@ use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
 use super::site::{MIB, active, start_site};
+use crate::support::gateway::zone_far_from_midnight;
 use crate::support::models::{messages_out, noise};
 use crate::support::pulsar_client::client;
 
@@ -90,4 +91,25 @@ async fn consecutive_model_downloads_share_one_rate_limit() {
     // The largest message, with its head, is a burst.
     let least = (2 * bytes - PIECE_BYTES_MAX - (8 << 10)) as f64 / f64::from(32 << 10);
     assert!(begun.elapsed().as_secs_f64() >= least, "{:?}, at least {least} s", begun.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn model_download_pauses_at_data_limit_until_it_is_raised() {
+    let mut site = start_site("models-limit", "").await;
+    let gateway = &mut site.gateways[0];
+    gateway.stop();
+    gateway.edit_config("[uplink]\n", "[uplink]\nmax_per_day = \"1MiB\"\n");
+    gateway.env.push(("TZ", zone_far_from_midnight()));
+    gateway.start_again();
+    let one = site.version("anomaly", 1, noise(501, 2 * MIB), &[]);
+    site.publish(&one).await;
+    let number = site.assign(vec![one.assigned(Mode::Active)]).await;
+
+    let gateway = &mut site.gateways[0];
+    gateway.wait_status("to pause", |status| status["downlink"]["models_wait_for"].to_string().contains("max_per_day"));
+    let used = gateway.status()["traffic"]["wire_bytes_today"].as_u64().unwrap();
+    assert!((MIB / 2..MIB).contains(&(used as usize)), "{used}");
+    gateway.edit_config("max_per_day = \"1MiB\"", "max_per_day = \"10MiB\"");
+    gateway.reload("configuration reloaded");
+    assert_eq!(site.model_outcome(number, one.version).await, active());
 }

@@ -8,6 +8,7 @@ use tidegate_downlink::agent::store;
 use tidegate_downlink::link::Settings;
 use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input};
 use tidegate_fleet::artifact::TrustStore;
+use tidegate_uplink::LinkUser;
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     /// Loads a configuration and applies it to the running gateway. Returns the outcome for the state machine that
@@ -76,7 +77,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
         // The addresses were already parsed successfully when the configuration was checked.
-        Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()
+        let mut settings = Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()?;
+        settings.connector.traffic = self.edge.counter(LinkUser::Control);
+        Some(settings)
     }
 
     /// After a failover, moves the connection for control messages to the Pulsar cluster that now receives the events.

@@ -4,6 +4,7 @@
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use super::probe;
+use tidegate_common::observe::status::LinkState;
 use tidegate_downlink::trial::{ConfigSource, Input};
 use tidegate_pulsar::wire::Address;
 
@@ -36,6 +37,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let not_applied = |detail: String| Some(Input::NotApplied { generation, detail });
         match settings {
             Err(reason) => not_applied(reason),
+            // The settings are not the cause. If the pause ended now, the fallback would replace a working document.
+            Ok(_) if self.link.status().state == LinkState::Paused => {
+                not_applied("a data limit pauses the control link".to_owned())
+            }
             Ok(None) => not_applied("the fallback configuration has no Pulsar address".to_owned()),
             Ok(settings) if settings == current => {
                 not_applied("the fallback configuration has the same link settings".to_owned())

@@ -4,13 +4,14 @@ use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
 use tidegate_common::event::Event;
+use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::Links;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::agent::health;
 use tidegate_downlink::trial::Input;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress};
-use tidegate_uplink::AddressAllowlist;
+use tidegate_uplink::{AddressAllowlist, LinkUser};
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
 
@@ -51,6 +52,11 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Returns the status of the lanes' links to Pulsar.
     fn links(&self) -> Links {
         Links::default()
+    }
+
+    /// Returns the counter for the connections of `user`, with the data limit that applies to it.
+    fn counter(&self, _user: LinkUser) -> ByteCounter {
+        ByteCounter::default()
     }
 
     /// Switches the running gateway to the configuration `new`, except for keys that need a restart.

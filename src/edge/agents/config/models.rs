@@ -196,6 +196,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             if let Some((settings, successor)) = settings.as_mut().zip(self.models.successor.clone()) {
                 settings.addresses = vec![successor];
             }
+            if let Some(settings) = &mut settings {
+                settings.connector.traffic = self.edge.counter(tidegate_uplink::LinkUser::Background);
+            }
             models.set_link(settings);
         }
     }

@@ -8,6 +8,7 @@ mod connections;
 mod core;
 mod metrics;
 mod pending;
+mod reserve;
 mod run;
 mod unpack;
 

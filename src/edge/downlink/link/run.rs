@@ -16,8 +16,10 @@ use tokio_util::sync::CancellationToken;
 use super::connections::{Connections, FINISH_MAX};
 use super::core::{Effect, Input, Key, LinkChannel, LinkCore};
 use super::pending::Pending;
+use super::reserve::Reserve;
 use super::unpack::Incoming;
 use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
+use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::LinkState;
 use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
@@ -51,6 +53,9 @@ struct Task {
     core: Option<LinkCore>,
     /// The Pulsar settings as configured. After a cluster migration, only `core` has the new cluster's address.
     configured: Option<Settings>,
+    reserve: Reserve,
+    /// While a data limit pauses the link: the settings with which it will resume, and the reason.
+    paused: Option<(Settings, String)>,
     /// Incremented whenever the state machine in `core` is replaced. Acknowledgments meant for the old one are ignored.
     epoch: u64,
     generation: u64,
@@ -84,7 +89,8 @@ pub(super) async fn run(
     let (settle, mut settled) = mpsc::unbounded_channel();
     let mut task = Task::new(settle, status, clock, metrics);
     loop {
-        let Task { connections: wires, async_tasks: chores, core, pending, generation, .. } = &mut task;
+        task.follow_limit().await;
+        let Task { connections: wires, async_tasks: chores, core, pending, generation, reserve, .. } = &mut task;
         let deadlines = core.as_ref().and_then(LinkCore::deadline).into_iter().chain(wires.deadline());
         let deadline = deadlines.min();
         let (wire, event) = tokio::select! {
@@ -114,6 +120,7 @@ pub(super) async fn run(
                 task.report(order);
                 continue;
             }
+            Ok(()) = reserve.changes.changed() => continue,
             Some((wire, done)) = chores.next(), if !chores.is_empty() => {
                 task.handle_async_result(wire, done);
                 continue;
@@ -151,6 +158,8 @@ impl Task {
         Self {
             core: None,
             configured: None,
+            reserve: Reserve::new(ByteCounter::default()),
+            paused: None,
             epoch: 0,
             generation: 0,
             address_changes: 0,
@@ -294,7 +303,7 @@ impl Task {
         if self.core.is_some() {
             self.handle(Input::Report(self.last_report, request.bytes));
         } else {
-            self.answer(self.last_report, Err(ReportError::Off));
+            self.answer(self.last_report, Err(self.why_closed()));
         }
     }
 
@@ -317,7 +326,7 @@ impl Task {
                 Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
                 // Report the next failure again for the new generation.
                 Some(_) => self.reported = None,
-                None => self.pending.set_state(Err(ReportError::Off.to_string())),
+                None => self.pending.set_state(Err(self.why_closed().to_string())),
             }
             if moves {
                 self.handle(Input::TryNextAddress);
@@ -331,6 +340,7 @@ impl Task {
             self.pending.set_state(Err(ReportError::Off.to_string()));
             return;
         };
+        self.reserve = Reserve::new(settings.connector.traffic.clone());
         self.start(settings, Instant::now());
     }
 
@@ -352,7 +362,43 @@ impl Task {
         self.start(settings, Instant::now() + delay);
     }
 
+    /// Pauses the link if its share of a data limit is used up, and resumes it once there is enough for a contact.
+    async fn follow_limit(&mut self) {
+        self.status.update(|s| s.wire_bytes = self.reserve.bytes());
+        if self.paused.is_some() {
+            if self.reserve.start_contact(Instant::now()).is_ok()
+                && let Some((settings, _)) = self.paused.take()
+            {
+                self.start(settings, Instant::now());
+            }
+        // Closing discards the pending events, and one of them may raise the limit.
+        } else if self.pending.is_empty()
+            && let Some(reason) = self.reserve.pause_reason(Instant::now())
+            && let Some(settings) = self.core.as_ref().map(|core| core.settings().clone())
+        {
+            self.close().await;
+            self.pause(settings, &reason);
+        }
+    }
+
+    fn pause(&mut self, settings: Settings, reason: &str) {
+        let text = format!("{reason}, and until then the control link connects only for short contacts");
+        tracing::info!("control link is paused: {text}");
+        self.set_state(LinkState::Paused);
+        self.status.update(|s| s.paused_by = Some(text.clone()));
+        self.pending.set_state(Err(text.clone()));
+        self.paused = Some((settings, text));
+    }
+
+    /// Returns why there is no state machine.
+    fn why_closed(&self) -> ReportError {
+        self.paused.as_ref().map_or(ReportError::Off, |(_, reason)| ReportError::Down(reason.clone()))
+    }
+
     fn start(&mut self, settings: Settings, at: Instant) {
+        if let Err(reason) = self.reserve.start_contact(at) {
+            return self.pause(settings, &reason);
+        }
         self.set_state(LinkState::Connecting);
         self.core = Some(LinkCore::new(settings, random::bits(), at));
         self.handle(Input::Time);
@@ -361,7 +407,7 @@ impl Task {
     /// Closes all channels and connections gracefully, taking at most [`FINISH_MAX`].
     async fn close(&mut self) {
         self.epoch += 1;
-        (self.pending, self.reported) = (Pending::default(), None);
+        (self.pending, self.reported, self.paused) = (Pending::default(), None, None);
         self.logged.clear();
         let Some(mut core) = self.core.take() else { return };
         if core.is_connected() {
@@ -385,7 +431,7 @@ impl Task {
             if s.state != state && !(waits(s.state) && waits(state) && s.since_ms != 0) {
                 s.since_ms = now;
             }
-            s.state = state;
+            (s.state, s.paused_by) = (state, None);
         });
     }
 
@@ -396,6 +442,7 @@ impl Task {
     fn record_failure(&mut self, part: Option<LinkChannel>, error: &LinkError) -> String {
         let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
         self.metrics.error(class);
+        self.reserve.record_failure();
         let entry = (part, text.clone());
         let repeated = self.logged.contains(&entry);
         if !repeated {

@@ -24,7 +24,7 @@ use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
-use tidegate_common::observe::status::LinkStatus;
+use tidegate_common::observe::status::{LinkStatus, Traffic};
 use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_console::Page;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -178,6 +178,7 @@ pub struct Status<'a> {
     uptime_seconds: u64,
     ready: bool,
     lanes: Vec<LaneView>,
+    traffic: Traffic,
     wear: Wear,
     commands: CommandStatus,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -296,6 +297,7 @@ fn status(shared: &ServerState) -> FullResponse {
             uptime_seconds: shared.started.elapsed().as_secs(),
             ready: gateway.ready.load(Ordering::Acquire),
             lanes: lanes.collect(),
+            traffic: gateway.links.traffic(None),
             wear: gateway.outbox.wear(),
             commands: command_status(&gateway.commands.counts()),
             bridges: gateway.bridges.snapshot(),

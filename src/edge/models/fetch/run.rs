@@ -38,6 +38,9 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// a scan of the data on disk.
 pub const SLICE: Duration = Duration::from_secs(60);
 
+/// Bytes of a data limit that must be left for each requested message, which includes the packets' headers.
+const MESSAGE_WIRE_BYTES: u64 = RESERVE_BYTES + RESERVE_BYTES / 12;
+
 /// Maximum number of bytes written between two syncs.
 const UNCOMMITTED_BYTES_MAX: u64 = 4 << 20;
 
@@ -278,6 +281,25 @@ impl FetchRun<'_> {
         Ok(())
     }
 
+    /// Returns the number of messages that the data limits and quiet hours of the uplink allow now.
+    fn affordable(&self) -> u32 {
+        let bytes = self.job.link.connector.traffic.available(MESSAGE_WIRE_BYTES).unwrap_or(0);
+        u32::try_from(bytes / MESSAGE_WIRE_BYTES).unwrap_or(u32::MAX)
+    }
+
+    /// Waits until the data limits and quiet hours of the uplink allow a message.
+    async fn wait_while_paused(&self) {
+        let traffic = &self.job.link.connector.traffic;
+        let mut changes = traffic.limit_changes();
+        while let Err(reason) = traffic.available(MESSAGE_WIRE_BYTES) {
+            let reason = Some(reason);
+            self.job
+                .progress
+                .send_if_modified(|now| std::mem::replace(&mut now.stall_reason, reason.clone()) != reason);
+            let _ = changes.changed().await;
+        }
+    }
+
     async fn lost(&mut self, fetch: &mut Fetch<'_>, error: LinkError) -> Result<(), FetchError> {
         fetch.handle(FetchEvent::Lost);
         self.wait(error).await
@@ -316,6 +338,7 @@ impl FetchRun<'_> {
 
     async fn fetch_header(&mut self, budget: &mut TokenBucket) -> Result<PackHeader, FetchError> {
         loop {
+            self.wait_while_paused().await;
             match self.try_fetch_header(budget).await {
                 Ok(head) => return head,
                 Err(error) => self.wait(error).await?,
@@ -382,17 +405,19 @@ impl FetchRun<'_> {
         let mut fetch = Fetch::new(plan, budget);
         let (mut reading, mut committed, mut prefetch) = (None::<OpenPack>, Instant::now(), PrefetchDepth::default());
         loop {
-            fetch.set_prefetch(if self.should_yield() { 0 } else { prefetch.ahead() });
-            if self.should_yield() && reading.as_ref().is_none_or(|reading| reading.requests.is_empty()) {
+            let (affordable, is_idle) = (self.affordable(), reading.as_ref().is_none_or(|r| r.requests.is_empty()));
+            fetch.set_prefetch(if self.should_yield() { 0 } else { prefetch.ahead().min(affordable) });
+            if self.should_yield() && is_idle {
                 return Err(FetchError::Yielded { detail: String::new() });
             }
             match (fetch.poll(self.now_ms()), &mut reading) {
                 (FetchAction::Done, _) => return Ok(assembling),
-                (FetchAction::Abandon { pack }, _) => {
-                    let detail =
-                        format!("the pack in {} is damaged or lacks chunks that the index lists", self.topic(pack));
-                    return Err(FetchError::pack("pack-damaged", detail));
+                (FetchAction::Read { .. } | FetchAction::Wait { .. }, open_pack) if affordable == 0 && is_idle => {
+                    *open_pack = None;
+                    fetch.handle(FetchEvent::Lost);
+                    self.wait_while_paused().await;
                 }
+                (FetchAction::Abandon { pack }, _) => return Err(damaged(&self.topic(pack))),
                 (FetchAction::Read { epoch, pack, from }, before) => {
                     let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
                     match self.read(before.take(), (pack, epoch), from, locator).await {
@@ -475,6 +500,10 @@ impl FetchRun<'_> {
             }
         }
     }
+}
+
+fn damaged(topic: &str) -> FetchError {
+    FetchError::pack("pack-damaged", format!("the pack in {topic} is damaged or lacks chunks that the index lists"))
 }
 
 fn missing(topic: &str) -> FetchError {
