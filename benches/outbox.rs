@@ -188,7 +188,7 @@ async fn churn(dir: &Path) {
     let wear = outbox.wear();
     println!(
         "churn of {EVENTS} events in {:.0} s, {BACKLOG} of them waiting: at most {space:.2} bytes on disk for a byte that waits; {:?} written for \
-         a byte of events by the outbox, {:?} by all programs and the file system",
+         a byte of events by this process, {:?} by all programs and the file system",
         start.elapsed().as_secs_f64(),
         wear.amplification,
         wear.disk_written_bytes.map(|bytes| (bytes * 100 / wear.events_bytes) as f64 / 100.0)
