@@ -23,7 +23,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud;
 use tidegate_pulsar::wire::connection::Io;
 
-/// Maximum number of connections per port. A gateway needs one per lane, and up to three more.
+/// Maximum number of connections per port. A gateway needs one, and more during bulk transfers.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Maximum number of TLS sessions that can be resumed: one for each connection, and those of clients that are away.

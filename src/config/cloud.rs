@@ -114,7 +114,8 @@ section! {
         disk_max: u64 = 50 * GIB, key(Size(MIB, 1024 * TIB));
         /// Maximum size of a message or batch.
         message_max: u64 = 5 * MIB, key(Size(1 << 10, 64 * MIB));
-        /// Idle time after which the broker pings a client. It closes the connection after twice this time.
+        /// Idle time after which the broker pings a client. It closes the connection after twice this time. For a
+        /// gateway, the time starts once its own ping is overdue (`uplink.keep_alive`).
         keep_alive: Duration = 30 * SECOND, key(Time(SECOND, 3600 * SECOND));
     }
 }

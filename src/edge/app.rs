@@ -202,10 +202,21 @@ async fn start(PreparedGateway { source, plan, http, mqtt, logs }: PreparedGatew
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
     plan.start_agents(source, agent_context(edge, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
+    watch_routes(&uplink);
     inference.wait_until_loaded().await;
     mqtt.start(&ingest, mqtt_ctx, &metrics);
     http.start(&ingest, gateway);
     Ok(Gateway { http: address, ingest, uplink, spans, links, outbox, commands, state_store, broker, forwarder })
+}
+
+/// Makes failed links try again as soon as the machine has a new address or route.
+fn watch_routes(tasks: &Tasks) {
+    let stopping = tasks.stopping().clone();
+    tasks.spawn_contained("route changes", async move {
+        if let Some(Err(error)) = stopping.run_until_cancelled(tidegate_common::net::watch_routes()).await {
+            tracing::warn!(%error, "cannot watch the network's routes; after a long outage, reconnecting takes longer");
+        }
+    });
 }
 
 /// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
@@ -239,13 +250,14 @@ fn mqtt_context<'c>(
 /// Its connection to the cloud runs in the uplink's task group, so it outlives ingest and can send the final `Leaving`
 /// report.
 fn agent_context(
-    edge: RunningEdge,
+    mut edge: RunningEdge,
     status: Status,
     clock: Clock,
     commands: Commands,
     metrics: &Metrics,
 ) -> AgentContext<RunningEdge> {
-    let link = Link::start(&edge.uplink_tasks, clock.clone(), link::ControlLinkMetrics::new(metrics));
+    let multiplexer = edge.uplink.multiplexer(&edge.uplink_tasks);
+    let link = Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
     AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher }

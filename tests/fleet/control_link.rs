@@ -380,14 +380,8 @@ async fn control_link_reconnects_over_tls_with_token() {
     create_namespace(&broker, "link");
     let cloud = client(&broker.service_url()).await;
     write(&cloud, &inbox("secure"), 0..1).await;
-    let connector = Connector {
-        credentials: Credentials::File(token_file.clone()),
-        ca_file: Some(ca_file),
-        identity: None,
-        proxy: Default::default(),
-        connect_timeout: Duration::from_secs(10),
-        traffic: Default::default(),
-    };
+    let connector =
+        Connector { credentials: Credentials::File(token_file.clone()), ca_file: Some(ca_file), ..Default::default() };
     let settings = Settings { connector, ..settings(&broker.tls_url(), "link", "secure") };
     std::fs::write(&token_file, "not.a.token").unwrap();
     let mut node = InProcessLink::start("secure");

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use tidegate_common::net::RetrySchedule;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::link::{CommandAck, ControlLinkMetrics, Link, LinkEvent, ReportError, Settings};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::{GatewayReport, ReportBody, RunningConfig};
-use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::wire::{Address, Connector};
+use tidegate_pulsar::wire::{Address, Connector, Multiplexer};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -32,17 +32,10 @@ pub struct InProcessLink {
 pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
     Settings {
         addresses: vec![Address::parse(url).unwrap()],
-        connector: Connector {
-            credentials: Credentials::None,
-            ca_file: None,
-            identity: None,
-            proxy: Default::default(),
-            connect_timeout: Duration::from_secs(10),
-            traffic: Default::default(),
-        },
+        connector: Connector::default(),
         tenant: tenant.to_owned(),
         node: node.to_owned(),
-        retry_max: Duration::from_millis(800),
+        retry: RetrySchedule::with_max(Duration::from_millis(800)),
     }
 }
 
@@ -67,7 +60,8 @@ impl InProcessLink {
     /// Starts a link without connecting it.
     pub fn start(name: &str) -> Self {
         let (metrics, tasks) = (Metrics::default(), Tasks::new());
-        let (link, heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&metrics));
+        let (link, heard) =
+            Link::start(&tasks, Multiplexer::new(&tasks), Clock::system(), ControlLinkMetrics::new(&metrics));
         Self { link, heard, metrics, tasks, name: name.to_owned(), early: VecDeque::new() }
     }
 

@@ -135,6 +135,11 @@ impl Proxy {
         *self.state.line.lock().unwrap() = Some(Line { bytes_per_s, depth, free: Instant::now() });
     }
 
+    /// Number of connections that are open now.
+    pub fn connections(&self) -> usize {
+        self.state.open.lock().unwrap().iter().filter(|end| end.peer_addr().is_ok()).count().div_ceil(2)
+    }
+
     /// Bytes forwarded so far, both ways.
     pub fn forwarded(&self) -> u64 {
         self.state.forwarded.load(Ordering::Relaxed)

@@ -1,12 +1,9 @@
 //! A raw Pulsar producer for malformed messages that brokers still accept: arbitrary metadata, and missing or wrong
 //! checksums.
 
-use std::time::Duration;
-
 use prost::Message as _;
 use pulsar::message::proto::{BaseCommand, CommandProducer, CommandSend, MessageMetadata, base_command::Type};
 use tidegate_common::sys::crc32c::CRC32C;
-use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::lookup::Lookup;
 use tidegate_pulsar::wire::{Address, Connection, Connector, frame, requests};
 
@@ -28,14 +25,7 @@ pub enum Checksum {
 
 /// Opens a fresh connection to `broker`.
 pub async fn connect(broker: &Broker) -> Connection {
-    let connector = Connector {
-        credentials: Credentials::None,
-        ca_file: None,
-        identity: None,
-        proxy: Default::default(),
-        connect_timeout: Duration::from_secs(10),
-        traffic: Default::default(),
-    };
+    let connector = Connector::default();
     let address = Address::parse(&broker.service_url()).unwrap();
     connector.connect(&address, None).await.unwrap()
 }

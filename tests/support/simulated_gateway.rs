@@ -27,6 +27,7 @@ use tidegate_edge::agents::startup::ConfigInput;
 use tidegate_edge::agents::startup::{AgentContext, StartupPlan};
 use tidegate_edge::inference::Inference;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, LaneProgress, ReportBody, RunningConfig};
+use tidegate_pulsar::wire::Multiplexer;
 use tidegate_storage::journal;
 use tidegate_uplink::AddressAllowlist;
 use tokio::signal::unix::{SignalKind, signal};
@@ -142,7 +143,8 @@ impl SimulatedGateway {
         let choice = StartupPlan::load(&source).unwrap();
         let (tasks, link_tasks, clock) = (Tasks::new(), Tasks::new(), Clock::system());
         let metrics = Metrics::default();
-        let (link, heard) = Link::start(&link_tasks, clock.clone(), ControlLinkMetrics::new(&metrics));
+        let (link, heard) =
+            Link::start(&link_tasks, Multiplexer::new(&link_tasks), clock.clone(), ControlLinkMetrics::new(&metrics));
         let edge = Devices {
             config: choice.startup.config.clone(),
             pushed: self.dir().join("downlink"),

@@ -2,6 +2,7 @@
 
 mod cluster_chaos;
 mod cluster_loss;
+mod connections;
 mod data_limits;
 mod deduplication;
 mod delivery;

@@ -31,9 +31,11 @@ use input::Input;
 use session::Session;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
-use tidegate_pulsar::wire::keep_alive::{Check, KeepAlive};
+use tidegate_pulsar::wire::connection::VERSION;
+use tidegate_pulsar::wire::keep_alive::{self, Check, KeepAlive};
 
-const SERVER_VERSION: &str = concat!("Tidegate-", env!("CARGO_PKG_VERSION"));
+/// The longest keep-alive interval that a client may announce.
+const ANNOUNCED_MAX: Duration = Duration::from_secs(1800);
 
 /// The last protocol version before cluster migration and topic watchers.
 const PROTOCOL_VERSION: i32 = 19;
@@ -53,15 +55,16 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
     let mut input = Input::new(&broker.receive_memory);
-    let (identity, can_refresh) =
-        timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
+    let (identity, connect) = timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
     input.share = Some(broker.receive_share(&identity.role));
     let peer = Arc::new(Peer::new(client.address, identity.role.clone()));
     let session = Session::new(broker, client, peer.clone());
     let (reader, mut writer) = tokio::io::split(stream);
+    let can_refresh = connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
+    let client_pings_after = keep_alive::announced(&connect.client_version).unwrap_or_default().min(ANNOUNCED_MAX);
     let login = Login { expires: expiry(&identity), can_refresh, is_challenged: false };
     let ended = tokio::select! {
-        ended = read(&session, reader, input, login) => ended,
+        ended = read(&session, reader, input, login, client_pings_after) => ended,
         ended = write(&session, &mut writer) => return ended,
         () = peer.close.cancelled() => Err(io::Error::other("the client is silent, and another one takes its place")),
     };
@@ -71,13 +74,13 @@ pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::
     ended
 }
 
-/// Authenticates the client. Also returns whether it can replace an expired token.
+/// Authenticates the client. Also returns its request.
 async fn handshake(
     broker: &Broker,
     stream: &mut Stream,
     input: &mut Input<'_>,
     client: &Client,
-) -> io::Result<(Identity, bool)> {
+) -> io::Result<(Identity, CommandConnect)> {
     let request = loop {
         match input.next(CONNECT_BYTES_MAX)? {
             Some(request) if request.kind == Type::Connect as i32 => break request,
@@ -89,7 +92,7 @@ async fn handshake(
     let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
     let identity = broker.authenticator.authenticate(token, client.certificate.as_deref());
     let connected = newer::Connected {
-        server_version: SERVER_VERSION.to_owned(),
+        server_version: VERSION.to_owned(),
         protocol_version: Some(connect.protocol_version().min(PROTOCOL_VERSION)),
         max_message_size: i32::try_from(broker.settings.message_max).ok(),
         features: newer::Features { partitions_without_creation: true },
@@ -100,8 +103,7 @@ async fn handshake(
     };
     stream.write_all(&response).await?;
     stream.flush().await?;
-    let can_refresh = connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
-    Ok((identity.map_err(|refusal| io::Error::other(refusal.message))?, can_refresh))
+    Ok((identity.map_err(|refusal| io::Error::other(refusal.message))?, connect))
 }
 
 async fn read(
@@ -109,10 +111,12 @@ async fn read(
     mut stream: ReadHalf<Stream>,
     mut input: Input<'_>,
     mut login: Login,
+    client_pings_after: Duration,
 ) -> io::Result<()> {
     let (peer, settings) = (&session.peer, &session.broker.settings);
     let frame_max = settings.message_max as usize + PADDING_BYTES + COMMAND_BYTES_MAX;
-    let (ping_after, silence_max) = (settings.keep_alive, 2 * settings.keep_alive);
+    let ping_after = client_pings_after + settings.keep_alive;
+    let silence_max = ping_after + settings.keep_alive;
     let (mut keep_alive, mut requests) = (KeepAlive::new(Instant::now()), FuturesUnordered::new());
     let mut waiting_bytes = 0;
     loop {
@@ -200,7 +204,7 @@ impl Login {
         (self.expires, self.is_challenged) = (Some(Instant::now() + REFRESH_TIMEOUT), true);
         let refresh = AuthData { auth_method_name: Some("token".into()), auth_data: Some(b"PulsarAuthRefresh".into()) };
         let challenge = CommandAuthChallenge {
-            server_version: Some(SERVER_VERSION.to_owned()),
+            server_version: Some(VERSION.to_owned()),
             challenge: Some(refresh),
             protocol_version: Some(PROTOCOL_VERSION),
         };

@@ -76,14 +76,7 @@ impl Site {
     }
 
     async fn connect_with(&self, credentials: Credentials) -> Client {
-        let connector = Connector {
-            credentials,
-            ca_file: None,
-            identity: None,
-            proxy: Default::default(),
-            connect_timeout: WITHIN,
-            traffic: Default::default(),
-        };
+        let connector = Connector { credentials, connect_timeout: WITHIN, ..Default::default() };
         let address = Address::parse(&format!("pulsar://{}", self.broker.address)).unwrap();
         let mut connection = connector.connect(&address, None).await.unwrap();
         connection.accept_entries(1 << 20);

@@ -116,10 +116,8 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
         connector: Connector {
             credentials,
             ca_file: pulsar.ca_file.clone(),
-            identity: None,
-            proxy: Default::default(),
             connect_timeout: Duration::from_secs(4),
-            traffic: Default::default(),
+            ..Default::default()
         },
         cluster: String::new(),
         section: "pulsar",

@@ -114,7 +114,7 @@ impl PulsarEndpoint {
         let topic = lane.topic.trim_start_matches("persistent://");
         let missing = "tidegate provision --config cloud.toml";
         let why = "this lane's events wait on disk";
-        let to = Destination { connector: &self.connector, url, topic: &lane.topic, node: &lane.node };
+        let to = Destination { connector: &self.connector, url, topic: &lane.topic, node: &lane.node, is_bulk: false };
         match to.connect(&mut Route::default()).await {
             Err(error) => return vec![self.error_finding("topics", &error, why)],
             Ok((_, partition)) if partition == lane.topic => {
@@ -192,17 +192,9 @@ fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_pulsar::credentials::Credentials;
 
     fn way(urls: &[&str], section: &'static str) -> PulsarEndpoint {
-        let connector = Connector {
-            credentials: Credentials::None,
-            ca_file: None,
-            identity: None,
-            proxy: Default::default(),
-            connect_timeout: STEP_MAX,
-            traffic: Default::default(),
-        };
+        let connector = Connector { connect_timeout: STEP_MAX, ..Default::default() };
         let urls = urls.iter().map(|url| (*url).to_owned()).collect();
         PulsarEndpoint { urls, connector, cluster: "standalone".into(), section }
     }

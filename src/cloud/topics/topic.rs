@@ -64,10 +64,8 @@ impl Cluster {
         let connector = Connector {
             credentials: Credentials::from(pulsar),
             ca_file: pulsar.ca_file.clone(),
-            identity: None,
-            proxy: Default::default(),
             connect_timeout: CONNECT_TIMEOUT,
-            traffic: Default::default(),
+            ..Default::default()
         };
         Ok(Self(wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) }))
     }

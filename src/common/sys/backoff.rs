@@ -1,4 +1,4 @@
-//! Retry delays: capped exponential backoff with jitter, and purely random delays. [pure]
+//! Retry delays: capped exponential backoff with jitter. A gateway's links use `net::Outage` instead. [pure]
 
 use std::time::Duration;
 
@@ -27,32 +27,6 @@ impl Backoff {
     }
 }
 
-/// Generates random delays, so that a thousand gateways do not reconnect at the same moment.
-#[derive(Clone, Copy, Debug)]
-pub struct Jitter(u64);
-
-impl Jitter {
-    pub fn new(seed: u64) -> Self {
-        Self(seed | 1)
-    }
-
-    /// Returns 64 pseudo-random bits (xorshift, which is good enough for delays).
-    pub fn bits(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    /// Returns a random delay between `max / 8` and `max`.
-    ///
-    /// The delay does not grow, because attempts are cheap and the goal is to resume quickly once the link is back.
-    pub fn up_to(&mut self, max: Duration) -> Duration {
-        let share = (self.bits() % 1024) as f64 / 1024.0;
-        max.mul_f64(0.125 + 0.875 * share)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -72,14 +46,5 @@ mod tests {
             backoff.reset();
             prop_assert!(backoff.after_failure(random) <= Duration::from_millis(FIRST_MS));
         }
-    }
-
-    #[test]
-    fn jittered_delays_vary_within_their_bounds() {
-        let mut jitter = Jitter::new(7);
-        let most = Duration::from_millis(800);
-        let waits: Vec<_> = (0..1000).map(|_| jitter.up_to(most)).collect();
-        assert!(waits.iter().all(|w| *w <= most && *w >= most / 8));
-        assert!(waits.iter().any(|w| *w > most / 2) && waits.iter().any(|w| *w < most / 2));
     }
 }

@@ -13,6 +13,7 @@ use super::AddressAllowlist;
 use super::failover::{ClusterSelector, FailoverDelays};
 use super::metrics::UplinkMetrics;
 use super::{Destination, Route};
+use tidegate_common::net::{Failure, Outage, RetrySchedule};
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::edge::{self, Cluster};
 use tidegate_pulsar::wire::Connector;
@@ -32,6 +33,7 @@ pub struct ClusterMonitor {
     pub current: watch::Sender<usize>,
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub connector: Connector,
+    pub retry: RetrySchedule,
     /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable.
     pub topic: String,
     pub node: String,
@@ -55,6 +57,7 @@ impl ClusterMonitor {
         let [min, max] = CHECK_INTERVAL_RANGE;
         let every = (self.delays.fail_over.min(self.delays.fail_back) / CHECKS_PER_DELAY).clamp(min, max);
         let (mut stored, mut at_failover) = (0, None::<HashMap<String, u64>>);
+        let mut probes = vec![(Outage::new(self.retry), Instant::now()); self.clusters.len()];
         loop {
             sleep(every).await;
             let before = selector.current();
@@ -81,7 +84,16 @@ impl ClusterMonitor {
                 if self.connector.traffic.available(1).is_err() {
                     break;
                 }
+                let (outage, due) = &mut probes[number];
+                if Instant::now() < *due {
+                    continue;
+                }
                 let is_reachable = self.probe(cluster).await;
+                if is_reachable {
+                    outage.end();
+                } else {
+                    *due = outage.failed(Failure::Unreachable, Instant::now());
+                }
                 selector.record_probe(number, is_reachable, Instant::now());
             }
             if selector.current() != before {
@@ -99,7 +111,8 @@ impl ClusterMonitor {
         let (connector, topic, node) = (&self.connector, &*self.topic, &*self.node);
         let name = format!("{node}.probe");
         for url in &cluster.urls {
-            let (allowed, to) = (self.allowed.borrow().allows(url), Destination { connector, url, topic, node });
+            let (allowed, to) =
+                (self.allowed.borrow().allows(url), Destination { connector, url, topic, node, is_bulk: false });
             if allowed && to.last_id(&name, &mut Route::default()).await.is_ok() {
                 return true;
             }

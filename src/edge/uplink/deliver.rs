@@ -15,9 +15,10 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::{sleep, sleep_until};
 
 use super::batch::OpenBatch;
+use super::bulk::SHARED_EVENT_BYTES_MAX;
 use super::error::LaneError;
 use super::lane::LaneTask;
 use super::linger::BATCH_WIRE_BYTES;
@@ -30,6 +31,7 @@ use super::wire::{self, OutgoingEvent};
 use keepalive::DedupProbe;
 use queue::Queue;
 use tidegate_common::event::record;
+use tidegate_common::net::{Changes, Path};
 use tidegate_common::observe::spans::{self, Span};
 use tidegate_pulsar::names::{RunStart, Stream};
 use tidegate_pulsar::wire::error::refused;
@@ -42,7 +44,7 @@ use tidegate_storage::outbox::{DeadLetterError, RunId, StoredEvent};
 /// before the connection to Pulsar was established are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// Interval for sending pings, checking timeouts and updating the status.
+/// Interval for sending pings, checking timeouts and updating the status while the lane is active.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Interval at which a lane that has used up its rate limit asks the scheduler again. Waiting for the next [`TICK`]
@@ -60,6 +62,8 @@ const MESSAGE_OVERHEAD: usize = 1 << 10;
 struct BrokerConnection {
     pipe: Pipe,
     broker: String,
+    /// `None` on a shared connection, which needs no pings while the lane is idle.
+    path: Option<Path>,
     /// Encoded frames not yet passed to the connection's writer.
     out: BytesMut,
     keep_alive: KeepAlive,
@@ -116,6 +120,8 @@ pub enum SessionEnd {
     Failed(LaneError),
     /// A data limit or quiet hours paused delivery.
     Paused,
+    /// The lane changes between the shared connection and one of its own.
+    Moving,
 }
 
 impl From<LaneError> for SessionEnd {
@@ -160,6 +166,8 @@ pub struct DeliverySession<'a> {
     compression_ratio: f64,
     /// Whether a data limit or quiet hours currently forbid sending.
     is_paused: bool,
+    /// Whether the session must end with [`SessionEnd::Moving`].
+    is_moving: bool,
     late: bool,
     /// The lane's `linger`, as of the last grant.
     linger: Duration,
@@ -181,13 +189,14 @@ impl<'a> DeliverySession<'a> {
         confirmed: &'a watch::Sender<Seq>,
     ) -> Self {
         let Producer { name: producer, connection, topic, .. } = producer;
-        let (broker, message_max) = (connection.broker.clone(), connection.message_max);
+        let (broker, message_max, path) = (connection.broker.clone(), connection.message_max, connection.path);
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let (pipe, driver) = pump::start(connection, sender);
         let (now, late) = (Instant::now(), core.next() <= backlog_end);
         let connection = BrokerConnection {
             pipe,
             broker,
+            path,
             out: BytesMut::new(),
             keep_alive: KeepAlive::new(now),
             ping_end: 0,
@@ -220,6 +229,7 @@ impl<'a> DeliverySession<'a> {
             grant: SendGrant { window: 0, batch: 0, bytes: 0, events: 0 },
             compression_ratio: 1.0,
             is_paused: false,
+            is_moving: false,
             late,
             linger: Duration::ZERO,
             blocked: false,
@@ -238,8 +248,8 @@ impl<'a> DeliverySession<'a> {
         stop: impl Future<Output = ()>,
     ) -> SessionEnd {
         let mut stop = std::pin::pin!(stop);
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let (mut tick, mut changes) = (std::pin::pin!(sleep_until(Instant::now().into())), Changes::default());
+        let mut was_waiting = false;
         self.update_grant();
         loop {
             let more = match self.fill() {
@@ -247,9 +257,14 @@ impl<'a> DeliverySession<'a> {
                 Err(error) => return error.into(),
             };
             self.start_probe();
-            if self.is_paused {
+            if self.is_paused || self.is_moving {
                 self.stop().await;
-                return SessionEnd::Paused;
+                return if self.is_paused { SessionEnd::Paused } else { SessionEnd::Moving };
+            }
+            if !std::mem::replace(&mut was_waiting, self.awaits_answer()) && was_waiting {
+                self.start_waiting();
+                let soon = tick.deadline().min((Instant::now() + TICK).into());
+                tick.as_mut().reset(soon);
             }
             let outcome = tokio::select! {
                 biased;
@@ -257,9 +272,17 @@ impl<'a> DeliverySession<'a> {
                 error = &mut self.driver => Err(error.into()),
                 Some(answer) = self.broker_messages.recv() => self.handle_broker_message(answer).await,
                 Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
-                _ = ticks.tick() => self.tick(),
+                () = &mut tick => self.tick().map(|next| tick.as_mut().reset(next.into())),
+                () = changes.next() => {
+                    tick.as_mut().reset(Instant::now().into());
+                    connection::check_path(self.connection.path, &self.connection.broker).map_err(Into::into)
+                }
                 Some(chunk) = chunks.recv(), if self.queue.needs_more() => {
                     self.queue.extend(chunk);
+                    if !was_waiting {
+                        // Quiet hours may have started while the lane was idle.
+                        self.update_grant();
+                    }
                     Ok(())
                 }
                 () = std::future::ready(()), if more => Ok(()),
@@ -282,7 +305,10 @@ impl<'a> DeliverySession<'a> {
         }
         let (mut encoded, mut more, mut is_limited) = (0, false, false);
         let now_ms = self.lane.clock.unix_ms();
-        while !self.blocked && !self.stopping && self.probe.is_none() && self.dead_letter_writes.is_empty() {
+        while !(self.blocked || self.stopping || self.is_paused)
+            && self.probe.is_none()
+            && self.dead_letter_writes.is_empty()
+        {
             let Some(stored) = self.queue.pop() else { break };
             is_limited = self.on_wire(encoded) >= self.grant.bytes || encoded >= self.grant.events;
             more = encoded >= FILL_BYTES && !is_limited;
@@ -355,7 +381,11 @@ impl<'a> DeliverySession<'a> {
         if bytes + MESSAGE_OVERHEAD > self.message_max {
             return Ok(SendOutcome::TooLarge(bytes));
         }
-        if !self.core.has_capacity(seq, bytes) {
+        if bytes > SHARED_EVENT_BYTES_MAX {
+            self.lane.bulk.record(Instant::now());
+            self.is_moving = self.connection.path.is_none();
+        }
+        if self.is_moving || !self.core.has_capacity(seq, bytes) {
             return Ok(SendOutcome::NoCapacity);
         }
         self.run.start = None;

@@ -8,6 +8,7 @@ use pulsar::message::proto::ServerError;
 
 use super::resume::StateMismatch;
 use super::route::CopyTrace;
+use tidegate_common::net::Failure;
 use tidegate_pulsar::wire::error::is_limit;
 use tidegate_pulsar::wire::{Address, LinkError};
 use tidegate_storage::outbox::{DeadLetterError, ReadError};
@@ -41,17 +42,12 @@ pub enum LaneError {
 }
 
 impl LaneError {
-    /// Returns whether the cluster was reachable but refused to open the topic.
-    ///
-    /// Such errors back off longer. Each attempt costs handshakes and lookups, and thousands of retrying gateways can
-    /// keep a cluster from starting.
-    pub fn is_refusal(&self) -> bool {
+    /// Classifies the error for the backoff. A busy name is no refusal, because the broker soon drops a dead connection.
+    pub fn failure(&self) -> Failure {
         match self {
-            Self::Link(LinkError::Refused { .. }) => !self.is_name_busy(),
-            Self::Link(LinkError::OwnerUnreachable { .. })
-            | Self::Link(LinkError::Migrated { .. } | LinkError::MigratedWithoutAddress { .. })
-            | Self::SuccessorNotVerified { .. } => true,
-            _ => false,
+            Self::Link(error) if !self.is_name_busy() => error.failure(),
+            Self::SuccessorNotVerified { .. } => Failure::Refused,
+            _ => Failure::Unreachable,
         }
     }
 

@@ -4,7 +4,7 @@
 mod router;
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::AddressAllowlist;
 use super::batch::Limits;
+use super::bulk::BulkTraffic;
 use super::data_budget::PauseReason;
 use super::deliver::{DeliverySession, SessionEnd};
 use super::error::LaneError;
@@ -23,11 +24,10 @@ use super::resume::{Resume, Seq};
 use super::route::SequenceIds;
 use super::shared_schedule::ScheduleHandle;
 use router::Router;
+use tidegate_common::net::{Failure, Outage, Retry, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::status::{LinkState, Links};
-use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::random;
 use tidegate_config::edge::{Cluster, Compression};
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, RoutesFile, StoredEvent};
@@ -49,13 +49,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 /// Uptime after which a link counts as stable, so that the next failure is logged as a new one.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Maximum delay between retries while Pulsar refuses to open the topic. `uplink.retry_max` applies instead if it is
-/// longer.
-const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
-
-/// Number of consecutive times that Pulsar may refuse a producer before the retry delay grows. Refusals are normal for
-/// a second or two while a topic moves between brokers.
-const REFUSALS_SHORT: u32 = 3;
+/// Uptime after which a session without events ends an outage.
+const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
@@ -97,7 +92,8 @@ pub struct LaneTask {
     /// Whether the uplink switched Pulsar clusters before this task started, in which case recent events are sent
     /// again.
     pub cluster_changed: bool,
-    pub retry_max: Duration,
+    pub retry: RetrySchedule,
+    pub bulk: BulkTraffic,
     /// Handle to the scheduler that divides the uplink's bandwidth among lanes.
     pub schedule: ScheduleHandle,
     pub lingers: Lingers,
@@ -159,12 +155,12 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
 /// Sequence tracking starts afresh, because each cluster deduplicates independently.
 async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
     let Some(mut router) = stop.run_until_cancelled(Router::load(lane, reader)).await else { return };
-    let mut jitter = Jitter::new(random::bits());
+    let mut retry = Retry::new(lane.retry);
     let mut allowed = lane.allowed.clone();
     let mut migration = Migration::default();
-    let mut refusals = 0;
     lane.links.update(&lane.name, |l| l.cluster = (lane.clusters.len() > 1).then(|| cluster.name.clone()));
-    for attempt in 0.. {
+    let mut attempt = 0;
+    loop {
         let successor = migration.target().cloned();
         let opening = async {
             lane.wait_while_paused(reader, attempt > 0).await;
@@ -179,34 +175,27 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
         let Some(Some(opened)) = stop.run_until_cancelled(opening).await else { break };
         let end = match opened {
             Ok(producer) => {
-                refusals = 0;
                 migration.opened();
                 lane.set_successor(successor.as_ref());
-                Some(run_session(lane, &mut router.core, reader, producer, stop).await)
+                Some(run_session(lane, &mut router.core, reader, producer, &mut retry.outage, stop).await)
             }
-            Err(error) => {
-                refusals = if error.is_refusal() || successor.is_some() { refusals + 1 } else { 0 };
-                lane.follow_migration(&mut migration, error).map(SessionEnd::Failed)
-            }
+            Err(error) => lane.follow_migration(&mut migration, error).map(SessionEnd::Failed),
         };
-        match end {
+        let failure = match end {
             Some(SessionEnd::Stopped) => break,
-            Some(SessionEnd::Failed(error)) => lane.report_error(&error),
-            // The next iteration waits until the pause ends, or connects to the successor.
-            Some(SessionEnd::Paused) | None => {}
-        }
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            () = sleep(jitter.up_to(max_retry_delay(refusals, lane.retry_max))) => {}
+            Some(SessionEnd::Paused | SessionEnd::Moving) => continue,
+            Some(SessionEnd::Failed(error)) => {
+                lane.report_error(&error);
+                error.failure()
+            }
+            // The next iteration connects to the successor.
+            None => Failure::Refused,
+        };
+        attempt += 1;
+        if stop.run_until_cancelled(retry.wait(failure)).await.is_none() {
+            break;
         }
     }
-}
-
-/// Returns the maximum retry delay after Pulsar has refused to open the topic `refusals` times in a row.
-fn max_retry_delay(refusals: u32, retry_max: Duration) -> Duration {
-    let doublings = refusals.saturating_sub(REFUSALS_SHORT).min(16);
-    retry_max.saturating_mul(1 << doublings).min(REFUSED_DELAY_MAX).max(retry_max)
 }
 
 /// Delivers events through `producer` until the session ends.
@@ -215,6 +204,7 @@ async fn run_session(
     core: &mut Resume,
     reader: &mut OutboxReader,
     producer: (Producer, SequenceIds),
+    outage: &mut Outage,
     stop: &CancellationToken,
 ) -> SessionEnd {
     lane.metrics.connects.inc();
@@ -237,6 +227,7 @@ async fn run_session(
         lane.set_duplicate_identity(false);
         std::future::pending::<SessionEnd>().await
     };
+    let started = Instant::now();
     let (chunks, queue) = mpsc::channel(1);
     let (confirmed, through) = watch::channel(from - 1);
     let mut delivery = DeliverySession::new(lane, core, producer, backlog_end, &confirmed);
@@ -249,6 +240,15 @@ async fn run_session(
     };
     delivery.wait_for_dead_letters().await;
     drop(delivery);
+    let is_abandoned = core.awaits_receipts();
+    // Pulsar may open a producer and then store nothing, which must not end the outage.
+    if core.next() > from || started.elapsed() > if is_abandoned { 2 * lane.receipt_timeout } else { STEADY_AFTER } {
+        outage.end();
+    }
+    if is_abandoned && !matches!(end, SessionEnd::Failed(LaneError::Link(LinkError::Lost { .. }))) {
+        // This closes a shared connection, which the other lanes must not suffer again and again.
+        lane.bulk.record(Instant::now());
+    }
     lane.schedule.lost();
     core.lost();
     reader.confirm(core.next() - 1);

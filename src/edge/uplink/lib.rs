@@ -6,7 +6,8 @@
 //! `tidegate_pulsar::wire`.
 //!
 //! Architecture invariants:
-//! - Lanes share only the configuration and the link (`shared_schedule`). A failure in one lane never stops another.
+//! - Lanes share only the configuration, the link (`shared_schedule`) and, while their traffic is light, a connection
+//!   (`bulk`). A failure in one lane never stops another.
 //! - The uplink keeps no state outside the outbox, except its daily and monthly byte counts.
 //! - A "duplicate" receipt counts only up to a last sequence ID with the tag of one of this outbox's runs. Any other
 //!   ID, or a producer name that stays busy, makes the lane take a new name.
@@ -18,6 +19,7 @@ mod address_allowlist;
 mod ascii;
 #[doc(hidden)] // public for the model-based test of copies, like `resume`
 pub mod batch;
+mod bulk;
 mod cluster_monitor;
 mod data_budget;
 mod deliver;
@@ -45,7 +47,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use tidegate_common::net::ByteCounter;
+use tidegate_common::net::{self, ByteCounter, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::{LinkState, Links};
@@ -54,7 +56,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::{Address, Connector, LinkError};
+use tidegate_pulsar::wire::{Address, Connector, LinkError, Multiplexer};
 use tidegate_storage::outbox::{Outbox, OutboxReader};
 
 pub use address_allowlist::AddressAllowlist;
@@ -88,6 +90,7 @@ pub struct Uplink {
     config: Option<edge::Uplink>,
     schedule: SharedSchedule,
     lingers: Lingers,
+    multiplexer: Option<Multiplexer>,
     /// Whether the task that saves the data usage has been started.
     saves_usage: bool,
     /// Pulsar addresses that may receive events.
@@ -116,6 +119,7 @@ impl Uplink {
             config: None,
             schedule,
             lingers: Lingers::default(),
+            multiplexer: None,
             saves_usage: false,
             allowed,
             current_cluster: watch::Sender::new(0),
@@ -150,6 +154,7 @@ impl Uplink {
         self.schedule.configure(config);
         if !self.saves_usage {
             tasks.spawn("link usage", self.schedule.clone().maintain(tasks.stopping().clone()));
+            self.multiplexer(tasks);
             self.saves_usage = true;
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
@@ -193,7 +198,14 @@ impl Uplink {
             part.spawn_contained("token expiry", watch);
             self.token = Some(part);
         }
+        // Whoever reloads or pushes may have fixed the cause of an outage.
+        net::announce_change();
         Ok(())
+    }
+
+    /// Returns the connections that the lanes share with the control link. They run in the `tasks` of the first call.
+    pub fn multiplexer(&mut self, tasks: &Tasks) -> Multiplexer {
+        self.multiplexer.get_or_insert_with(|| Multiplexer::new(tasks)).clone()
     }
 
     fn watch_clusters(&mut self, tasks: &Tasks, config: &EdgeConfig, outbox: &Outbox) {
@@ -206,6 +218,7 @@ impl Uplink {
             current: self.current_cluster.clone(),
             allowed: lane.allowed,
             connector: Connector { traffic: self.counter(LinkUser::Background), ..lane.connector },
+            retry: lane.retry,
             topic: lane.topic,
             node: config.node.id.clone(),
             outbox: outbox.clone(),
@@ -258,7 +271,11 @@ impl Uplink {
             topic: names::lane_topic(&uplink.tenant, name),
             incarnation: incarnation.to_owned(),
             routes: reader.routes_file(),
-            connector: Connector { traffic: schedule.traffic.clone(), ..Connector::from(uplink) },
+            connector: Connector {
+                traffic: schedule.traffic.clone(),
+                multiplexer: self.multiplexer.clone(),
+                ..Connector::from(uplink)
+            },
             limits: batch::Limits {
                 batch_events: uplink.batch_events.max(1),
                 batch_bytes: bytes(uplink.batch_bytes),
@@ -270,7 +287,8 @@ impl Uplink {
             busy_timeout: uplink.busy_timeout,
             failover_resend: uplink.resend_window(),
             cluster_changed: self.cluster_changed,
-            retry_max: uplink.retry_max,
+            retry: RetrySchedule::with_max(uplink.retry_max),
+            bulk: Default::default(),
             schedule,
             lingers: self.lingers.clone(),
             dead_letters: reader.dead_letter_writer(),

@@ -6,10 +6,10 @@ use super::route::Route;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{Address, Cluster, Connection, Connector, LinkError, Pool, requests};
 
-/// Pulsar's ID of the only producer on a lane's connection.
+/// Pulsar's ID of the only producer on a lane's connection or channel.
 pub const PRODUCER_ID: u64 = 0;
 
-/// An open Pulsar producer with its own connection.
+/// An open Pulsar producer with its own connection or channel.
 pub struct Producer {
     pub name: String,
     pub connection: Connection,
@@ -26,6 +26,8 @@ pub struct Destination<'a> {
     pub url: &'a str,
     pub topic: &'a str,
     pub node: &'a str,
+    /// Whether the producer needs a connection of its own. The lookups are shared in any case.
+    pub is_bulk: bool,
 }
 
 impl Destination<'_> {
@@ -52,6 +54,10 @@ impl Destination<'_> {
             0 => self.topic.to_owned(),
             count => names::partition(self.topic, route.partition(self.node, count)),
         };
+        if self.is_bulk {
+            let dedicated = Cluster { connector: self.connector.dedicated(), ..cluster.clone() };
+            return Ok((dedicated.connect(&pool.owner_of(&topic).await?).await?, topic));
+        }
         Ok((pool.broker_of(&topic).await?, topic))
     }
 

@@ -1,8 +1,7 @@
 //! Tests topic lookup against fake brokers: redirects, several owners, and a proxy.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
@@ -17,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::{LaneError, Uplink, lane};
+use tidegate_common::net::Failure;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
-use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::frame;
 use tidegate_storage::outbox::testing;
 
@@ -114,22 +113,11 @@ fn found(kind: LookupType, url: &str) -> CommandLookupTopicResponse {
     }
 }
 
-fn connector() -> Connector {
-    Connector {
-        credentials: Credentials::None,
-        ca_file: None,
-        identity: None,
-        proxy: Default::default(),
-        connect_timeout: Duration::from_secs(10),
-        traffic: Default::default(),
-    }
-}
-
 /// Opens the producer of a gateway whose name selects `partition`.
 async fn opened(url: &str, partition: u32, brokers: Vec<BoxFuture<'static, ()>>) -> Result<Producer, LinkError> {
     let node = (0..).map(|n| format!("n{n}")).find(|node| Route::default().partition(node, 2) == partition).unwrap();
-    let (connector, mut route, has_brokers) = (connector(), Route::default(), !brokers.is_empty());
-    let to = Destination { connector: &connector, url, topic: "persistent://t/n/l", node: &node };
+    let (connector, mut route, has_brokers) = (Connector::default(), Route::default(), !brokers.is_empty());
+    let to = Destination { connector: &connector, url, topic: "persistent://t/n/l", node: &node, is_bulk: false };
     tokio::select! {
         outcome = to.open("me", &mut route) => outcome,
         _ = futures_util::future::join_all(brokers), if has_brokers => unreachable!("they run for ever"),
@@ -196,56 +184,35 @@ async fn uplink_abandons_circular_lookup_redirects() {
     assert!(matches!(error, LinkError::Redirects { .. }), "{error}");
 }
 
-/// Counts a lane's attempts when attempt n fails with `error(n)`. Stops after about `most` attempts or after `within`.
-async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration) -> usize {
+/// During a broker restart, thousands of gateways send lookups to the remaining brokers.
+#[tokio::test]
+async fn uplink_waits_between_attempts_at_cluster_that_is_not_ready() {
     let (a, url) = Fake::bind("a").await;
-    let lookups = Arc::new(AtomicUsize::new(0));
-    let counted = lookups.clone();
-    let attempts = move || lookups.load(Ordering::Relaxed);
-    let refused: Lookup = Arc::new(move |_, _| CommandLookupTopicResponse {
-        error: Some(error(counted.fetch_add(1, Ordering::Relaxed)) as i32),
-        message: Some("the bundle is being unloaded".to_owned()),
-        ..found(LookupType::Failed, "")
+    let (attempted, mut attempts) = tokio::sync::mpsc::unbounded_channel();
+    let refused: Lookup = Arc::new(move |_, _| {
+        attempted.send(Instant::now()).unwrap();
+        let (error, message) = (Some(ServerError::ServiceNotReady as i32), Some("unloading".to_owned()));
+        CommandLookupTopicResponse { error, message, ..found(LookupType::Failed, "") }
     });
     let (_dir, mut config) = testing::config(&["telemetry"]);
-    (config.uplink.pulsar, config.uplink.retry_max) = (vec![url], Duration::from_millis(10));
+    config.uplink.pulsar = vec![url];
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     let reader = outbox.reader("telemetry").unwrap();
     let lane = uplink.lane(&config, &reader, outbox.incarnation());
-    let reach = async |count| {
-        while attempts() < count {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    let five_attempts = async {
+        let first = attempts.recv().await.unwrap();
+        for _ in 0..4 {
+            attempts.recv().await.unwrap();
         }
+        first.elapsed()
     };
-    // The time counts from the first attempt, which may be late on a busy machine.
-    let enough = async {
-        tokio::time::timeout(Duration::from_secs(60), reach(1)).await.expect("a first attempt");
-        let _ = tokio::time::timeout(within, reach(most)).await;
-    };
-    tokio::select! {
+    let took = tokio::select! {
         _ = lane::run(lane, reader, CancellationToken::new()) => unreachable!("nobody stops it"),
         () = a.run(Log::default(), refused) => unreachable!("it runs for ever"),
-        () = enough => attempts(),
-    }
-}
-
-/// During a broker restart, thousands of gateways send lookups to the remaining brokers.
-#[tokio::test]
-async fn uplink_backs_off_from_cluster_that_is_not_ready() {
-    let attempts = attempts(|_| ServerError::ServiceNotReady, usize::MAX, Duration::from_secs(1)).await;
-    // Even with the shortest possible backoff, the 13th attempt falls outside the second.
-    assert!((1..13).contains(&attempts), "{attempts} attempts in a second");
-}
-
-/// One of two addresses may reject forever while the broker at the other is intermittently available.
-#[tokio::test]
-async fn uplink_retry_delay_grows_only_with_consecutive_producer_rejections() {
-    let error = |attempt: usize| match attempt % 3 {
-        2 => ServerError::ProducerBusy,
-        _ => ServerError::ServiceNotReady,
+        took = five_attempts => took,
     };
-    assert!(attempts(error, 60, Duration::from_secs(60)).await >= 60);
+    assert!(took >= 3 * Duration::from_millis(800), "{took:?}");
 }
 
 #[test]
@@ -255,5 +222,9 @@ fn rejected_producer_error_is_human_readable() {
     let error =
         requests::last_sequence("b:1", "t", BaseCommand { error: Some(error), ..BaseCommand::default() }).unwrap_err();
     assert!(error.to_string().contains("taken (ProducerBusy); another process uses"), "{error}");
-    assert!(!LaneError::from(error).is_refusal(), "a dead connection of this gateway is closed soon");
+    assert_eq!(
+        LaneError::from(error).failure(),
+        Failure::Unreachable,
+        "a dead connection of this gateway is closed soon"
+    );
 }

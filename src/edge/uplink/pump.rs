@@ -1,5 +1,6 @@
 //! Performs the socket I/O of a lane's connection: writes the lane's frames and forwards the broker's messages.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -64,7 +65,7 @@ pub fn start(
     let work = async move {
         tokio::select! {
             error = read(reader, input, &broker, messages) => error,
-            reason = write(writer, queue, &written) => LinkError::Lost { broker: broker.clone(), reason },
+            error = write(writer, queue, &written) => LinkError::from_io(&broker, &error),
         }
     };
     (pipe, work)
@@ -74,23 +75,23 @@ async fn write(
     mut io: WriteHalf<Box<dyn Io>>,
     mut queue: mpsc::UnboundedReceiver<Bytes>,
     written: &AtomicU64,
-) -> String {
+) -> io::Error {
     while let Some(mut frames) = queue.recv().await {
         while frames.has_remaining() {
             match io.write_buf(&mut frames).await {
-                Ok(0) => return "the socket accepts no more data".to_owned(),
+                Ok(0) => return io::Error::other("the socket accepts no more data"),
                 Ok(n) => written.fetch_add(n as u64, Ordering::Relaxed),
-                Err(e) => return e.to_string(),
+                Err(e) => return e,
             };
         }
         // TLS buffers records and needs a flush. For plain TCP, this is a no-op.
         if queue.is_empty()
             && let Err(e) = io.flush().await
         {
-            return e.to_string();
+            return e;
         }
     }
-    "closed by the gateway".to_owned()
+    io::Error::other("closed by the gateway")
 }
 
 async fn read(
@@ -99,7 +100,6 @@ async fn read(
     broker: &str,
     messages: mpsc::Sender<BrokerMessage>,
 ) -> LinkError {
-    let lost = |reason: String| LinkError::Lost { broker: broker.to_owned(), reason };
     let mut frames = Frames::default();
     loop {
         loop {
@@ -113,13 +113,13 @@ async fn read(
             if let Some(answer) = answer
                 && messages.send(answer).await.is_err()
             {
-                return lost("closed by the gateway".to_owned());
+                return LinkError::from_io(broker, &io::Error::other("closed by the gateway"));
             }
         }
         match io.read_buf(&mut input).await {
-            Ok(0) => return lost("closed by the other end".to_owned()),
+            Ok(0) => return LinkError::closed_by_peer(broker),
             Ok(_) => {}
-            Err(e) => return lost(e.to_string()),
+            Err(e) => return LinkError::from_io(broker, &e),
         }
     }
 }

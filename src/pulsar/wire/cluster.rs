@@ -55,17 +55,22 @@ impl<'c> Pool<'c> {
 
     /// Returns a connection to the broker of `topic`, and closes the others.
     pub async fn broker_of(mut self, topic: &str) -> Result<Connection, LinkError> {
-        let mut lookup = Lookup::new(&self.cluster.service, topic);
-        let owner = loop {
-            let connection = self.connection(lookup.next()).await?;
-            let answer = connection.request("looking up the topic", |id| lookup.request(id)).await?;
-            if let Some(owner) = lookup.handle_response(&connection.broker, answer)? {
-                break owner;
-            }
-        };
+        let owner = self.owner_of(topic).await?;
         match self.connections.remove(&owner) {
             Some(connection) => Ok(connection),
             None => self.cluster.connect(&owner).await,
+        }
+    }
+
+    /// Returns the address of the broker of `topic`.
+    pub async fn owner_of(&mut self, topic: &str) -> Result<BrokerAddress, LinkError> {
+        let mut lookup = Lookup::new(&self.cluster.service, topic);
+        loop {
+            let connection = self.connection(lookup.next()).await?;
+            let answer = connection.request("looking up the topic", |id| lookup.request(id)).await?;
+            if let Some(owner) = lookup.handle_response(&connection.broker, answer)? {
+                return Ok(owner);
+            }
         }
     }
 }

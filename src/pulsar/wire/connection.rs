@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -19,12 +20,16 @@ use tokio_util::io::poll_read_buf;
 use super::address::Address;
 use super::error::{LinkError, refused};
 use super::frame::{self, Frame, Frames};
-use super::keep_alive::{Check, KeepAlive};
+use super::keep_alive::{self, Check, KeepAlive};
+use super::multiplex::Multiplexer;
 use super::requests;
 use crate::credentials::Credentials;
-use tidegate_common::net::{ByteCounter, CountingStream, DialError, ProxyRule};
+use tidegate_common::net::{ByteCounter, CountingStream, DialError, Path, ProxyRule};
 use tidegate_common::security::tls;
 use tidegate_config::edge;
+
+/// The name and version of our client, and of the embedded broker.
+pub const VERSION: &str = concat!("Tidegate-", env!("CARGO_PKG_VERSION"));
 
 /// The Pulsar protocol version announced in the handshake. From 20 on, brokers announce cluster migrations.
 const PROTOCOL_VERSION: i32 = 20;
@@ -44,7 +49,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Maximum number of unsent bytes before reading pauses. Without this limit, a broker that stops reading could exhaust
 /// our memory.
-const OUTPUT_BYTES_MAX: usize = 2 << 20;
+pub(super) const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
 /// Default number of bytes to read from the socket while the next frame's size is unknown. Kept small so that idle
 /// connections use little memory.
@@ -70,6 +75,10 @@ pub struct Connector {
     pub connect_timeout: Duration,
     /// Counts the bytes sent and received on all connections of this connector.
     pub traffic: ByteCounter,
+    /// Idle time after which the user of a connection pings the broker, if it is not [`PING_AFTER`].
+    pub keep_alive: Option<Duration>,
+    /// If set, connections are channels of its shared connections.
+    pub multiplexer: Option<Multiplexer>,
 }
 
 #[derive(Debug)]
@@ -83,7 +92,11 @@ pub enum Event {
 /// An established connection to a broker. Its futures are cancel-safe: the next call resumes a partial read or write.
 pub struct Connection {
     io: Box<dyn Io>,
-    is_tls: bool,
+    pub(super) is_tls: bool,
+    /// Whether the peer is Tidegate's embedded broker.
+    pub(super) is_embedded: bool,
+    /// `None` for a channel of a shared connection, which its multiplexer keeps alive.
+    pub path: Option<Path>,
     /// Bytes read and not yet decoded.
     input: BytesMut,
     /// Encoded frames that have not been written to the socket yet.
@@ -114,7 +127,24 @@ impl From<&edge::Uplink> for Connector {
             identity: uplink.certificate_file.clone().zip(uplink.key_file.clone()),
             proxy: uplink.pulsar_proxy_rule(),
             connect_timeout: uplink.connect_timeout,
+            keep_alive: Some(uplink.keep_alive),
+            ..Self::default()
+        }
+    }
+}
+
+/// Connects without credentials, and allows 10 s for it.
+impl Default for Connector {
+    fn default() -> Self {
+        Self {
+            credentials: Credentials::None,
+            ca_file: None,
+            identity: None,
+            connect_timeout: Duration::from_secs(10),
             traffic: ByteCounter::default(),
+            keep_alive: None,
+            multiplexer: None,
+            proxy: ProxyRule::default(),
         }
     }
 }
@@ -124,15 +154,30 @@ impl Connector {
     pub async fn connect(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
         let broker = address.authority();
         let limit = self.connect_timeout;
+        let connecting = async {
+            match &self.multiplexer {
+                Some(multiplexer) => multiplexer.connect(self, address, proxied).await,
+                None => self.connect_unbounded(address, proxied).await,
+            }
+        };
         // Boxed, because this future is large and short-lived. Otherwise every caller's future would keep space for it.
-        timeout(limit, Box::pin(self.connect_unbounded(address, proxied))).await.map_err(|_| LinkError::Timeout {
+        timeout(limit, Box::pin(connecting)).await.map_err(|_| LinkError::Timeout {
             broker,
             step: "connecting",
             limit,
         })?
     }
 
-    async fn connect_unbounded(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
+    /// Returns a connector whose connections are not shared.
+    pub fn dedicated(&self) -> Self {
+        Self { multiplexer: None, ..self.clone() }
+    }
+
+    pub(super) async fn connect_unbounded(
+        &self,
+        address: &Address,
+        proxied: Option<&str>,
+    ) -> Result<Connection, LinkError> {
         let broker = address.authority();
         let dialed = self.proxy.dial(&address.host, address.port, &self.traffic, self.connect_timeout).await;
         let stream = dialed.map_err(|error| match error {
@@ -140,16 +185,21 @@ impl Connector {
             DialError::Dns(e) => LinkError::Dns { host: address.host.clone(), reason: e.to_string() },
             DialError::Connect(e) => LinkError::Connect { broker: broker.clone(), reason: e.to_string() },
         })?;
+        let path = Path::of(&stream.stream);
         let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
-        connection.is_tls = address.tls;
-        connection.handshake(self.identity.is_some(), proxied).await?;
+        (connection.is_tls, connection.path) = (address.tls, path);
+        connection.handshake(self, proxied).await?;
         Ok(connection)
     }
 
-    async fn secure(&self, stream: CountingStream, address: &Address) -> Result<Box<dyn Io>, LinkError> {
+    pub(super) fn tls_config(&self) -> Result<Arc<rustls::ClientConfig>, LinkError> {
         let identity = self.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-        let config = tls::client_as(self.ca_file.as_deref(), identity)?;
+        Ok(tls::client_as(self.ca_file.as_deref(), identity)?)
+    }
+
+    async fn secure(&self, stream: CountingStream, address: &Address) -> Result<Box<dyn Io>, LinkError> {
+        let config = self.tls_config()?;
         let name = ServerName::try_from(address.host.clone()).map_err(|_| LinkError::Url {
             url: address.host.clone(),
             reason: "the host name is not a valid TLS server name",
@@ -184,10 +234,12 @@ fn tls_advice(error: &std::io::Error) -> &'static str {
 }
 
 impl Connection {
-    fn new(io: Box<dyn Io>, broker: String, credentials: Credentials) -> Self {
+    pub(super) fn new(io: Box<dyn Io>, broker: String, credentials: Credentials) -> Self {
         Self {
             io,
             is_tls: false,
+            is_embedded: false,
+            path: None,
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_unflushed: false,
@@ -209,11 +261,11 @@ impl Connection {
         Self::new(Box::new(io), "broker".to_owned(), Credentials::None)
     }
 
-    async fn handshake(&mut self, has_certificate: bool, proxied: Option<&str>) -> Result<(), LinkError> {
+    async fn handshake(&mut self, connector: &Connector, proxied: Option<&str>) -> Result<(), LinkError> {
         let token = self.credentials.token().await?;
-        let method = if token.is_some() { Some("token") } else { has_certificate.then_some("tls") };
+        let method = if token.is_some() { Some("token") } else { connector.identity.is_some().then_some("tls") };
         let connect = CommandConnect {
-            client_version: concat!("Tidegate-", env!("CARGO_PKG_VERSION")).to_owned(),
+            client_version: connector.keep_alive.map_or(VERSION.to_owned(), |idle| keep_alive::announce(VERSION, idle)),
             protocol_version: Some(PROTOCOL_VERSION),
             auth_method_name: method.map(str::to_owned),
             auth_data: token.map(|t| t.reveal().as_bytes().to_vec()),
@@ -229,6 +281,7 @@ impl Connection {
         loop {
             let Frame::Command(answer) = self.next_frame().await? else { continue };
             if let Some(connected) = answer.connected {
+                self.is_embedded = connected.server_version.starts_with("Tidegate-");
                 if let Some(max) = connected.max_message_size.and_then(|m| usize::try_from(m).ok()).filter(|m| *m > 0) {
                     self.message_max = max;
                 }
@@ -354,13 +407,13 @@ impl Connection {
     pub async fn flush(&mut self) -> Result<(), LinkError> {
         let written = timeout(SILENCE_MAX, poll_fn(|cx| self.poll_write(cx))).await;
         let taken_nothing = || std::io::Error::other(format!("the write timed out after {} s", SILENCE_MAX.as_secs()));
-        written.unwrap_or_else(|_| Err(taken_nothing())).map_err(|e| self.lost(e))
+        written.unwrap_or_else(|_| Err(taken_nothing())).map_err(|e| self.lost(&e))
     }
 
     /// Writes as much queued output as possible, then polls for the next incoming frame.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         if let Poll::Ready(Err(e)) = self.poll_write(cx) {
-            return Poll::Ready(Event::Lost(self.lost(e)));
+            return Poll::Ready(Event::Lost(self.lost(&e)));
         }
         if self.output.len() > OUTPUT_BYTES_MAX {
             return Poll::Pending;
@@ -380,29 +433,14 @@ impl Connection {
         }
         self.input.reserve(self.frames.missing(&self.input).max(self.read_bytes));
         Poll::Ready(match ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)) {
-            Ok(0) => Event::Lost(self.lost("closed by the other end")),
+            Ok(0) => Event::Lost(LinkError::closed_by_peer(&self.broker)),
             Ok(_) => Event::Received,
-            Err(e) => Event::Lost(self.lost(e)),
+            Err(e) => Event::Lost(self.lost(&e)),
         })
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        while !self.output.is_empty() {
-            let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.output))?;
-            if written == 0 {
-                return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
-            }
-            self.output.advance(written);
-            self.is_unflushed = true;
-        }
-        if self.output.capacity() > IDLE_BUFFER_BYTES_MAX {
-            self.output = BytesMut::new();
-        }
-        if self.is_unflushed {
-            ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-            self.is_unflushed = false;
-        }
-        Poll::Ready(Ok(()))
+        poll_send(&mut self.io, cx, &mut self.output, &mut self.is_unflushed)
     }
 
     /// Sends the remaining output, closes our side, and waits until the broker closes its side. By then the broker has processed
@@ -428,9 +466,42 @@ impl Connection {
         (self.io, self.input, self.broker)
     }
 
-    fn lost(&self, reason: impl ToString) -> LinkError {
-        LinkError::Lost { broker: self.broker.clone(), reason: reason.to_string() }
+    fn lost(&self, error: &std::io::Error) -> LinkError {
+        LinkError::from_io(&self.broker, error)
     }
+}
+
+/// Writes and flushes `output`. `is_unflushed` keeps the progress between calls.
+pub(super) fn poll_send(
+    io: &mut Box<dyn Io>,
+    cx: &mut Context<'_>,
+    output: &mut BytesMut,
+    is_unflushed: &mut bool,
+) -> Poll<std::io::Result<()>> {
+    while !output.is_empty() {
+        let written = ready!(Pin::new(&mut *io).poll_write(cx, output))?;
+        if written == 0 {
+            return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
+        }
+        output.advance(written);
+        *is_unflushed = true;
+    }
+    if output.capacity() > IDLE_BUFFER_BYTES_MAX {
+        *output = BytesMut::new();
+    }
+    if *is_unflushed {
+        ready!(Pin::new(&mut *io).poll_flush(cx))?;
+        *is_unflushed = false;
+    }
+    Poll::Ready(Ok(()))
+}
+
+/// Fails if the system no longer uses the local address of `path`.
+pub fn check_path(path: Option<Path>, broker: &str) -> Result<(), LinkError> {
+    if path.is_some_and(|path| path.is_obsolete()) {
+        return Err(LinkError::Lost { broker: broker.to_owned(), reason: "this machine has a new address".to_owned() });
+    }
+    Ok(())
 }
 
 /// Returns `true` if this Pulsar send error code proves that the message was not stored and affects no later messages.
@@ -478,7 +549,7 @@ fn closed_error(broker: &str, command: &BaseCommand, request: &BaseCommand) -> O
 pub async fn auth_response(credentials: &Credentials) -> Result<BaseCommand, LinkError> {
     let token = credentials.token().await?;
     let response = CommandAuthResponse {
-        client_version: Some(concat!("Tidegate-", env!("CARGO_PKG_VERSION")).to_owned()),
+        client_version: Some(VERSION.to_owned()),
         response: Some(AuthData {
             auth_method_name: Some("token".to_owned()),
             auth_data: token.map(|t| t.reveal().as_bytes().to_vec()),

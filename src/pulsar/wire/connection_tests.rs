@@ -10,14 +10,7 @@ use tokio::time::sleep;
 use super::*;
 
 fn connector() -> Connector {
-    Connector {
-        credentials: Credentials::None,
-        ca_file: None,
-        identity: None,
-        proxy: Default::default(),
-        connect_timeout: Duration::from_millis(300),
-        traffic: ByteCounter::default(),
-    }
+    Connector { connect_timeout: Duration::from_millis(300), ..Default::default() }
 }
 
 /// Sends `request`, whose ID must be 1, to a fake broker that accepts the handshake and then sends `answers`.

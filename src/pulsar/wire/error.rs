@@ -9,7 +9,7 @@ use pulsar::message::proto::ServerError;
 use super::address::Address;
 use super::frame::WireError;
 use crate::credentials::CredentialsError;
-use tidegate_common::net::ProxyError;
+use tidegate_common::net::{Failure, ProxyError};
 use tidegate_common::security::tls::TlsError;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -208,6 +208,28 @@ impl LinkError {
                 Self::OwnerUnreachable { broker, reason: format!("{step} took longer than {} ms", limit.as_millis()) }
             }
             other => other,
+        }
+    }
+
+    /// Describes a failed read or write. A shared connection passes its own error to all its channels this way.
+    pub fn from_io(broker: &str, error: &std::io::Error) -> Self {
+        let shared = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>()).cloned();
+        shared.unwrap_or_else(|| Self::Lost { broker: broker.to_owned(), reason: error.to_string() })
+    }
+
+    pub fn closed_by_peer(broker: &str) -> Self {
+        Self::Lost { broker: broker.to_owned(), reason: "closed by the other end".to_owned() }
+    }
+
+    /// Returns whether the cluster was reached and refused the gateway or the topic, or sent it to a dead end.
+    pub fn failure(&self) -> Failure {
+        match self {
+            Self::Refused { .. }
+            | Self::OwnerUnreachable { .. }
+            | Self::Migrated { .. }
+            | Self::MigratedWithoutAddress { .. }
+            | Self::NoAssignment { .. } => Failure::Refused,
+            _ => Failure::Unreachable,
         }
     }
 

@@ -16,7 +16,7 @@ use super::migration::{MigrationNotice, TOPIC_MIGRATED};
 use tidegate_common::sys::crc32c::CRC32C;
 
 /// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
-const COMMAND_BYTES_MAX: usize = 1 << 20;
+pub(super) const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum size in bytes of the command in a MESSAGE frame. The metadata has the same limit.
 ///
@@ -24,7 +24,7 @@ const COMMAND_BYTES_MAX: usize = 1 << 20;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Frames above this size in bytes indicate that the peer is not Pulsar. No realistic `maxMessageSize` is this high.
-const FRAME_BYTES_SANE: usize = 1 << 30;
+pub(super) const FRAME_BYTES_SANE: usize = 1 << 30;
 
 /// The magic number that precedes a message's checksum.
 const MAGIC_CRC32C: u16 = 0x0e01;
@@ -46,9 +46,14 @@ pub struct Sender<'a> {
 }
 
 pub fn command(out: &mut BytesMut, command: &BaseCommand) {
+    head(out, command, 0);
+}
+
+/// Appends the start of a frame, which `payload_bytes` more bytes must follow.
+pub(super) fn head(out: &mut BytesMut, command: &BaseCommand, payload_bytes: usize) {
     let size = command.encoded_len();
     out.reserve(size + 8);
-    out.put_u32(size as u32 + 4); // commands we send are far below 4 GiB
+    out.put_u32((size + 4 + payload_bytes) as u32); // frames are far below 4 GiB
     out.put_u32(size as u32);
     // Encoding cannot fail, because `BytesMut` grows as needed.
     let _ = command.encode(out);
@@ -188,7 +193,7 @@ fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, EntryError>) {
     }
 }
 
-fn u32_at(input: &BytesMut, at: usize) -> Option<usize> {
+pub(super) fn u32_at(input: &BytesMut, at: usize) -> Option<usize> {
     let bytes = input.get(at..at.checked_add(4)?)?;
     Some(u32::from_be_bytes(bytes.try_into().ok()?) as usize)
 }

@@ -3,6 +3,28 @@
 
 use std::time::{Duration, Instant};
 
+/// Slowest supported link speed (64 kbit/s).
+const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
+
+/// Precedes a client's keep-alive interval, in seconds, at the end of its `client_version`. Pulsar's protocol has no
+/// field for it. The embedded broker then leaves the pings to the client.
+const ANNOUNCEMENT: &str = "-keepalive-";
+
+/// Returns the time that `bytes` need on the slowest supported link. Timeouts allow for it.
+pub fn on_slowest_link(bytes: u64) -> Duration {
+    Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
+}
+
+/// Returns the `client_version` of a client that pings after an idle time of `interval`.
+pub fn announce(client_version: &str, interval: Duration) -> String {
+    format!("{client_version}{ANNOUNCEMENT}{}", interval.as_secs())
+}
+
+/// Returns the interval that a client has announced.
+pub fn announced(client_version: &str) -> Option<Duration> {
+    client_version.rsplit_once(ANNOUNCEMENT)?.1.parse().ok().map(Duration::from_secs)
+}
+
 /// Tracks the last incoming bytes and the outstanding ping of one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAlive {
@@ -32,12 +54,11 @@ impl KeepAlive {
         self.received
     }
 
-    /// Records a successful write, which shows that the peer is alive and postpones the timeout.
-    ///
-    /// It does not postpone the next ping: it counts as if bytes had been received `ping_after` ago.
-    pub fn sent(&mut self, now: Instant, ping_after: Duration) {
-        if now.saturating_duration_since(self.received) > ping_after {
-            self.received = now - ping_after;
+    /// Forgives all silence but the last `kept`. Call it when the wait for an answer starts, or when progress in writing
+    /// shows that the peer is alive.
+    pub fn forgive(&mut self, now: Instant, kept: Duration) {
+        if now.saturating_duration_since(self.received) > kept {
+            self.received = now - kept;
         }
     }
 
@@ -112,7 +133,7 @@ mod tests {
         let mut state = KeepAlive::new(start);
         for second in 1..100 {
             let now = start + Duration::from_secs(second);
-            state.sent(now, PING_AFTER);
+            state.forgive(now, PING_AFTER);
             assert!(!matches!(state.check(now, PING_AFTER, SILENCE_MAX), Check::Dead(_)), "after {second} s");
         }
         assert_eq!(state.pong(start + Duration::from_secs(100)), Some(Duration::from_secs(95)));

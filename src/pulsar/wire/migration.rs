@@ -44,6 +44,14 @@ impl MigrationNotice {
     }
 }
 
+/// Returns the ID of the producer or consumer that an encoded `BaseCommand` sends to another cluster, if it does.
+pub(super) fn resource_id(command: &[u8]) -> Option<u64> {
+    let mut notice = field(command, TOPIC_MIGRATED)?;
+    // It is the first field.
+    decode_key(&mut notice).ok().filter(|key| *key == (1, WireType::Varint))?;
+    decode_varint(&mut notice).ok()
+}
+
 /// Returns the content of the length-delimited field `number` of a protobuf message.
 fn field(mut message: &[u8], number: u32) -> Option<&[u8]> {
     loop {

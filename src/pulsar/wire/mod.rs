@@ -1,7 +1,8 @@
 //! Tidegate's Pulsar client, shared by the uplink, the control link, model downloads and the cloud.
 //!
 //! A [`Connection`] talks to one broker: it writes and reads frames, answers pings, and detects a dead broker. A
-//! [`Cluster`] finds the broker of a topic. The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive`,
+//! [`Cluster`] finds the broker of a topic. A [`Multiplexer`] lets several users share a connection.
+//! The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive`,
 //! `migration` and `permits` contain protocol logic without I/O.
 //!
 //! We use only the message types of the `pulsar` crate (6.9.1), because its client
@@ -19,6 +20,7 @@ pub mod keep_alive;
 pub mod lookup;
 mod metadata;
 pub mod migration;
+mod multiplex;
 pub mod permits;
 pub mod requests;
 
@@ -28,3 +30,4 @@ pub use connection::{Connection, Connector};
 pub use entry::{EntryError, Payload};
 pub use error::LinkError;
 pub use frame::{Entry, Frame};
+pub use multiplex::Multiplexer;

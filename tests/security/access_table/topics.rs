@@ -43,10 +43,8 @@ async fn connections(installation: &Installation, actor: &Actor, topic: &str) ->
         let connector = Connector {
             credentials: token.map_or(Credentials::None, |_| Credentials::File(file.path().to_owned())),
             ca_file: installation.pulsar_ca.clone(),
-            identity: None,
-            proxy: Default::default(),
             connect_timeout: Duration::from_secs(30),
-            traffic: Default::default(),
+            ..Default::default()
         };
         let Some(mut connection) = unless_denied(connector.connect(&service.0, None).await) else { continue };
         connection.request("looking up", |id| Lookup::new(&service, topic).request(id)).await.unwrap();

@@ -259,11 +259,17 @@ mod tests {
     use tidegate_downlink::link::ControlLinkMetrics;
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::RunningConfig;
+    use tidegate_pulsar::wire::Multiplexer;
 
     #[tokio::test]
     async fn gateway_does_not_send_assignment_outcome_until_it_can_sign_it() {
         let tasks = Tasks::new();
-        let (link, _heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&Metrics::default()));
+        let (link, _heard) = Link::start(
+            &tasks,
+            Multiplexer::new(&tasks),
+            Clock::system(),
+            ControlLinkMetrics::new(&Metrics::default()),
+        );
         let report = GatewayReport {
             node: "press-7".to_owned(),
             incarnation: "00ff".to_owned(),

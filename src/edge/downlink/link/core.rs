@@ -1,7 +1,7 @@
 //! State machine of the control link. It takes inputs with the current time and returns effects. [pure]
 //!
 //! The link has three channels: inbox, commands and reports. Each is looked up and opened independently, and channels
-//! on the same broker share a connection.
+//! on the same broker share a connection. The multiplexer keeps the connections alive.
 
 mod last_message;
 mod opening;
@@ -18,25 +18,16 @@ use super::unpack::Incoming;
 use super::{RECEIPT_MAX, ReportError, Settings};
 use last_message::LastMessageSearch;
 use opening::Step;
-use tidegate_common::sys::backoff::{Backoff, Jitter};
+use tidegate_common::net::{Failure, Outage};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::connection::{REQUEST_TIMEOUT, response_id};
-use tidegate_pulsar::wire::keep_alive::{Check, KeepAlive};
 use tidegate_pulsar::wire::lookup::BrokerAddress;
 use tidegate_pulsar::wire::{Address, EntryError, LinkError, requests};
 use unacked::UnackedCommands;
 
 pub use unacked::Key;
 
-/// Idle time before the control connection pings the broker.
-///
-/// Event delivery uses 3 s. This is longer because pings are the only traffic on an idle control connection.
-const PING_AFTER: Duration = Duration::from_secs(10);
-
-/// Time without any received bytes after which a connection is considered dead.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-
-/// Time that a Pulsar producer or consumer must stay open before its reconnect backoff is reset.
+/// Time that a Pulsar producer or consumer must stay open to end an outage.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 /// Identifies one of the three Pulsar topics over which the cloud manages a gateway: desired state, device commands or
@@ -70,8 +61,8 @@ pub enum Input {
     Up(u64),
     /// A connection failed to open or was lost.
     Lost(u64, LinkError),
-    /// Bytes arrived on a connection, which shows that it is alive.
-    Received(u64),
+    /// The network or the configuration has changed, so a failed channel may work again.
+    Changed,
     /// A Pulsar protocol command arrived from the broker.
     Command(u64, Box<BaseCommand>),
     /// A topic entry arrived for a consumer.
@@ -96,8 +87,6 @@ pub enum Effect {
     /// Flush a connection's output, then close it.
     Finish(u64),
     Send(u64, Box<BaseCommand>),
-    /// Respond to an authentication challenge with the current token.
-    Token(u64),
     /// Publish a message. The fields are connection, producer ID, sequence ID and payload.
     Publish(u64, u64, u64, Vec<u8>),
     /// Tell the caller whether the status report with this request ID was published successfully.
@@ -122,7 +111,6 @@ struct BrokerConnection {
     id: u64,
     address: BrokerAddress,
     up: bool,
-    keep_alive: KeepAlive,
 }
 
 #[derive(Debug)]
@@ -140,7 +128,7 @@ struct ChannelSlot {
     topic: String,
     service: Option<Address>,
     state: ChannelState,
-    backoff: Backoff,
+    outage: Outage,
 }
 
 #[derive(Debug)]
@@ -160,7 +148,6 @@ pub struct LinkCore {
     slots: [ChannelSlot; 3],
     /// The last ID given to a connection, consumer, producer or request.
     last_number: u64,
-    jitter: Jitter,
     connected: bool,
     last_error: Option<String>,
     unacked: UnackedCommands,
@@ -183,7 +170,7 @@ impl LinkCore {
             topic,
             service: None,
             state: ChannelState::Waiting(now),
-            backoff: Backoff::default(),
+            outage: Outage::new(settings.retry),
         };
         let slots = [
             slot(names::inbox_topic(tenant, node)),
@@ -197,7 +184,6 @@ impl LinkCore {
             connections: Vec::new(),
             slots,
             last_number: 0,
-            jitter: Jitter::new(seed),
             connected: false,
             last_error: None,
             unacked: UnackedCommands::default(),
@@ -233,11 +219,7 @@ impl LinkCore {
             Input::Time => {}
             Input::Up(wire) => self.handle_connected(wire, now, out),
             Input::Lost(wire, error) => self.handle_lost(wire, error, now, out),
-            Input::Received(wire) => {
-                if let Some(wire) = self.connections.iter_mut().find(|w| w.id == wire) {
-                    wire.keep_alive.received(now);
-                }
-            }
+            Input::Changed => self.slots.iter_mut().for_each(|slot| slot.hurry(now)),
             Input::Command(wire, command) => self.command(wire, *command, now, out),
             Input::Message(wire, incoming) => self.message(wire, *incoming, now, out),
             Input::Report(number, bytes) => self.report(number, bytes, now, out),
@@ -250,15 +232,13 @@ impl LinkCore {
 
     /// Returns the time at which [`Input::Time`] must be passed next.
     pub fn deadline(&self) -> Option<Instant> {
-        let wires = self.connections.iter().filter(|w| w.up);
-        let wires = wires.map(|w| w.keep_alive.deadline(PING_AFTER, SILENCE_MAX));
         let slots = self.slots.iter().filter_map(|slot| match &slot.state {
             ChannelState::Waiting(until) => Some(*until),
             ChannelState::Opening(step) => step.deadline(),
             ChannelState::Open { .. } => None,
         });
         let receipt = self.sent.front().map(|s| s.at + RECEIPT_MAX);
-        wires.chain(slots).chain(receipt).chain(self.unacked.deadline()).chain(self.search.deadline()).min()
+        slots.chain(receipt).chain(self.unacked.deadline()).chain(self.search.deadline()).min()
     }
 
     /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
@@ -271,20 +251,6 @@ impl LinkCore {
     }
 
     fn handle_timers(&mut self, now: Instant, out: &mut Vec<Effect>) {
-        let mut dead = Vec::new();
-        for wire in self.connections.iter_mut().filter(|w| w.up) {
-            match wire.keep_alive.check(now, PING_AFTER, SILENCE_MAX) {
-                Check::Alive => {}
-                Check::Ping => out.push(send(wire.id, requests::ping())),
-                Check::Dead(silence) => {
-                    dead.push((wire.id, LinkError::Silent { broker: wire.address.0.authority(), silence }));
-                }
-            }
-        }
-        for (id, error) in dead {
-            out.push(Effect::Drop(id));
-            self.handle_lost(id, error, now, out);
-        }
         if self.sent.front().is_some_and(|s| now.saturating_duration_since(s.at) >= RECEIPT_MAX) {
             let broker = self.broker_of(LinkChannel::Reports);
             self.fail(
@@ -335,7 +301,7 @@ impl LinkCore {
 
     fn handle_connected(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
         let Some(found) = self.connections.iter_mut().find(|w| w.id == wire) else { return };
-        (found.up, found.keep_alive) = (true, KeepAlive::new(now));
+        found.up = true;
         for channel in LinkChannel::ALL {
             if self.slot(channel).state.wire() == Some(wire) {
                 self.proceed(channel, now, out);
@@ -348,38 +314,31 @@ impl LinkCore {
         let address = self.connections.swap_remove(at).address;
         let error = if self.settings.addresses.contains(&address.0) { error } else { error.for_owner() };
         self.attempt = self.attempt.wrapping_add(1);
-        let (soon, random) = (now + self.jitter.up_to(self.settings.retry_max), self.jitter.bits());
         let text = error.to_string();
         for channel in LinkChannel::ALL {
             let slot = self.slot_mut(channel);
             if slot.state.wire() != Some(wire) {
                 continue;
             }
-            // Back off if a lookup led to the failed broker. Each attempt starts with a lookup, and thousands of
-            // gateways would overload the remaining brokers.
-            let was_redirected = matches!(&slot.state, ChannelState::Opening(step) if step.was_redirected_to(&address));
-            slot.reset_backoff_if_steady(now);
-            slot.state =
-                ChannelState::Waiting(if was_redirected { now + slot.backoff.after_failure(random) } else { soon });
+            slot.wait(error.failure(), now);
             self.reset_channel(channel, &text, out);
         }
         self.last_error = Some(text);
         out.push(Effect::Failed(None, error));
     }
 
-    /// Switches to the next configured Pulsar address after a random delay. With only one address, stays connected and
+    /// Switches to the next configured Pulsar address at the next retry. With only one address, stays connected and
     /// keeps waiting for this gateway's configuration.
     fn try_next_address(&mut self, now: Instant, out: &mut Vec<Effect>) {
         let Some(service) = self.slot(LinkChannel::Inbox).service.clone() else { return };
         let at = self.settings.addresses.iter().position(|address| *address == service);
         let Some(at) = at.filter(|_| self.settings.addresses.len() > 1) else { return };
         self.attempt = at + 1;
-        let until = now + self.jitter.up_to(self.settings.retry_max);
         let error = LinkError::NoAssignment { broker: service.authority() };
         let text = error.to_string();
         for channel in LinkChannel::ALL {
             self.close_channel(channel, out);
-            self.slot_mut(channel).state = ChannelState::Waiting(until);
+            self.slot_mut(channel).wait(error.failure(), now);
             self.reset_channel(channel, &text, out);
         }
         self.last_error = Some(text);
@@ -394,10 +353,7 @@ impl LinkCore {
 
     /// Schedules the reopening of a producer or consumer. It must already be closed at the broker.
     fn schedule_retry(&mut self, channel: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
-        let random = self.jitter.bits();
-        let slot = self.slot_mut(channel);
-        slot.reset_backoff_if_steady(now);
-        slot.state = ChannelState::Waiting(now + slot.backoff.after_failure(random));
+        self.slot_mut(channel).wait(error.failure(), now);
         let text = error.to_string();
         self.reset_channel(channel, &text, out);
         self.last_error = Some(text);
@@ -428,15 +384,7 @@ impl LinkCore {
     }
 
     fn command(&mut self, wire: u64, command: BaseCommand, now: Instant, out: &mut Vec<Effect>) {
-        if command.ping.is_some() {
-            out.push(send(wire, requests::pong()));
-        } else if command.pong.is_some() {
-            if let Some(wire) = self.connections.iter_mut().find(|w| w.id == wire) {
-                wire.keep_alive.pong(now);
-            }
-        } else if command.auth_challenge.is_some() {
-            out.push(Effect::Token(wire));
-        } else if let Some(closed) = command.close_producer {
+        if let Some(closed) = command.close_producer {
             self.handle_closed(wire, closed.producer_id, now, out);
         } else if let Some(closed) = command.close_consumer {
             self.handle_closed(wire, closed.consumer_id, now, out);
@@ -485,12 +433,22 @@ impl LinkCore {
 }
 
 impl ChannelSlot {
-    /// Resets the backoff if the channel has been open for at least [`STEADY_AFTER`].
-    fn reset_backoff_if_steady(&mut self, now: Instant) {
+    /// Schedules the next attempt to open the channel.
+    fn wait(&mut self, failure: Failure, now: Instant) {
         if let ChannelState::Open { since, .. } = self.state
             && now.saturating_duration_since(since) >= STEADY_AFTER
         {
-            self.backoff.reset();
+            self.outage.end();
+        }
+        self.state = ChannelState::Waiting(self.outage.failed(failure, now));
+    }
+
+    fn hurry(&mut self, now: Instant) {
+        if !matches!(self.state, ChannelState::Open { .. })
+            && self.outage.hurry(now)
+            && let ChannelState::Waiting(until) = &mut self.state
+        {
+            *until = now;
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The control link: receives the gateway's inbox and device commands, and sends its reports. It uses the uplink's
-//! settings, but its own Pulsar connection.
+//! settings, and shares its connections.
 //!
 //! The link has no durable state. The newest inbox message is read again on every connection, a command is redelivered
 //! until it is acknowledged, and callers repeat a report until they get its receipt.
@@ -18,13 +18,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use tidegate_common::net::RetrySchedule;
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::report::{GatewayReport, REPORT_BYTES_MAX};
-use tidegate_pulsar::wire::{Address, Connector, LinkError};
+use tidegate_pulsar::wire::{Address, Connector, LinkError, Multiplexer};
 
 pub use metrics::ControlLinkMetrics;
 
@@ -43,8 +44,8 @@ pub const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum reconnect delay for the control connection, even if `uplink.retry_max` is higher.
 ///
-/// This lets a corrected configuration reach the gateway quickly.
-const RETRY_MAX: Duration = Duration::from_secs(10);
+/// This lets a corrected configuration reach the gateway.
+const RETRY_MAX: Duration = Duration::from_secs(900);
 
 /// Upper bound on the connect timeout per address, regardless of `uplink.connect_timeout`, so that the next address is
 /// tried soon.
@@ -59,8 +60,7 @@ pub struct Settings {
     pub connector: Connector,
     pub tenant: String,
     pub node: String,
-    /// Maximum delay between two connection attempts.
-    pub retry_max: Duration,
+    pub retry: RetrySchedule,
 }
 
 impl Settings {
@@ -81,7 +81,7 @@ impl Settings {
             },
             tenant: uplink.tenant.clone(),
             node: config.node.id.clone(),
-            retry_max: uplink.retry_max.min(RETRY_MAX),
+            retry: RetrySchedule::with_max(uplink.retry_max.min(RETRY_MAX)),
         }))
     }
 }
@@ -203,7 +203,12 @@ pub struct Link {
 
 impl Link {
     /// Spawns the link's task. It does not connect until [`Link::set`] is called.
-    pub fn start(tasks: &Tasks, clock: Clock, metrics: ControlLinkMetrics) -> (Self, mpsc::Receiver<LinkEvent>) {
+    pub fn start(
+        tasks: &Tasks,
+        multiplexer: Multiplexer,
+        clock: Clock,
+        metrics: ControlLinkMetrics,
+    ) -> (Self, mpsc::Receiver<LinkEvent>) {
         let (desired, target) = watch::channel(LinkTarget::default());
         let (reports, report_rx) = mpsc::channel(REPORTS_MAX);
         // Capacity 1 keeps the next event ready. Later events wait in `Pending`, where newer ones replace older ones.
@@ -212,7 +217,14 @@ impl Link {
         let stop = tasks.stopping().clone();
         tasks.spawn(
             "control link",
-            run::run(run::TaskChannels { target, reports: report_rx, events }, status.clone(), clock, metrics, stop),
+            run::run(
+                run::TaskChannels { target, reports: report_rx, events },
+                multiplexer,
+                status.clone(),
+                clock,
+                metrics,
+                stop,
+            ),
         );
         (Self { target: Arc::new(desired), reports, status, key: Arc::default() }, event_rx)
     }
@@ -282,9 +294,9 @@ mod tests {
         let hours = Duration::from_secs(3600);
         (config.uplink.retry_max, config.uplink.connect_timeout) = (hours, hours);
         let settings = Settings::of(&config, 0).unwrap().unwrap();
-        assert_eq!((settings.retry_max, settings.connector.connect_timeout), (RETRY_MAX, CONNECT_MAX));
+        assert_eq!((settings.retry.max, settings.connector.connect_timeout), (RETRY_MAX, CONNECT_MAX));
         (config.uplink.retry_max, config.uplink.connect_timeout) = (Duration::from_millis(5), Duration::from_millis(7));
         let settings = Settings::of(&config, 0).unwrap().unwrap();
-        assert_eq!((settings.retry_max.as_millis(), settings.connector.connect_timeout.as_millis()), (5, 7));
+        assert_eq!((settings.retry.max.as_millis(), settings.connector.connect_timeout.as_millis()), (5, 7));
     }
 }

@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
-use pulsar::message::proto::{BaseCommand, CommandSend, MessageMetadata};
+use pulsar::message::proto::{CommandSend, MessageMetadata};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -19,14 +19,13 @@ use super::pending::Pending;
 use super::reserve::Reserve;
 use super::unpack::Incoming;
 use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
-use tidegate_common::net::ByteCounter;
+use tidegate_common::net::{ByteCounter, Changes, Failure, Outage};
 use tidegate_common::observe::status::LinkState;
-use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_pulsar::wire::connection::{Event, auth_response};
+use tidegate_pulsar::wire::connection::Event;
 use tidegate_pulsar::wire::frame::{self, Sender};
-use tidegate_pulsar::wire::{Address, Connection, Frame, LinkError};
+use tidegate_pulsar::wire::{Address, Connection, Connector, Frame, LinkError, Multiplexer};
 
 pub(super) struct TaskChannels {
     pub target: watch::Receiver<LinkTarget>,
@@ -34,12 +33,8 @@ pub(super) struct TaskChannels {
     pub events: mpsc::Sender<LinkEvent>,
 }
 
-enum AsyncResult {
-    Connected(Result<Connection, LinkError>),
-    Token(Result<Box<BaseCommand>, LinkError>),
-}
-
-type AsyncTask = BoxFuture<'static, (u64, AsyncResult)>;
+/// Yields a connection's ID and the result of opening it.
+type Connecting = BoxFuture<'static, (u64, Result<Connection, LinkError>)>;
 
 /// A processed device command: the delivering state machine's ID, the Pulsar message position, and whether to
 /// acknowledge it.
@@ -58,10 +53,13 @@ struct Task {
     paused: Option<(Settings, String)>,
     /// Incremented whenever the state machine in `core` is replaced. Acknowledgments meant for the old one are ignored.
     epoch: u64,
+    /// The backoff for migration notices since the link was last up.
+    migrations: Option<Outage>,
     generation: u64,
     address_changes: u64,
+    multiplexer: Multiplexer,
     connections: Connections,
-    async_tasks: FuturesUnordered<AsyncTask>,
+    connecting: FuturesUnordered<Connecting>,
     pending: Pending,
     reported: Option<String>,
     /// Errors that were already logged during the current outage, kept so that retries do not log them again. Holds at
@@ -81,16 +79,18 @@ struct Task {
 /// Runs the link until `stop` is canceled or the other ends of its channels are dropped.
 pub(super) async fn run(
     mut channels: TaskChannels,
+    multiplexer: Multiplexer,
     status: Status,
     clock: Clock,
     metrics: ControlLinkMetrics,
     stop: CancellationToken,
 ) -> Result<(), Infallible> {
     let (settle, mut settled) = mpsc::unbounded_channel();
-    let mut task = Task::new(settle, status, clock, metrics);
+    let mut task = Task::new(settle, multiplexer, status, clock, metrics);
+    let mut changes = Changes::default();
     loop {
         task.follow_limit().await;
-        let Task { connections: wires, async_tasks: chores, core, pending, generation, reserve, .. } = &mut task;
+        let Task { connections: wires, connecting, core, pending, generation, reserve, .. } = &mut task;
         let deadlines = core.as_ref().and_then(LinkCore::deadline).into_iter().chain(wires.deadline());
         let deadline = deadlines.min();
         let (wire, event) = tokio::select! {
@@ -121,8 +121,12 @@ pub(super) async fn run(
                 continue;
             }
             Ok(()) = reserve.changes.changed() => continue,
-            Some((wire, done)) = chores.next(), if !chores.is_empty() => {
-                task.handle_async_result(wire, done);
+            Some((wire, done)) = connecting.next(), if !connecting.is_empty() => {
+                task.handle_connect_result(wire, done);
+                continue;
+            }
+            () = changes.next() => {
+                task.handle(Input::Changed);
                 continue;
             }
             event = std::future::poll_fn(|cx| wires.poll(cx)) => event,
@@ -133,7 +137,6 @@ pub(super) async fn run(
             }
         };
         task.handle(match event {
-            Event::Received => Input::Received(wire),
             Event::Frame(Frame::Command(command)) => Input::Command(wire, command),
             Event::Frame(Frame::Entry(entry)) => Input::Message(wire, Box::new(Incoming::from(*entry))),
             Event::Lost(LinkError::Migrated { broker, to }) => {
@@ -141,7 +144,7 @@ pub(super) async fn run(
                 continue;
             }
             Event::Lost(error) => Input::Lost(wire, error),
-            Event::Frame(Frame::Migrated(_)) => continue,
+            Event::Received | Event::Frame(Frame::Migrated(_)) => continue,
         });
     }
     task.close().await;
@@ -151,6 +154,7 @@ pub(super) async fn run(
 impl Task {
     fn new(
         settle: mpsc::UnboundedSender<CommandSettled>,
+        multiplexer: Multiplexer,
         status: Status,
         clock: Clock,
         metrics: ControlLinkMetrics,
@@ -161,10 +165,12 @@ impl Task {
             reserve: Reserve::new(ByteCounter::default()),
             paused: None,
             epoch: 0,
+            migrations: None,
             generation: 0,
             address_changes: 0,
+            multiplexer,
             connections: Connections::default(),
-            async_tasks: FuturesUnordered::new(),
+            connecting: FuturesUnordered::new(),
             pending: Pending::default(),
             reported: None,
             logged: VecDeque::new(),
@@ -211,25 +217,19 @@ impl Task {
         match effect {
             Effect::Connect(wire, address, proxied) => {
                 let Some(connector) = self.core.as_ref().map(|c| c.settings().connector.clone()) else { return };
-                self.async_tasks.push(Box::pin(async move {
-                    (wire, AsyncResult::Connected(connector.connect(&address, proxied.as_deref()).await))
-                }));
+                let connector = Connector { multiplexer: Some(self.multiplexer.clone()), ..connector };
+                self.connecting
+                    .push(Box::pin(async move { (wire, connector.connect(&address, proxied.as_deref()).await) }));
             }
             Effect::Drop(wire) => self.connections.remove(wire),
             Effect::Finish(wire) => self.connections.finish(wire, Instant::now()),
             Effect::Send(wire, command) => self.connections.send(wire, &command),
-            Effect::Token(wire) => {
-                let Some(connector) = self.core.as_ref().map(|c| c.settings().connector.clone()) else { return };
-                self.async_tasks.push(Box::pin(async move {
-                    (wire, AsyncResult::Token(auth_response(&connector.credentials).await.map(Box::new)))
-                }));
-            }
             Effect::Publish(wire, producer, seq, bytes) => self.publish(wire, producer, seq, &bytes),
             Effect::Answer(number, outcome) => self.answer(number, outcome),
             Effect::Connected => {
                 self.metrics.connected.inc();
                 self.set_state(LinkState::Up);
-                self.reported = None;
+                (self.reported, self.migrations) = (None, None);
                 self.logged.retain(|(part, _)| part.is_some());
                 self.pending.set_state(Ok(()));
                 tracing::info!(generation = self.generation, "control link to the cloud is up");
@@ -265,17 +265,13 @@ impl Task {
         }
     }
 
-    fn handle_async_result(&mut self, wire: u64, done: AsyncResult) {
-        match done {
-            AsyncResult::Connected(Ok(connection)) => {
+    fn handle_connect_result(&mut self, wire: u64, result: Result<Connection, LinkError>) {
+        match result {
+            Ok(connection) => {
                 self.connections.add(wire, connection);
                 self.handle(Input::Up(wire));
             }
-            AsyncResult::Token(Ok(command)) => self.connections.send(wire, &command),
-            AsyncResult::Connected(Err(error)) | AsyncResult::Token(Err(error)) => {
-                self.connections.remove(wire);
-                self.handle(Input::Lost(wire, error));
-            }
+            Err(error) => self.handle(Input::Lost(wire, error)),
         }
     }
 
@@ -358,8 +354,8 @@ impl Task {
         self.logged = logged;
         self.pending.set_state(Err(text));
         // The delay spreads out the fleet, and slows down two clusters that name each other.
-        let delay = Jitter::new(random::bits()).up_to(settings.retry_max);
-        self.start(settings, Instant::now() + delay);
+        let at = self.migrations.get_or_insert(Outage::new(settings.retry)).failed(Failure::Refused, Instant::now());
+        self.start(settings, at);
     }
 
     /// Pauses the link if its share of a data limit is used up, and resumes it once there is enough for a contact.
@@ -418,7 +414,7 @@ impl Task {
         effects.into_iter().for_each(|effect| self.apply(effect));
         // An unresponsive broker detects the closed connection on its own.
         let _ = timeout(FINISH_MAX, self.connections.finished()).await;
-        (self.connections, self.async_tasks) = (Connections::default(), FuturesUnordered::new());
+        (self.connections, self.connecting) = (Connections::default(), FuturesUnordered::new());
         self.status.update(|s| (s.in_flight, s.warning) = (0, None));
         self.set_state(LinkState::Down);
     }

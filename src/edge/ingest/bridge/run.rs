@@ -24,8 +24,7 @@ use super::store::StoreJob;
 use super::subscriptions::{SubscriptionPlan, SubscriptionRecord};
 use super::window::{AckWindow, ArrivalKind, MessageTicket};
 use tidegate_common::event::topic;
-use tidegate_common::net::ProxyRule;
-use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::net::{Failure, ProxyRule, Retry, RetrySchedule};
 use tidegate_common::sys::random;
 use tidegate_config::edge::Bridge;
 use tidegate_mqtt::broker::EventId;
@@ -37,6 +36,10 @@ const UNSTORED_BYTES_MAX: usize = 8 << 20;
 /// Connection lifetime after which the reconnect backoff is reset. It keeps two clients with the same client ID from
 /// disconnecting each other in a tight loop.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// Maximum delay between connection attempts. It is short, because the remote broker drops messages once its queue for
+/// the bridge is full.
+const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Time allowed for storing and acknowledging the remaining messages before a connection is closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,13 +90,13 @@ pub async fn run(
         loop_detector: LoopDetector::default(),
         started: Instant::now(),
     };
-    let mut backoff = Backoff::default();
+    let mut retry = Retry::new(RetrySchedule::with_max(RETRY_MAX));
     loop {
         let connected_at = Instant::now();
         let end = run_connection(&context, &mut session).await;
         context.report.connected(false);
         if connected_at.elapsed() >= STABLE_AFTER {
-            backoff.reset();
+            retry.outage.end();
         }
         match end {
             ConnectionEnd::Stopped => return Ok(()),
@@ -106,7 +109,7 @@ pub async fn run(
             }
             ConnectionEnd::Failed(error) => context.report.failed(&error),
         }
-        if session.wait_for(backoff.wait(), &context.stopping).await.is_none() {
+        if session.wait_for(retry.wait(Failure::Refused), &context.stopping).await.is_none() {
             return Ok(());
         }
     }

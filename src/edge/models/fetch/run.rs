@@ -16,7 +16,7 @@ use super::prefetch::PrefetchDepth;
 use super::reader::{PackReader, TopicMessage};
 use super::{Content, Fetch, FetchAction, FetchEvent, RESERVE_BYTES, ReadStart, budget, reserve};
 use crate::store::{Files, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
-use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::net::Retry;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_downlink::link::Settings;
@@ -180,7 +180,7 @@ pub struct FetchJob {
 /// Waits indefinitely for the link, unless other versions are waiting.
 pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
     let mut budget = job.budget.acquire().await;
-    let mut run = FetchRun { job, started: Instant::now(), backoff: Backoff::default() };
+    let mut run = FetchRun { job, started: Instant::now(), retry: Retry::new(job.link.retry) };
     let (name, version) = (job.assigned.name.clone(), job.assigned.version);
     run.report_progress(0, 0);
     let of = name.clone();
@@ -206,7 +206,7 @@ pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
 struct FetchRun<'j> {
     job: &'j FetchJob,
     started: Instant,
-    backoff: Backoff,
+    retry: Retry,
 }
 
 /// An open Pulsar reader on a model's topic, with the timing of its requests.
@@ -277,7 +277,7 @@ impl FetchRun<'_> {
         if self.should_yield() {
             return Err(FetchError::Yielded { detail: text });
         }
-        self.backoff.wait().await;
+        self.retry.wait(error.failure()).await;
         Ok(())
     }
 
@@ -383,7 +383,7 @@ impl FetchRun<'_> {
                         format!("the pack in {topic} ends before its header is complete"),
                     )));
                 }
-                Ok(None) => self.backoff.reset(),
+                Ok(None) => self.retry.outage.end(),
                 Err(e) => {
                     return Ok(Err(FetchError::pack("pack-damaged", format!("cannot read the pack in {topic}: {e}"))));
                 }
@@ -457,7 +457,7 @@ impl FetchRun<'_> {
                             if open_pack.ended {
                                 fetch.handle(FetchEvent::End { epoch });
                             }
-                            self.backoff.reset();
+                            self.retry.outage.end();
                             self.report_progress(of_bytes.saturating_sub(missing_bytes), of_bytes);
                         }
                     }

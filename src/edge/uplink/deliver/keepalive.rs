@@ -6,23 +6,25 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 
-use super::{BrokerConnection, DeliverySession};
+use super::{BrokerConnection, DeliverySession, TICK};
 use crate::error::LaneError;
 use crate::open::PRODUCER_ID;
 use crate::pump::BrokerMessage;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
-use tidegate_pulsar::wire::keep_alive::Check;
+use tidegate_pulsar::wire::keep_alive::{Check, on_slowest_link};
 use tidegate_pulsar::wire::{LinkError, frame, requests};
 
-/// Time without input from the broker after which a ping is sent.
+/// Time without input from the broker after which a ping is sent, while an answer is due.
 const PING_AFTER: Duration = Duration::from_secs(3);
 
 /// Time without input after which a connection counts as dead. The transfer time of the batch in flight is added to it.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Slowest supported link speed (64 kbit/s). Timeouts allow a full batch, or a larger single event, to arrive at this
-/// rate.
-const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
+/// Silence that counts as already past when the lane starts to wait for an answer.
+const HEAD_START: Duration = Duration::from_millis(1500);
+
+/// Interval at which an idle lane updates its status and checks its limits.
+const IDLE_TICK: Duration = Duration::from_secs(10);
 
 /// Safety factor for the broker response timeout, which is derived from the latency of the last send receipt.
 ///
@@ -39,10 +41,6 @@ const STOP_CLOSE: Duration = Duration::from_secs(1);
 pub(super) struct DedupProbe {
     request: u64,
     started: Instant,
-}
-
-fn on_slowest_link(bytes: u64) -> Duration {
-    Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
 }
 
 /// Returns how long to wait for a response from the broker before considering the connection dead.
@@ -101,14 +99,26 @@ impl DeliverySession<'_> {
         Ok(())
     }
 
-    /// Sends due pings, checks the timeouts and updates the link status.
-    pub(super) fn tick(&mut self) -> Result<(), LaneError> {
+    pub(super) fn awaits_answer(&self) -> bool {
+        !self.sent.is_empty() || self.probe.is_some() || self.connection.keep_alive.is_pinged()
+    }
+
+    /// Starts the clock for [`PING_AFTER`] and [`SILENCE_MAX`]. The silence of an idle connection does not count.
+    pub(super) fn start_waiting(&mut self) {
+        self.connection.keep_alive.forgive(Instant::now(), HEAD_START);
+    }
+
+    /// Sends due pings, checks the timeouts and updates the link status. Returns the time of the next call.
+    pub(super) fn tick(&mut self) -> Result<Instant, LaneError> {
+        let idle_ping_after = self.connection.path.and(self.lane.connector.keep_alive);
+        let ping_after = if self.awaits_answer() { Some(PING_AFTER) } else { idle_ping_after };
         let (now, wire) = (Instant::now(), &mut self.connection);
         let written = wire.pipe.written.load(Ordering::Relaxed);
-        let ping_unsent = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
+        let ping_unsent =
+            if wire.keep_alive.is_pinged() { wire.written < wire.ping_end } else { !self.sent.is_empty() };
         if std::mem::replace(&mut wire.written, written) != written && ping_unsent {
             // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
-            wire.keep_alive.sent(now, PING_AFTER);
+            wire.keep_alive.forgive(now, PING_AFTER);
         }
         let largest = self.sent.iter().map(|(_, bytes)| *bytes).max();
         let (waits, more) = (largest.is_some(), largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes));
@@ -117,7 +127,8 @@ impl DeliverySession<'_> {
             return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
         }
         let in_flight = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
-        match wire.keep_alive.check(now, PING_AFTER, silence_max(in_flight, more, wire.last_receipt)) {
+        let silence_max = silence_max(in_flight, more, wire.last_receipt);
+        match ping_after.map_or(Check::Alive, |after| wire.keep_alive.check(now, after, silence_max)) {
             Check::Dead(silence) => return Err(LinkError::Silent { broker: wire.broker.clone(), silence }.into()),
             Check::Ping => wire.ping(now),
             Check::Alive => {}
@@ -127,7 +138,18 @@ impl DeliverySession<'_> {
             return Err(LinkError::Timeout { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
         }
         self.lane.export_in_flight(self.core);
-        Ok(())
+        self.choose_connection(now);
+        let idle_tick = idle_ping_after.map_or(IDLE_TICK, |after| after.min(IDLE_TICK));
+        Ok(now + if self.awaits_answer() { TICK } else { idle_tick })
+    }
+
+    /// Leaves the shared connection with a backlog, and returns to it in an idle moment.
+    fn choose_connection(&mut self, now: Instant) {
+        if self.late && !self.queue.needs_more() {
+            self.lane.bulk.record(now);
+        }
+        let may_share = self.lane.connector.multiplexer.is_some() && !self.lane.bulk.is_recent(now);
+        self.is_moving = if self.connection.path.is_none() { !may_share } else { may_share && !self.awaits_answer() };
     }
 
     /// Waits for outstanding receipts and then closes the producer, each with a timeout.

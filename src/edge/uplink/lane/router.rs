@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::LaneTask;
+use crate::bulk::SHARED_BACKLOG_MAX;
 use crate::error::LaneError;
 use crate::open::{Destination, Producer};
 use crate::resume::Resume;
@@ -44,8 +45,12 @@ impl<'a> Router<'a> {
         let (name, node) = (ids.name(&lane.incarnation, &lane.name, cluster), &ids.runs().current().node);
         let route = self.routes.select(&name, next);
         route.is_dedup_off = self.core.deduplicates().map_or(route.is_dedup_off, |on| !on);
+        if reader.last_durable() >= next + SHARED_BACKLOG_MAX {
+            lane.bulk.record(Instant::now());
+        }
+        let is_bulk = lane.bulk.is_recent(Instant::now());
         let opened = async {
-            let producer = Destination { connector: &lane.connector, url, topic: &lane.topic, node };
+            let producer = Destination { connector: &lane.connector, url, topic: &lane.topic, node, is_bulk };
             let producer = producer.open(&name, route).await?;
             Ok((producer.last_id.map(|id| ids.verify(id)).transpose()?, producer))
         };

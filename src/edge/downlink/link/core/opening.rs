@@ -18,7 +18,6 @@ use super::{BrokerConnection, ChannelState, Effect, LinkChannel, LinkCore, send,
 use crate::link::COMMANDS_MAX;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
-use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
 use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start};
 
@@ -59,11 +58,6 @@ enum NextStep {
 impl Step {
     pub fn wire(&self) -> u64 {
         self.wire
-    }
-
-    /// Returns whether `address` differs from the service address at which the topic lookup started.
-    pub fn was_redirected_to(&self, address: &BrokerAddress) -> bool {
-        self.service != *address
     }
 
     pub fn is_answered_by(&self, wire: u64, request: u64) -> bool {
@@ -110,23 +104,18 @@ impl LinkCore {
         let Some(address) = addresses.get(self.attempt % addresses.len().max(1)) else { return };
         let service: BrokerAddress = (address.clone(), None);
         self.slot_mut(channel).service = Some(service.0.clone());
-        let wire = self.connection_to(&service, now, out);
+        let wire = self.connection_to(&service, out);
         let phase = OpenPhase::Lookup(Box::new(Lookup::new(&service, &self.slot(channel).topic)));
         self.slot_mut(channel).state = ChannelState::Opening(Step { wire, service, phase, request: None });
         self.proceed(channel, now, out);
     }
 
-    fn connection_to(&mut self, address: &BrokerAddress, now: Instant, out: &mut Vec<Effect>) -> u64 {
+    fn connection_to(&mut self, address: &BrokerAddress, out: &mut Vec<Effect>) -> u64 {
         if let Some(wire) = self.connections.iter().find(|w| w.address == *address) {
             return wire.id;
         }
         let id = self.next_id();
-        self.connections.push(BrokerConnection {
-            id,
-            address: address.clone(),
-            up: false,
-            keep_alive: KeepAlive::new(now),
-        });
+        self.connections.push(BrokerConnection { id, address: address.clone(), up: false });
         out.push(Effect::Connect(id, address.0.clone(), address.1.clone()));
         id
     }
@@ -169,7 +158,7 @@ impl LinkCore {
         let ChannelState::Opening(step) = &self.slot(channel).state else { return };
         let step = step.clone();
         let (wire, phase) = match self.next(channel, &step, answer, out) {
-            Ok(NextStep::At(address, next_phase)) => (self.connection_to(&address, now, out), next_phase),
+            Ok(NextStep::At(address, next_phase)) => (self.connection_to(&address, out), next_phase),
             Ok(NextStep::Here(next_phase)) => (step.wire, next_phase),
             Ok(NextStep::Open(id)) => return self.open(channel, step.wire, id, now, out),
             Err(error) => return self.fail(channel, error, now, out),

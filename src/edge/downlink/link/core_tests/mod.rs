@@ -4,9 +4,7 @@
 mod world;
 
 use proptest::prelude::*;
-use pulsar::message::proto::{
-    CommandAuthChallenge, CommandMessage, CommandSendError, CommandSendReceipt, MessageIdData, ServerError,
-};
+use pulsar::message::proto::{CommandMessage, CommandSendError, CommandSendReceipt, MessageIdData, ServerError};
 
 use super::*;
 use crate::link::{COMMANDS_MAX, REPORTS_MAX};
@@ -133,23 +131,15 @@ fn control_link_reconnects_to_next_broker_address_when_no_assignment_is_found() 
 }
 
 #[test]
-fn control_link_disconnects_from_broker_that_does_not_answer_pings() {
-    let mut world = connected();
-    let (wire, _) = open(&world, LinkChannel::Inbox);
-    let challenge = BaseCommand { auth_challenge: Some(CommandAuthChallenge::default()), ..BaseCommand::default() };
-    assert!(
-        matches!(effects(&mut world, Input::Command(wire, Box::new(challenge)))[..], [Effect::Token(w)] if w == wire)
-    );
-    let ping = BaseCommand { ping: Some(Default::default()), ..BaseCommand::default() };
-    let out = effects(&mut world, Input::Command(wire, Box::new(ping)));
-    assert!(matches!(&out[..], [Effect::Send(_, c)] if c.pong.is_some()));
-    world.now += PING_AFTER;
-    let out = effects(&mut world, Input::Time);
-    assert!(matches!(&out[..], [Effect::Send(_, c)] if c.ping.is_some()), "{out:?}");
-    world.now += SILENCE_MAX - PING_AFTER;
-    let out = effects(&mut world, Input::Time);
-    assert!(matches!(&out[..], [Effect::Drop(_), Effect::Failed(None, LinkError::Silent { .. })]), "{out:?}");
-    assert!(!world.core.is_connected());
+fn control_link_retries_at_once_when_the_network_changes() {
+    let mut world = World::new(7);
+    for _ in 0..600 {
+        world.connect(false);
+        world.advance(1000);
+    }
+    world.connect(false);
+    assert!(effects(&mut world, Input::Time).is_empty());
+    assert!(matches!(effects(&mut world, Input::Changed)[..], [Effect::Connect(..)]));
 }
 
 #[test]
@@ -160,13 +150,8 @@ fn unreachable_advertised_broker_address_is_reported_with_remedy() {
         (world.core.settings.addresses[0].clone(), true),
         (Address { host: "broker-7.internal".to_owned(), port: 6650, tls: false }, false),
     ] {
-        let (id, now, error) = (world.core.next_id(), world.now, lost(&address.host));
-        world.core.connections.push(BrokerConnection {
-            id,
-            address: (address, None),
-            up: false,
-            keep_alive: KeepAlive::new(now),
-        });
+        let (id, error) = (world.core.next_id(), lost(&address.host));
+        world.core.connections.push(BrokerConnection { id, address: (address, None), up: false });
         let out = effects(&mut world, Input::Lost(id, error));
         let [Effect::Failed(None, error)] = &out[..] else { panic!("{out:?}") };
         assert_eq!(error.to_string().contains("advertisedAddress"), !is_configured, "{error}");
@@ -225,10 +210,7 @@ fn control_link_tells_caller_whether_report_was_stored_rejected_or_timed_out() {
     // No receipt: the report times out.
     let mut world = connected();
     let lost = world.report();
-    world.advance(PING_AFTER.as_millis() as u64);
-    let (wire, _) = open(&world, LinkChannel::Inbox);
-    effects(&mut world, Input::Received(wire));
-    world.advance((RECEIPT_MAX - PING_AFTER).as_millis() as u64);
+    world.advance(RECEIPT_MAX.as_millis() as u64);
     assert!(
         matches!(world.report_result(lost), Some(Err(ReportError::Down(why))) if why.contains("confirming a report"))
     );
@@ -351,7 +333,6 @@ fn control_link_acknowledges_command_batch_only_after_every_command_is_accepted(
     effects(&mut world, Input::Message(wire, message(consumer, 6, Some(2), batch())));
     effects(&mut world, Input::Settled((1, 6), false));
     assert!(effects(&mut world, Input::Settled((1, 6), true)).is_empty());
-    effects(&mut world, Input::Received(wire));
     world.now += unacked::REDELIVERY_DELAY;
     let out = effects(&mut world, Input::Time);
     let again = |e: &Effect| matches!(e, Effect::Send(_, c) if c.redeliver_unacknowledged_messages.is_some());

@@ -12,6 +12,7 @@ use pulsar::message::proto::{
 
 use super::*;
 use crate::link::{COMMANDS_MAX, REPORTS_MAX};
+use tidegate_common::net::RetrySchedule;
 use tidegate_pulsar::names;
 
 /// A consumer that the broker has open on a connection.
@@ -73,20 +74,13 @@ fn address(broker: usize) -> Address {
     Address { host: "broker".to_owned(), port: broker as u16 + 1, tls: false }
 }
 
-fn settings() -> Settings {
+fn settings(seed: u64, now: Instant) -> Settings {
     Settings {
         addresses: vec![address(0), address(1)],
-        connector: tidegate_pulsar::wire::Connector {
-            credentials: tidegate_pulsar::credentials::Credentials::None,
-            ca_file: None,
-            identity: None,
-            proxy: Default::default(),
-            connect_timeout: Duration::from_secs(10),
-            traffic: Default::default(),
-        },
+        connector: tidegate_pulsar::wire::Connector::default(),
         tenant: "t".to_owned(),
         node: "n".to_owned(),
-        retry_max: Duration::from_millis(800),
+        retry: RetrySchedule { max: Duration::from_secs(300), origin: now, phase: Duration::from_millis(seed >> 32) },
     }
 }
 
@@ -118,7 +112,7 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let now = Instant::now();
         let mut world = Self {
-            core: LinkCore::new(settings(), seed, now),
+            core: LinkCore::new(settings(seed, now), seed, now),
             now,
             sim_connections: BTreeMap::new(),
             owner: [0; 3],
@@ -191,7 +185,7 @@ impl World {
                 assert!(!self.done.contains(&key.1), "{key:?} was taken");
                 self.processing.push(key);
             }
-            Effect::Token(_) | Effect::Unreadable(..) => panic!("{effect:?}"),
+            Effect::Unreadable(..) => panic!("{effect:?}"),
             Effect::Opened(_) | Effect::Failed(..) | Effect::Empty(_) => {}
         }
     }
@@ -213,9 +207,7 @@ impl World {
         let (end, odd) = (self.inbox, self.unreadable_last);
         let Some(line) = self.open_connection(id) else { return };
         let here = usize::from(line.address.0.port) - 1;
-        let reply = if command.ping.is_some() {
-            Some(answer(Type::Pong, |c| c.pong = Some(Default::default())))
-        } else if let Some(asked) = command.lookup_topic {
+        let reply = if let Some(asked) = command.lookup_topic {
             let owner = address(self.owner[channel_of(&asked.topic) as usize]);
             Some(answer(Type::LookupResponse, |c| {
                 c.lookup_topic_response = Some(CommandLookupTopicResponse {
@@ -408,7 +400,7 @@ impl World {
             self.answered.entry(number).or_insert(Err(ReportError::Stopped));
         }
         (self.processing, self.done, self.last_received) = (Vec::new(), BTreeSet::new(), None);
-        self.core = LinkCore::new(settings(), seed, self.now);
+        self.core = LinkCore::new(settings(seed, self.now), seed, self.now);
         self.handle(Input::Time);
     }
 
@@ -421,8 +413,7 @@ impl World {
     pub fn deliver(&mut self, n: usize) {
         for _ in 0..n {
             let coming = self.sim_connections.iter_mut().find(|(_, l)| l.up && !l.zombie && !l.incoming.is_empty());
-            let Some((id, input)) = coming.map(|(id, l)| (*id, l.incoming.pop_front().unwrap())) else { return };
-            self.handle(Input::Received(id));
+            let Some(input) = coming.and_then(|(_, l)| l.incoming.pop_front()) else { return };
             self.handle(input);
         }
     }

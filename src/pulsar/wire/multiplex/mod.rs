@@ -1,0 +1,230 @@
+//! Lets a gateway's lanes and its control link share one connection per broker. Each connection costs pings and
+//! handshakes, which are most of an idle gateway's traffic.
+//!
+//! A user gets a *channel*: a [`Connection`] that behaves as if it were the only one. `router` keeps the channels'
+//! frames apart. `driver` owns the socket, answers the broker's pings and challenges, and detects a dead connection.
+//!
+//! A large frame delays all channels, so bulk transfers use a connection of their own.
+
+mod driver;
+mod router;
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::sync::mpsc;
+
+use super::{Address, Connection, Connector, LinkError};
+use driver::{Driver, TrafficShare, User};
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::edge::Secret;
+
+/// Bytes that a channel buffers in each direction.
+const CHANNEL_BYTES: usize = 64 << 10;
+
+/// The shared connections of one gateway. Cheap to clone.
+#[derive(Clone)]
+pub struct Multiplexer {
+    tasks: Tasks,
+    slots: Arc<Mutex<Vec<(Key, SharedSlot)>>>,
+}
+
+/// Everything that two users must have in common to share a connection.
+#[derive(PartialEq)]
+struct Key {
+    connector: Connector,
+    address: Address,
+    proxied: Option<String>,
+    /// The files with the token and the certificate may have been replaced by those of another role.
+    token: Option<Secret>,
+    tls: Option<TlsFiles>,
+}
+
+/// Equal as long as the files' contents are.
+struct TlsFiles(Arc<rustls::ClientConfig>);
+
+impl PartialEq for TlsFiles {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// Locked during a connection attempt, so that the other users wait for its result.
+type SharedSlot = Arc<tokio::sync::Mutex<Slot>>;
+
+#[derive(Default)]
+enum Slot {
+    #[default]
+    Empty,
+    Failed(Instant, LinkError),
+    Open(SharedConnection),
+}
+
+struct SharedConnection {
+    users: mpsc::UnboundedSender<User>,
+    broker: String,
+    message_max: usize,
+    is_tls: bool,
+    is_embedded: bool,
+    failure: Arc<OnceLock<LinkError>>,
+}
+
+impl Multiplexer {
+    /// Runs the connections in `tasks`. Each ends shortly after its last channel.
+    pub fn new(tasks: &Tasks) -> Self {
+        Self { tasks: tasks.clone(), slots: Arc::default() }
+    }
+
+    /// Opens a channel to the broker, and connects first if necessary. The caller sets the time limit.
+    pub(super) async fn connect(
+        &self,
+        connector: &Connector,
+        address: &Address,
+        proxied: Option<&str>,
+    ) -> Result<Connection, LinkError> {
+        let (started, token) = (Instant::now(), connector.credentials.token().await?);
+        let tls = address.tls.then(|| connector.tls_config()).transpose()?;
+        let slot = |proxied: Option<&str>| {
+            let connector = Connector { connect_timeout: Default::default(), ..connector.dedicated() };
+            self.slot(Key {
+                connector,
+                address: address.clone(),
+                proxied: proxied.map(str::to_owned),
+                token: token.clone(),
+                tls: tls.clone().map(TlsFiles),
+            })
+        };
+        // The embedded broker answers lookups as a proxy does, but serves all topics on every connection.
+        if proxied.is_some()
+            && let Ok(Slot::Open(shared)) = slot(None).try_lock().as_deref()
+            && let Some(channel) = shared.is_embedded.then(|| shared.join(connector)).flatten()
+        {
+            return Ok(channel);
+        }
+        let slot = slot(proxied);
+        let mut slot = slot.lock().await;
+        match &*slot {
+            Slot::Open(shared) => {
+                if let Some(channel) = shared.join(connector) {
+                    return Ok(channel);
+                }
+            }
+            Slot::Failed(at, error) if *at > started => return Err(error.clone()),
+            Slot::Failed(..) | Slot::Empty => {}
+        }
+        let shared = self.open(connector, address, proxied).await;
+        let shared = shared.inspect_err(|error| *slot = Slot::Failed(Instant::now(), error.clone()))?;
+        let channel = shared.join(connector).ok_or_else(|| shared.error());
+        *slot = Slot::Open(shared);
+        channel
+    }
+
+    async fn open(
+        &self,
+        connector: &Connector,
+        address: &Address,
+        proxied: Option<&str>,
+    ) -> Result<SharedConnection, LinkError> {
+        let traffic = TrafficShare::new(&connector.traffic);
+        let socket = Connector { traffic: traffic.socket.clone(), ..connector.dedicated() };
+        let connection = socket.connect_unbounded(address, proxied).await?;
+        let (users, joining) = mpsc::unbounded_channel();
+        let Connection { message_max, is_tls, is_embedded, .. } = connection;
+        let (broker, failure) = (connection.broker.clone(), Arc::default());
+        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, failure };
+        let driver = Driver::new(connection, socket, traffic);
+        let running = driver.run(joining, shared.failure.clone(), self.tasks.stopping().clone());
+        self.tasks.spawn_contained("shared connection", running);
+        Ok(shared)
+    }
+
+    fn slot(&self, key: Key) -> SharedSlot {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.retain(|(_, slot)| Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.is_open()));
+        if let Some((_, slot)) = slots.iter().find(|(known, _)| *known == key) {
+            return slot.clone();
+        }
+        let slot = SharedSlot::default();
+        slots.push((key, slot.clone()));
+        slot
+    }
+}
+
+/// Treats all multiplexers as equal, so that connection settings can be compared.
+impl PartialEq for Multiplexer {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Multiplexer {}
+
+impl std::fmt::Debug for Multiplexer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Multiplexer")
+    }
+}
+
+impl Slot {
+    fn is_open(&self) -> bool {
+        matches!(self, Self::Open(shared) if !shared.users.is_closed())
+    }
+}
+
+impl SharedConnection {
+    /// Returns a new channel, or `None` if the connection has ended.
+    fn join(&self, connector: &Connector) -> Option<Connection> {
+        let (stream, other_end) = tokio::io::duplex(CHANNEL_BYTES);
+        self.users.send(User { stream: other_end, traffic: connector.traffic.clone() }).ok()?;
+        let channel = Channel { stream, failure: self.failure.clone() };
+        let mut connection = Connection::new(Box::new(channel), self.broker.clone(), connector.credentials.clone());
+        (connection.message_max, connection.is_tls) = (self.message_max, self.is_tls);
+        Some(connection)
+    }
+
+    fn error(&self) -> LinkError {
+        self.failure.get().cloned().unwrap_or_else(|| LinkError::closed_by_peer(&self.broker))
+    }
+}
+
+/// A user's end of a channel. When the connection fails, reads and writes fail with its [`LinkError`].
+struct Channel {
+    stream: DuplexStream,
+    failure: Arc<OnceLock<LinkError>>,
+}
+
+impl Channel {
+    fn check(&self) -> io::Result<()> {
+        self.failure.get().map_or(Ok(()), |error| Err(io::Error::other(error.clone())))
+    }
+}
+
+impl AsyncRead for Channel {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        Poll::Ready(if buffer.filled().len() == before { self.check() } else { Ok(()) })
+    }
+}
+
+impl AsyncWrite for Channel {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
+        Poll::Ready(written.map_err(|broken| self.check().err().unwrap_or(broken)))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests;

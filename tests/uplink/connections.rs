@@ -1,0 +1,50 @@
+//! Tests how many connections a gateway keeps, and what they carry while it is idle.
+
+use std::time::Duration;
+
+use crate::support::broker::{Broker, Options};
+use crate::support::eventually;
+use crate::support::provision::{config_for, provision};
+use crate::support::site::Site;
+use crate::support::uplink::{InProcessUplink, config};
+
+const SOON: Duration = Duration::from_secs(30);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lane_shares_the_control_links_connection_until_it_has_a_large_event() {
+    let mut site = Site::new(Broker::start_with(Options { proxied: true, ..Options::default() }), "sharing");
+    provision(&config_for(&site.broker, "sharing"), false).unwrap();
+    let others = site.broker.proxy().connections();
+    site.add_gateway("press-7", "60s", "");
+    let (gateway, proxy) = (&mut site.gateways[0], site.broker.proxy());
+    gateway.wait_status("the control link", |status| status["downlink"]["link"]["state"] == "up");
+    for (bytes, connections) in [(100, 1), (100_000, 2)] {
+        let request = ureq::post(format!("{}/v1/devices/press/events", gateway.url()));
+        request.content_type("application/json").send(format!("{:?}", "x".repeat(bytes))).unwrap();
+        gateway.wait_status("delivery", |status| status["lanes"][0]["backlog_events"] == 0);
+        eventually("the connections", SOON, || proxy.connections(), |open| *open == others + connections).await;
+    }
+    assert_eq!(gateway.process.log().matches("will be retried").count(), 0, "the control link was interrupted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_gateway_is_not_pinged_by_the_embedded_broker_and_pings_after_keep_alive() {
+    let conf = vec!["keepAliveIntervalSeconds=1".to_owned()];
+    let broker = Broker::embedded_with(Options { proxied: true, conf, ..Options::default() });
+    broker.create_namespace("idle/telemetry");
+    broker.create_partitioned_topic("idle/telemetry/telemetry", 1);
+    let (proxy, mut config) = (broker.proxy(), config(&broker.service_url(), "idle"));
+    let edge = InProcessUplink::start(config.clone());
+    eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
+    let before = proxy.forwarded();
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert_eq!((proxy.forwarded(), proxy.connections()), (before, 1));
+    edge.disconnect().await;
+
+    config.uplink.keep_alive = Duration::from_secs(1);
+    let edge = InProcessUplink::start(config);
+    eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
+    proxy.silence(true);
+    let is_found = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("received nothing from"));
+    eventually("the dead connection is found", SOON, || edge.link().last_error, is_found).await;
+}
