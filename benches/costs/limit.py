@@ -6,12 +6,14 @@ The limit is 1 MiB. Retries are fast, so that most faults use it up within DURAT
 """
 
 import asyncio
+import os
 import time
 
 import link
 from rig import Cloud, Gateway, Host, Mqtt, TIDEGATE, load, ports, run, sandbox, table
 
 LIMIT = 1 << 20
+SECONDS = int(os.environ.get("DURATION", 180))
 
 
 async def measure(cloud, cloud_fd, name, rate, grant, uplink):
@@ -21,7 +23,7 @@ async def measure(cloud, cloud_fd, name, rate, grant, uplink):
     gateway = Gateway(site.name, site.host, site.name, cloud, uplink=uplink)
     sender = Mqtt(site.host, gateway.mqtt)
     await sender.open()
-    await load(sender, rate, link.SECONDS)
+    await load(sender, rate, SECONDS)
     status = await gateway.status()
     carried = sum(size for _, size in site.between(0, time.monotonic()))
     counted = status["traffic"]["wire_bytes_today"]
@@ -31,8 +33,7 @@ async def measure(cloud, cloud_fd, name, rate, grant, uplink):
 
 async def main():
     link.loop = asyncio.get_running_loop()
-    cloud_fd = link.tun(link.SERVER, "198.51.100.0/24")
-    link.on_packet(cloud_fd, lambda p: p[0] >> 4 == 4 and link.Site.by_address[p[16:20]].received(p))
+    cloud_fd = link.cloud_network()
     cloud = Cloud(tls_address=link.SERVER)
     await Host().wait(cloud.http)
     run(TIDEGATE, "keys", "server", "--name", link.SERVER, "--dir", "other")
