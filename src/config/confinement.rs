@@ -168,7 +168,7 @@ mod tests {
             let root = document.parse().unwrap();
             let mut reader = ConfigReader::new(&document, &root, &env);
             EdgeConfig::read_keys(&mut reader);
-            let is_file = key.ends_with("file") || key.ends_with("dir") || value.starts_with("\"/");
+            let is_file = key.ends_with("_file") || key.ends_with("dir") || value.starts_with("\"/");
             let is_secret = ["token", "password", "secret", "secret_key"]
                 .iter()
                 .any(|word| key.trim_end_matches("_file").ends_with(word));

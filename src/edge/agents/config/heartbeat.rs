@@ -1,9 +1,7 @@
 //! Decides whether a heartbeat is worth its bytes: when something has changed, and otherwise rarely. [pure]
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-use tokio::time::Instant;
+use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;

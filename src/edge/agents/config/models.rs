@@ -234,7 +234,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if settled != self.models.present {
             self.models.present = settled;
             self.models.changed_at = Some(Instant::now());
-            self.reporter.heartbeats.watch(Instant::now());
+            self.reporter.heartbeats.watch(Instant::now().into_std());
             self.reporter.request_presence();
         }
     }

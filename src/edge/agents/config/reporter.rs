@@ -92,7 +92,7 @@ impl Reporter {
     /// Queues a report for sending. Returns `false` if the queue is full.
     pub fn send(&mut self, report: GatewayReport, kind: ReportKind) -> bool {
         if kind == ReportKind::Rejection {
-            self.heartbeats.watch(Instant::now());
+            self.heartbeats.watch(Instant::now().into_std());
         }
         let sent = self.queue.try_send((report, kind));
         let queued = sent.is_ok();
@@ -188,7 +188,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
         let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
         let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
-        if self.reporter.heartbeats.check(summary, Instant::now()) {
+        if self.reporter.heartbeats.check(summary, Instant::now().into_std()) {
             let report = self.with_progress(self.report(ReportBody::Present { uptime_s, next_s, lanes, models }));
             self.reporter.send(report, ReportKind::Transient);
         }
