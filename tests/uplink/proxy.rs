@@ -161,6 +161,14 @@ impl Factory {
     }
 }
 
+impl Drop for Factory {
+    fn drop(&mut self) {
+        for log in ["proxy.log", "edge.log"].into_iter().filter(|_| std::thread::panicking()) {
+            println!("{log}:\n{}", fs::read_to_string(self.path(log)).unwrap_or_default());
+        }
+    }
+}
+
 /// Forwards port 443 of `public` to the local `port`, as a router in front of the broker does.
 async fn forward(public: Ipv4Addr, port: u16) {
     let listener = tokio::net::TcpListener::bind((public, 443)).await.unwrap();
