@@ -10,10 +10,10 @@ use tidegate_config::edge::Compression;
 const PING_BYTES: f64 = 230.0;
 
 /// A heartbeat and its receipt.
-const HEARTBEAT_BYTES: f64 = 900.0;
+const HEARTBEAT_BYTES: f64 = 745.0;
 
 /// What the progress of a lane adds to a heartbeat.
-const PROGRESS_BYTES: f64 = 110.0;
+const PROGRESS_BYTES: f64 = 105.0;
 
 /// Mean time between heartbeats as a share of the configured maximum, because the gateway sends them a little early.
 const HEARTBEAT_SHARE: f64 = 0.875;
@@ -21,9 +21,9 @@ const HEARTBEAT_SHARE: f64 = 0.875;
 /// A batch of one event and its receipt, and then each further event in the same batch.
 const fn batch_bytes(compression: Compression) -> (f64, f64) {
     match compression {
-        Compression::Zstd => (720.0, 58.0),
-        Compression::Lz4 => (780.0, 100.0),
-        Compression::None => (810.0, 520.0),
+        Compression::Zstd => (720.0, 56.0),
+        Compression::Lz4 => (770.0, 100.0),
+        Compression::None => (800.0, 460.0),
     }
 }
 
