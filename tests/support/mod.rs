@@ -24,6 +24,7 @@ pub mod mqtt;
 pub mod mqtt_devices;
 pub mod mqtt_mutator;
 pub mod mqtt_subscriber;
+pub mod namespace;
 pub mod nodejs;
 pub mod openapi;
 pub mod oracle;

@@ -1,9 +1,11 @@
-//! Tests how many connections a gateway keeps, and what they carry while it is idle.
+//! Tests how many connections a gateway keeps, what they carry while it is idle, and when it replaces them.
 
+use std::process::Command;
 use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::eventually;
+use crate::support::namespace::is_in_namespace;
 use crate::support::provision::{config_for, provision};
 use crate::support::site::Site;
 use crate::support::uplink::{InProcessUplink, config};
@@ -47,4 +49,22 @@ async fn idle_gateway_is_not_pinged_by_the_embedded_broker_and_pings_after_keep_
     proxy.silence(true);
     let is_found = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("received nothing from"));
     eventually("the dead connection is found", SOON, || edge.link().last_error, is_found).await;
+}
+
+#[test]
+#[ignore = "needs root"]
+fn idle_connection_is_replaced_when_the_machine_gets_a_new_address() {
+    if !is_in_namespace() {
+        return;
+    }
+    let site = Site::new(Broker::embedded(), "moved");
+    provision(&config_for(&site.broker, "moved"), false).unwrap();
+    let mut gateway = site.new_gateway("press-7").sections("keep_alive = \"30min\"\n").start();
+    gateway.wait_status("a connection", |status| status["lanes"][0]["link"]["state"] == "up");
+    let route = "route replace local 127.0.0.1 dev lo src 127.0.0.9 table local";
+    assert!(Command::new("ip").args(route.split(' ')).status().unwrap().success());
+    gateway.wait_status("another connection", |status| {
+        let link = &status["lanes"][0]["link"];
+        link["state"] == "up" && link["last_error"].as_str().is_some_and(|error| error.contains("a new address"))
+    });
 }

@@ -1,6 +1,5 @@
 //! Tests that a daily limit holds for the IP bytes that the kernel counts, and that an operator can raise it.
 
-use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -12,30 +11,13 @@ use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::gateway::{Gateway, zone_far_from_midnight};
 use crate::support::models::noise;
+use crate::support::namespace::is_in_namespace;
 use crate::support::provision::{config_for, provision};
 use crate::support::site::{PATIENCE, Site};
 
 const LIMIT: u64 = 1 << 20;
 const LIMIT_KEY: &str = "max_per_day = \"1MiB\"\n";
 const USED_UP: &str = "is paused and events stay on disk: the daily limit of";
-
-/// Returns `true` in a network namespace whose only interface has the packet size of a cellular link. Anywhere else,
-/// runs `test` in such a namespace and returns `false`.
-fn is_in_namespace(test: &str) -> bool {
-    const INSIDE: &str = "TIDEGATE_TEST_IN_NAMESPACE";
-    if std::env::var_os(INSIDE).is_some() {
-        return true;
-    }
-    let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", "ip link set lo mtu 1430 gso_max_segs 1 up && exec \"$@\"", "sh"]);
-    command.arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
-    command.args([&format!("uplink::data_limits::{test}"), "--exact", "--ignored", "--nocapture"]);
-    let done = command.output().unwrap();
-    let [out, err] = [&done.stdout, &done.stderr].map(|text| String::from_utf8_lossy(text));
-    println!("{out}{err}");
-    assert!(done.status.success() && out.contains("1 passed"));
-    false
-}
 
 /// Returns the IP bytes that the loopback interface has carried.
 fn carried() -> u64 {
@@ -81,7 +63,7 @@ fn assert_limit_holds(uplink: &str, lines: &[&str]) {
 #[test]
 #[ignore = "needs root"]
 fn daily_limit_holds_for_ip_bytes_of_a_backlog() {
-    if is_in_namespace("daily_limit_holds_for_ip_bytes_of_a_backlog") {
+    if is_in_namespace() {
         let broker = Broker::embedded();
         provision(&config_for(&broker, "limited"), false).unwrap();
         assert_limit_holds(&format!("pulsar = [{:?}]\ntenant = \"limited\"", broker.service_url()), &[USED_UP]);
@@ -91,7 +73,7 @@ fn daily_limit_holds_for_ip_bytes_of_a_backlog() {
 #[test]
 #[ignore = "needs root"]
 fn daily_limit_holds_for_ip_bytes_of_failed_attempts() {
-    if is_in_namespace("daily_limit_holds_for_ip_bytes_of_failed_attempts") {
+    if is_in_namespace() {
         let [ours, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let tls = Some(certificates(ours.path(), &["localhost", "127.0.0.1"]));
         let broker = Broker::embedded_with(Options { tls, ..Options::default() });

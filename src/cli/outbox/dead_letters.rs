@@ -27,8 +27,8 @@ use tidegate_storage::service_user::UserGuard;
 
 /// Time to wait for a running gateway to requeue a dead letter.
 ///
-/// This spans several of the gateway's polling intervals, which is enough unless the disk is slow.
-const REQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// This is enough unless the disk is slow.
+const REQUEUE_TIMEOUT: Duration = SCAN_INTERVAL.saturating_add(Duration::from_secs(4));
 
 const AFTER: &str = "\
 An event becomes a dead letter when Pulsar will never accept it, for example because it exceeds maxMessageSize. The

@@ -9,8 +9,9 @@ use tokio_util::sync::CancellationToken;
 use super::dead_letters::{DeadLetter, DeadLetterContent, RetryMark};
 use super::{AppendError, Outbox, Seq};
 
-/// Interval between scans while there are dead letters. Short, because an operator waits for the result.
-pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scans while there are dead letters. An operator waits for the result, but a dead letter may also
+/// stay for years, and each scan wakes several threads.
+pub const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 
 impl Outbox {
     /// Periodically requeues the dead letters that an operator selected for retry, until `stop` is canceled.
@@ -51,7 +52,7 @@ impl Outbox {
     async fn resend(&self, letter: &DeadLetter) -> Result<(), String> {
         let letters = self.0.context.dead_letters.letters().clone();
         let (take, marked) = (letters.clone(), letter.clone());
-        // Change the mark first, so that a later failure cannot cause the event to be appended every second.
+        // Change the mark first, so that a later failure cannot cause the event to be appended at every scan.
         let (taken, opened) = blocking(move || {
             let taken = take.mark(&marked, RetryMark::Started)?;
             let opened = take.open(&taken);

@@ -1,0 +1,22 @@
+//! Runs a test in a network namespace of its own.
+
+use std::process::Command;
+
+/// Returns `true` in a network namespace whose only interface has the packet size of a cellular link. Anywhere else,
+/// runs the current test in such a namespace and returns `false`.
+pub fn is_in_namespace() -> bool {
+    const INSIDE: &str = "TIDEGATE_TEST_IN_NAMESPACE";
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+    let mut command = Command::new("unshare");
+    command.args(["--net", "sh", "-c", "ip link set lo mtu 1430 gso_max_segs 1 up && exec \"$@\"", "sh"]);
+    command.arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
+    // The test harness names the thread after the test.
+    command.args([std::thread::current().name().unwrap(), "--exact", "--ignored", "--nocapture"]);
+    let done = command.output().unwrap();
+    let [out, err] = [&done.stdout, &done.stderr].map(|text| String::from_utf8_lossy(text));
+    println!("{out}{err}");
+    assert!(done.status.success() && out.contains("1 passed"));
+    false
+}
