@@ -114,7 +114,8 @@ fn damaged_outbox_export_names_losses_and_exports_the_rest() {
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));
     let store = dir.join("data/outbox/telemetry/00000000000000000001/db");
     let mut bytes = fs::read(&store).unwrap();
-    let middle = bytes.len() / 2;
+    // Preallocated zeros follow the events.
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
     bytes[middle..middle + 600].fill(0);
     fs::write(&store, bytes).unwrap();
     let (code, out, err) = outbox(&dir, &["verify"]);

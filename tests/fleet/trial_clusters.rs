@@ -66,11 +66,15 @@ async fn uplink_sends_no_events_to_pushed_address_of_a_different_pulsar_cluster(
     let device = site.gateways[0].device();
     let ((proxy, ours), theirs) = (start_proxy(&site), other.service_url());
 
-    // The control link connects, but the lanes fail at first. They must not use the other address.
+    // The control link connects, but the next connections fail. The lane must not use the other address.
     proxy.let_through(&[true, false, false, false, false]);
     let both = site.push_document(&format!("[uplink]\npulsar = [\"{ours}\", \"{theirs}\"]\n")).await;
     let (outcome, _, detail) = site.outcome(both).await;
-    assert_eq!((outcome, proxy.refused()), (Outcome::Committed, 4), "{detail}");
+    assert_eq!(outcome, Outcome::Committed, "{detail}");
+    // A large event takes the lane off the control link's connection.
+    let request = ureq::post(format!("{}/v1/devices/camera/events", site.gateways[0].url()));
+    request.content_type("application/json").send(format!("{:?}", "x".repeat(100_000))).unwrap();
+    eventually("failed attempts of the lane", SOON, || proxy.refused(), |refused| *refused == 4).await;
 
     // The same holds after a restart, when the control link first has to try the other address.
     site.gateways[0].process.kill9();

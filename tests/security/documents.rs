@@ -29,26 +29,32 @@ const SOON: Duration = Duration::from_secs(90);
 const SECRET: &str = "not-for-strangers";
 const POLICY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/policy.rego");
 
-/// A server that records the first bytes of each connection and sends a fixed answer.
+/// A server that records what it receives.
 struct Server {
     address: SocketAddr,
     heard: Arc<Mutex<String>>,
 }
 
 impl Server {
+    /// Sends `answer` for everything that it reads.
     fn start(answer: &[u8]) -> Self {
+        let answer = answer.to_vec();
+        Self::answering(move |_| answer.clone())
+    }
+
+    fn answering(answer: impl Fn(&[u8]) -> Vec<u8> + Clone + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Self { address: listener.local_addr().unwrap(), heard: Arc::default() };
-        let (heard, answer) = (server.heard.clone(), answer.to_vec());
+        let heard = server.heard.clone();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let (heard, answer) = (heard.clone(), answer.clone());
                 std::thread::spawn(move || {
-                    let mut first = [0; 4096];
-                    let length = stream.read(&mut first).unwrap_or(0);
-                    heard.lock().unwrap().push_str(&String::from_utf8_lossy(&first[..length]));
-                    let _ = stream.write_all(&answer);
-                    let _ = std::io::copy(&mut stream, &mut std::io::sink());
+                    let mut request = [0; 4096];
+                    while let Ok(length @ 1..) = stream.read(&mut request) {
+                        heard.lock().unwrap().push_str(&String::from_utf8_lossy(&request[..length]));
+                        let _ = stream.write_all(&answer(&request[..length]));
+                    }
                 });
             }
         });
@@ -216,24 +222,35 @@ fn example_policy_rejects_foreign_hosts_in_every_document_address_setting() {
     }
 }
 
-/// Returns a broker's answer to the handshake, followed by `CommandTopicMigrated` (PulsarApi.proto).
-fn migrated_to(url: &str) -> Vec<u8> {
-    let connected = Some(CommandConnected { server_version: "fake".into(), ..CommandConnected::default() });
+/// Answers the handshake, and then every lookup with `CommandTopicMigrated` (PulsarApi.proto).
+fn migrated_to(url: &str, mut input: BytesMut) -> Vec<u8> {
     let mut out = BytesMut::new();
-    frame::command(&mut out, &BaseCommand { r#type: Type::Connected as i32, connected, ..BaseCommand::default() });
+    while let Ok(Some(command)) = frame::next_command(&mut input) {
+        if command.connect.is_some() {
+            let connected = Some(CommandConnected { server_version: "fake".into(), ..CommandConnected::default() });
+            frame::command(&mut out, &BaseCommand { r#type: Type::Connected as i32, connected, ..Default::default() });
+        }
+        let id = command.lookup_topic.map(|c| c.request_id).or(command.partition_metadata.map(|c| c.request_id));
+        out.extend(id.into_iter().flat_map(|id| migration_notice(id, url)));
+    }
+    out.to_vec()
+}
+
+fn migration_notice(id: u64, url: &str) -> Vec<u8> {
     let (mut notice, mut command) = (Vec::new(), Vec::new());
-    uint64::encode(1, &1, &mut notice);
+    uint64::encode(1, &id, &mut notice);
     string::encode(3, &url.to_owned(), &mut notice);
     uint64::encode(1, &68, &mut command);
     message::encode(68, &notice, &mut command);
     let size = u32::try_from(command.len()).unwrap();
-    [out.to_vec(), (size + 4).to_be_bytes().to_vec(), size.to_be_bytes().to_vec(), command].concat()
+    [(size + 4).to_be_bytes().to_vec(), size.to_be_bytes().to_vec(), command].concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_refuses_pulsar_cluster_migration_that_would_send_token_unencrypted() {
     let successor = Server::start(b"");
-    let old = Server::start(&migrated_to(&format!("pulsar://{}", successor.address)));
+    let url = format!("pulsar://{}", successor.address);
+    let old = Server::answering(move |request| migrated_to(&url, request.into()));
     let downlink = Keys::usual().trusted("80s");
     let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n{downlink}", old.address);
     let node = Gateway::builder().name("migrated").mqtt("").sections(&local).start();

@@ -29,24 +29,32 @@ async fn lane_shares_the_control_links_connection_until_it_has_a_large_event() {
     assert_eq!(gateway.process.log().matches("will be retried").count(), 0, "the control link was interrupted");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn idle_gateway_is_not_pinged_by_the_embedded_broker_and_pings_after_keep_alive() {
-    let conf = vec!["keepAliveIntervalSeconds=1".to_owned()];
+fn proxied_broker(conf: Vec<String>) -> Broker {
     let broker = Broker::embedded_with(Options { proxied: true, conf, ..Options::default() });
     broker.create_namespace("idle/telemetry");
     broker.create_partitioned_topic("idle/telemetry/telemetry", 1);
-    let (proxy, mut config) = (broker.proxy(), config(&broker.service_url(), "idle"));
-    let edge = InProcessUplink::start(config.clone());
+    broker
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_gateway_is_not_pinged_by_the_embedded_broker() {
+    let broker = proxied_broker(vec!["keepAliveIntervalSeconds=1".to_owned()]);
+    let (proxy, edge) = (broker.proxy(), InProcessUplink::start(config(&broker.service_url(), "idle")));
     eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
     let before = proxy.forwarded();
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!((proxy.forwarded(), proxy.connections()), (before, 1));
     edge.disconnect().await;
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_gateway_finds_a_dead_connection_after_keep_alive() {
+    let broker = proxied_broker(Vec::new());
+    let mut config = config(&broker.service_url(), "idle");
     config.uplink.keep_alive = Duration::from_secs(1);
     let edge = InProcessUplink::start(config);
     eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
-    proxy.silence(true);
+    broker.proxy().silence(true);
     let is_found = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("received nothing from"));
     eventually("the dead connection is found", SOON, || edge.link().last_error, is_found).await;
 }

@@ -508,6 +508,10 @@ impl<'a> DeliverySession<'a> {
             metrics.duplicates.inc();
         }
         self.progress = now;
+        // Only a receipt tells a backlog from a dead link.
+        if self.late && !self.queue.needs_more() {
+            self.lane.bulk.record(now);
+        }
         // The state machine has already checked that this batch is in flight.
         if let Some((sent, on_wire)) = self.sent.pop_front() {
             metrics.latency.observe((now - sent).as_secs_f64());

@@ -143,11 +143,8 @@ impl DeliverySession<'_> {
         Ok(now + if self.awaits_answer() { TICK } else { idle_tick })
     }
 
-    /// Leaves the shared connection with a backlog, and returns to it in an idle moment.
+    /// Leaves the shared connection after bulk traffic, and returns to it in an idle moment.
     fn choose_connection(&mut self, now: Instant) {
-        if self.late && !self.queue.needs_more() {
-            self.lane.bulk.record(now);
-        }
         let may_share = self.lane.connector.multiplexer.is_some() && !self.lane.bulk.is_recent(now);
         self.is_moving = if self.connection.path.is_none() { !may_share } else { may_share && !self.awaits_answer() };
     }

@@ -86,8 +86,9 @@ impl Multiplexer {
         address: &Address,
         proxied: Option<&str>,
     ) -> Result<Connection, LinkError> {
-        let (started, token) = (Instant::now(), connector.credentials.token().await?);
-        let tls = address.tls.then(|| connector.tls_config()).transpose()?;
+        // The connection attempt reports files that cannot be read.
+        let (started, token) = (Instant::now(), connector.credentials.token().await.ok().flatten());
+        let tls = address.tls.then(|| connector.tls_config().ok()).flatten();
         let slot = |proxied: Option<&str>| {
             let connector = Connector { connect_timeout: Default::default(), ..connector.dedicated() };
             self.slot(Key {

@@ -508,6 +508,7 @@ impl World {
             self.deliver(1000);
             if self.answered.get(&retry).is_some_and(Result::is_err) {
                 retry = self.report();
+                self.deliver(1000);
             }
             let heard = self.inbox == 0 || self.last_received == Some(self.inbox - 1);
             let stored = self.answered.get(&retry) == Some(&Ok(()));
