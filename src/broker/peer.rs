@@ -33,6 +33,8 @@ pub const UNASKED: u64 = u64::MAX;
 pub struct Peer {
     pub address: SocketAddr,
     pub role: String,
+    /// Equal for the connections of one running gateway.
+    instance: Option<u64>,
     output: Mutex<Output>,
     /// Bytes that are queued or being written.
     queued: AtomicUsize,
@@ -56,10 +58,11 @@ struct Output {
 }
 
 impl Peer {
-    pub fn new(address: SocketAddr, role: String) -> Self {
+    pub fn new(address: SocketAddr, role: String, instance: Option<u64>) -> Self {
         Self {
             address,
             role,
+            instance,
             output: Mutex::default(),
             queued: AtomicUsize::new(0),
             has_output: Notify::new(),
@@ -116,16 +119,22 @@ impl Peer {
     /// Pings the client, and closes its connection if it stays silent.
     ///
     /// A client that reconnects after a broken link thereby gets its producer name or subscription back, as with Pulsar
-    /// 3.0 and later.
-    pub async fn close_if_dead(&self) {
+    /// 3.0 and later. If `successor` belongs to the same running gateway, the wait is unnecessary.
+    pub async fn close_if_dead(&self, successor: &Self) {
+        let is_replaced =
+            self.instance.is_some() && (self.instance, &self.role) == (successor.instance, &successor.role);
+        if is_replaced || !self.responds().await {
+            self.close.cancel();
+            self.closed.cancelled().await;
+        }
+    }
+
+    async fn responds(&self) -> bool {
         let (pong, reads) = (self.pong.notified(), self.reads.load(SeqCst));
         self.send(Type::Ping, &CommandPing {});
         let answer = tokio::time::timeout(PROBE_TIMEOUT, self.closed.run_until_cancelled(pong)).await;
         // On a slow link, the pong can be stuck behind the client's messages.
-        if answer.is_err() && self.reads.load(SeqCst) == reads {
-            self.close.cancel();
-            self.closed.cancelled().await;
-        }
+        answer.is_ok() || self.reads.load(SeqCst) != reads
     }
 }
 

@@ -3,6 +3,9 @@
 use std::process::Command;
 use std::time::Duration;
 
+use pulsar::message::proto::ProducerAccessMode;
+use tidegate_pulsar::wire::{Address, Connector, requests};
+
 use crate::support::broker::{Broker, Options};
 use crate::support::eventually;
 use crate::support::namespace::is_in_namespace;
@@ -75,4 +78,24 @@ fn idle_connection_is_replaced_when_the_machine_gets_a_new_address() {
         let link = &status["lanes"][0]["link"];
         link["state"] == "up" && link["last_error"].as_str().is_some_and(|error| error.contains("a new address"))
     });
+}
+
+/// A gateway with a new address cannot close its old connection. Asking that connection would take 5 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn embedded_broker_gives_a_producer_name_to_a_new_connection_of_the_same_gateway_only() {
+    let broker = proxied_broker(Vec::new());
+    let address = Address::parse(&broker.service_url()).unwrap();
+    let open = async |instance| {
+        let connector = Connector { instance: Some(instance), ..Connector::default() };
+        let mut connection = connector.connect(&address, None).await.unwrap();
+        let topic = "persistent://idle/telemetry/telemetry-partition-0";
+        let request = |id| requests::producer(topic, 0, id, "lane", ProducerAccessMode::Shared);
+        (connection.request("opening", request).await.unwrap().error.is_none(), connection)
+    };
+    let (_, mut first) = open(1).await;
+    // Reading answers the broker's pings, so the connection stays alive.
+    let first_ends = tokio::spawn(async move { while first.next().await.is_ok() {} });
+    assert!(!open(2).await.0, "another gateway has taken the name");
+    assert!(open(1).await.0);
+    first_ends.await.unwrap();
 }

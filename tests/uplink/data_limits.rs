@@ -84,9 +84,19 @@ fn daily_limit_holds_for_ip_bytes_of_failed_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operator_raises_a_used_up_limit_with_a_push() {
+async fn operator_raises_a_used_up_limit_of_the_link_with_a_push() {
+    assert_push_raises_limit("limit-raised", LIMIT_KEY, "[uplink]\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_raises_a_used_up_limit_of_a_lane_with_a_push() {
+    let lane = "[[lane]]\nname = \"telemetry\"\n";
+    assert_push_raises_limit("lane-limit-raised", &format!("{lane}{LIMIT_KEY}"), lane).await;
+}
+
+async fn assert_push_raises_limit(tenant: &str, local: &str, section: &str) {
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
-    let mut site = Site::with_fake_cloud(broker, "limit-raised", "60s", "", LIMIT_KEY).await;
+    let mut site = Site::with_fake_cloud(broker, tenant, "60s", "", local).await;
     let gateway = &mut site.gateways[0];
     let is_held = |status: &Value| status["lanes"][0]["link"]["state"] == "held";
     gateway.stop();
@@ -97,8 +107,10 @@ async fn operator_raises_a_used_up_limit_with_a_push() {
     gateway.stop();
     gateway.start_again();
     gateway.wait_status("to be reachable", |status| is_held(status) && status["downlink"]["link"]["state"] == "up");
+    let (_, report, _) = gateway.cli(&["doctor"]);
+    assert!(report.contains("is used up (max_per_day)"), "{report}");
 
-    let number = site.push_document("[uplink]\nmax_per_day = \"10MiB\"\n").await;
+    let number = site.push_document(&format!("{section}max_per_day = \"10MiB\"\n")).await;
     let (outcome, _, detail) = site.outcome(number).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
     site.gateways[0].wait_drained(PATIENCE);

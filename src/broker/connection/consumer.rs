@@ -47,7 +47,7 @@ impl Session<'_> {
         let topic = self.authorize(&command.topic, &[Action::Consume])?;
         let topic = self.broker.open_topic(&self.peer.role, &topic, command.force_topic_creation()).await?;
         if let Some(holder) = topic.exclusive_consumer(name).filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
-            holder.close_if_dead().await;
+            holder.close_if_dead(&self.peer).await;
         }
         if command.durable() {
             self.charge_subscription(&topic, name)?;

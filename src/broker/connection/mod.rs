@@ -32,7 +32,7 @@ use session::Session;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_pulsar::wire::connection::VERSION;
-use tidegate_pulsar::wire::keep_alive::{self, Check, KeepAlive};
+use tidegate_pulsar::wire::keep_alive::{Announcement, Check, KeepAlive};
 
 /// The longest keep-alive interval that a client may announce.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(1800);
@@ -57,11 +57,12 @@ pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::
     let mut input = Input::new(&broker.receive_memory);
     let (identity, connect) = timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
     input.share = Some(broker.receive_share(&identity.role));
-    let peer = Arc::new(Peer::new(client.address, identity.role.clone()));
+    let announced = Announcement::parse(&connect.client_version);
+    let peer = Arc::new(Peer::new(client.address, identity.role.clone(), announced.instance));
     let session = Session::new(broker, client, peer.clone());
     let (reader, mut writer) = tokio::io::split(stream);
     let can_refresh = connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
-    let client_pings_after = keep_alive::announced(&connect.client_version).unwrap_or_default().min(ANNOUNCED_MAX);
+    let client_pings_after = announced.keep_alive.unwrap_or_default().min(ANNOUNCED_MAX);
     let login = Login { expires: expiry(&identity), can_refresh, is_challenged: false };
     let ended = tokio::select! {
         ended = read(&session, reader, input, login, client_pings_after) => ended,

@@ -54,7 +54,7 @@ impl Session<'_> {
         topic.settle().await.map_err(|e| self.broker.store.space.check_for_producer(0).err().unwrap_or(e))?;
         let holder = topic.lock().producers.named(&name).map(|producer| producer.link.peer.clone());
         if let Some(holder) = holder.filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
-            holder.close_if_dead().await;
+            holder.close_if_dead(&self.peer).await;
         }
         let (id, mode) = (command.producer_id, command.producer_access_mode());
         let link = Link { peer: self.peer.clone(), id, partition: topic.name.index() };

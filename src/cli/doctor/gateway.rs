@@ -135,12 +135,18 @@ fn add_lane_findings(lane: &Value, findings: &mut Vec<Finding>) {
         ));
     }
     let waiting = lane["backlog_events"].as_u64().unwrap_or_default();
+    let paused_by = link["paused_by"].as_str().unwrap_or_default();
     match (link["state"].as_str(), link["last_error"].as_str()) {
         (Some("down" | "connecting"), Some(error)) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
             findings.push(Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below"));
         }
         (Some("off"), _) => {}
+        (Some("held"), _) if !paused_by.contains("quiet_hours") => {
+            let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
+            let remedy = "wait, or raise the limit with a push or a reload";
+            findings.push(Finding::warning("lanes", about(paused_by), &why, remedy));
+        }
         (state, _) => {
             let text = format!("{}, {waiting} events waiting", state.unwrap_or("unknown"));
             findings.push(Finding::ok("lanes", about(&text)));

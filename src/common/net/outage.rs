@@ -56,6 +56,11 @@ impl Outage {
         Self { schedule, since: None, hurries: 0, hurried_until: None }
     }
 
+    /// Continues this outage on another schedule.
+    pub fn with_schedule(self, schedule: RetrySchedule) -> Self {
+        Self { schedule, ..self }
+    }
+
     /// Records a failed attempt, and returns the time of the next one, which is after `now`.
     pub fn failed(&mut self, failure: Failure, now: Instant) -> Instant {
         let lasted = now.saturating_duration_since(*self.since.get_or_insert(now));

@@ -198,7 +198,7 @@ impl Reconfigurable for RunningEdge {
     /// - The uplink waits for [`RunningEdge::switch_uplink`], because the wrong Pulsar cluster may accept events too.
     ///
     /// The larger of the old and the new disk budget applies. So do the larger data limits, without which the
-    /// control link may be unable to connect.
+    /// control link may be unable to connect, or a lane to deliver.
     async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
         let changes = Changes::between(&self.config, &new);
         Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
@@ -215,6 +215,12 @@ impl Reconfigurable for RunningEdge {
         let larger = |old: Option<u64>, new: Option<u64>| Some(old?.max(new?));
         first.uplink.max_per_day = larger(uplink.max_per_day, new.uplink.max_per_day);
         first.uplink.max_per_month = larger(uplink.max_per_month, new.uplink.max_per_month);
+        for lane in &mut first.lanes {
+            if let Some(next) = new.lanes.iter().find(|next| next.name == lane.name) {
+                lane.max_per_day = larger(lane.max_per_day, next.max_per_day);
+                lane.max_per_month = larger(lane.max_per_month, next.max_per_month);
+            }
+        }
         self.apply(first, self.allowlist.clone()).await?;
         self.on_trial = Some(new);
         Ok(changes)

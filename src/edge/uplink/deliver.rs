@@ -7,7 +7,8 @@ mod keepalive;
 mod queue;
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -64,6 +65,8 @@ struct BrokerConnection {
     broker: String,
     /// `None` on a shared connection, which needs no pings while the lane is idle.
     path: Option<Path>,
+    /// The reads from a shared connection, and their number at the last tick.
+    shared_reads: (Arc<AtomicU64>, u64),
     /// Encoded frames not yet passed to the connection's writer.
     out: BytesMut,
     keep_alive: KeepAlive,
@@ -190,6 +193,7 @@ impl<'a> DeliverySession<'a> {
     ) -> Self {
         let Producer { name: producer, connection, topic, .. } = producer;
         let (broker, message_max, path) = (connection.broker.clone(), connection.message_max, connection.path);
+        let shared_reads = (connection.shared_reads.clone(), 0);
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let (pipe, driver) = pump::start(connection, sender);
         let (now, late) = (Instant::now(), core.next() <= backlog_end);
@@ -197,6 +201,7 @@ impl<'a> DeliverySession<'a> {
             pipe,
             broker,
             path,
+            shared_reads,
             out: BytesMut::new(),
             keep_alive: KeepAlive::new(now),
             ping_end: 0,

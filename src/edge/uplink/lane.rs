@@ -110,12 +110,14 @@ pub struct LaneTask {
 pub async fn run(lane: LaneTask, mut reader: OutboxReader, stop: CancellationToken) -> Result<(), Infallible> {
     let mut current_cluster = lane.current_cluster.clone();
     prepare(&reader, lane.failover_resend, lane.cluster_changed);
+    // A failover does not end an outage, because it may be the link that is down.
+    let mut retry = Retry::new(lane.retry);
     loop {
         let number = *current_cluster.borrow_and_update();
         let Some(cluster) = lane.clusters.get(number) else { break };
         let cluster_stop = stop.child_token();
         let cluster_changed = {
-            let mut delivering = std::pin::pin!(deliver_to(&lane, cluster, &mut reader, &cluster_stop));
+            let mut delivering = std::pin::pin!(deliver_to(&lane, cluster, &mut reader, &mut retry, &cluster_stop));
             tokio::select! {
                 () = &mut delivering => false,
                 Ok(()) = current_cluster.changed() => {
@@ -153,9 +155,14 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
 /// Delivers events to one Pulsar cluster, or to its successor after a migration, until `stop` is canceled.
 ///
 /// Sequence tracking starts afresh, because each cluster deduplicates independently.
-async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
+async fn deliver_to(
+    lane: &LaneTask,
+    cluster: &Cluster,
+    reader: &mut OutboxReader,
+    retry: &mut Retry,
+    stop: &CancellationToken,
+) {
     let Some(mut router) = stop.run_until_cancelled(Router::load(lane, reader)).await else { return };
-    let mut retry = Retry::new(lane.retry);
     let mut allowed = lane.allowed.clone();
     let mut migration = Migration::default();
     lane.links.update(&lane.name, |l| l.cluster = (lane.clusters.len() > 1).then(|| cluster.name.clone()));

@@ -69,7 +69,8 @@ pub use route::{Route, Routes, SequenceIds};
 pub use shared_schedule::LinkUser;
 use shared_schedule::SharedSchedule;
 
-/// Maximum time to wait for a lane task to stop. A task stops immediately unless it is waiting for the disk.
+/// Maximum time to wait for a lane task to stop. It sends what lingers, waits for receipts and closes its
+/// producer, which takes at most 5 s unless the disk hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Permanent configuration error that prevents the uplink from starting.
@@ -140,9 +141,9 @@ impl Uplink {
     /// This includes lanes that were removed from the configuration but still have a backlog. Events go only to
     /// `allowed` addresses.
     ///
-    /// If `[uplink]` has changed or an address is no longer allowed, the running tasks are stopped first, without
-    /// waiting for receipts. Unconfirmed events are sent again. Changed link limits apply without a restart. If the
-    /// future is dropped before it completes, call this method again.
+    /// If `[uplink]` has changed or an address is no longer allowed, the running tasks are stopped first.
+    /// Unconfirmed events are sent again. Changed link limits apply without a restart. If the future is dropped before
+    /// it completes, call this method again.
     pub async fn configure(
         &mut self,
         tasks: &Tasks,
@@ -151,10 +152,10 @@ impl Uplink {
         outbox: &Outbox,
     ) -> Result<(), StartError> {
         Self::check(&config.uplink)?;
+        self.multiplexer(tasks);
         self.schedule.configure(config);
         if !self.saves_usage {
             tasks.spawn("link usage", self.schedule.clone().maintain(tasks.stopping().clone()));
-            self.multiplexer(tasks);
             self.saves_usage = true;
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
@@ -198,7 +199,7 @@ impl Uplink {
             part.spawn_contained("token expiry", watch);
             self.token = Some(part);
         }
-        // Whoever reloads or pushes may have fixed the cause of an outage.
+        // A trial cannot wait for the end of a long backoff.
         net::announce_change();
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::data_budget::{DataBudget, DataLimits, DataUsage, PauseReason};
@@ -25,6 +25,9 @@ const FILE: &str = "link-usage.json";
 
 /// Minimum time between two saves.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum time for which the last save waits for the lanes, which go on sending for a moment.
+const LANES_STOP_MAX: Duration = Duration::from_secs(6);
 
 /// A grant leaves 1/16 of the remaining bytes for the headers and receipts that its events will cause.
 const HEADERS_DIVISOR: u64 = 16;
@@ -45,6 +48,8 @@ pub struct SharedSchedule {
     clock: Clock,
     /// Changes when a pause may have started or ended.
     changes: watch::Sender<()>,
+    /// Has a receiver for each [`ScheduleHandle`].
+    handles: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -99,11 +104,12 @@ pub struct ScheduleHandle {
     lane: usize,
     /// Counts the bytes on this lane's connections.
     pub traffic: ByteCounter,
+    _running: watch::Receiver<()>,
 }
 
 impl SharedSchedule {
     pub fn new(clock: Clock) -> Self {
-        Self { state: Arc::default(), clock, changes: watch::Sender::default() }
+        Self { state: Arc::default(), clock, changes: watch::Sender::default(), handles: watch::Sender::default() }
     }
 
     /// Applies the limits in `config`.
@@ -134,7 +140,12 @@ impl SharedSchedule {
     pub fn handle(&self, name: &str) -> ScheduleHandle {
         let mut state = self.state();
         let lane = state.lane(name);
-        ScheduleHandle { shared: self.clone(), lane, traffic: state.lanes[lane].counted.traffic.clone() }
+        ScheduleHandle {
+            shared: self.clone(),
+            lane,
+            traffic: state.lanes[lane].counted.traffic.clone(),
+            _running: self.handles.subscribe(),
+        }
     }
 
     /// Returns the counter for the connections of `user`, with the limit that applies to it.
@@ -157,6 +168,9 @@ impl SharedSchedule {
                 () = sleep(to_minute) => {}
             }
             let is_last = stop.is_cancelled();
+            if is_last {
+                let _ = timeout(LANES_STOP_MAX, self.handles.closed()).await;
+            }
             let (unsaved, is_limited) = {
                 let mut state = self.state();
                 state.count(&self.clock);

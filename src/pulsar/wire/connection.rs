@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ use tokio_util::io::poll_read_buf;
 use super::address::Address;
 use super::error::{LinkError, refused};
 use super::frame::{self, Frame, Frames};
-use super::keep_alive::{self, Check, KeepAlive};
+use super::keep_alive::{Announcement, Check, KeepAlive};
 use super::multiplex::Multiplexer;
 use super::requests;
 use crate::credentials::Credentials;
@@ -79,6 +80,8 @@ pub struct Connector {
     pub keep_alive: Option<Duration>,
     /// If set, connections are channels of its shared connections.
     pub multiplexer: Option<Multiplexer>,
+    /// See [`Announcement::instance`]. [`Connector::dedicated`] takes it from the multiplexer.
+    pub instance: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -97,6 +100,9 @@ pub struct Connection {
     pub(super) is_embedded: bool,
     /// `None` for a channel of a shared connection, which its multiplexer keeps alive.
     pub path: Option<Path>,
+    /// Counts the reads from a shared connection's socket. They show a channel that the broker is alive, even while
+    /// its own answer waits behind another channel's large frame.
+    pub shared_reads: Arc<AtomicU64>,
     /// Bytes read and not yet decoded.
     input: BytesMut,
     /// Encoded frames that have not been written to the socket yet.
@@ -144,6 +150,7 @@ impl Default for Connector {
             traffic: ByteCounter::default(),
             keep_alive: None,
             multiplexer: None,
+            instance: None,
             proxy: ProxyRule::default(),
         }
     }
@@ -170,7 +177,7 @@ impl Connector {
 
     /// Returns a connector whose connections are not shared.
     pub fn dedicated(&self) -> Self {
-        Self { multiplexer: None, ..self.clone() }
+        Self { multiplexer: None, instance: self.multiplexer.as_ref().map(|shared| shared.instance), ..self.clone() }
     }
 
     pub(super) async fn connect_unbounded(
@@ -240,6 +247,7 @@ impl Connection {
             is_tls: false,
             is_embedded: false,
             path: None,
+            shared_reads: Arc::default(),
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_unflushed: false,
@@ -265,7 +273,8 @@ impl Connection {
         let token = self.credentials.token().await?;
         let method = if token.is_some() { Some("token") } else { connector.identity.is_some().then_some("tls") };
         let connect = CommandConnect {
-            client_version: connector.keep_alive.map_or(VERSION.to_owned(), |idle| keep_alive::announce(VERSION, idle)),
+            client_version: Announcement { keep_alive: connector.keep_alive, instance: connector.instance }
+                .append_to(VERSION),
             protocol_version: Some(PROTOCOL_VERSION),
             auth_method_name: method.map(str::to_owned),
             auth_data: token.map(|t| t.reveal().as_bytes().to_vec()),

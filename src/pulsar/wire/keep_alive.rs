@@ -6,23 +6,32 @@ use std::time::{Duration, Instant};
 /// Slowest supported link speed (64 kbit/s).
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// Precedes a client's keep-alive interval, in seconds, at the end of its `client_version`. Pulsar's protocol has no
-/// field for it. The embedded broker then leaves the pings to the client.
-const ANNOUNCEMENT: &str = "-keepalive-";
-
 /// Returns the time that `bytes` need on the slowest supported link. Timeouts allow for it.
 pub fn on_slowest_link(bytes: u64) -> Duration {
     Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
 }
 
-/// Returns the `client_version` of a client that pings after an idle time of `interval`.
-pub fn announce(client_version: &str, interval: Duration) -> String {
-    format!("{client_version}{ANNOUNCEMENT}{}", interval.as_secs())
+/// What a gateway tells the embedded broker in its `client_version`, because Pulsar's protocol has no fields for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Announcement {
+    /// Idle time after which the client pings, in whole seconds. The broker need not ping before.
+    pub keep_alive: Option<Duration>,
+    /// A random ID that the connections of one running gateway have in common. It opens a name only once at a time, so
+    /// the broker need not check whether an earlier connection with that name is dead.
+    pub instance: Option<u64>,
 }
 
-/// Returns the interval that a client has announced.
-pub fn announced(client_version: &str) -> Option<Duration> {
-    client_version.rsplit_once(ANNOUNCEMENT)?.1.parse().ok().map(Duration::from_secs)
+impl Announcement {
+    pub fn append_to(self, version: &str) -> String {
+        let fields = [("keepalive", self.keep_alive.map(|idle| idle.as_secs())), ("instance", self.instance)];
+        let present = fields.into_iter().filter_map(|(name, value)| Some(format!("-{name}-{}", value?)));
+        present.fold(version.to_owned(), |text, field| text + &field)
+    }
+
+    pub fn parse(client_version: &str) -> Self {
+        let field = |name| client_version.split('-').skip_while(|word| *word != name).nth(1)?.parse().ok();
+        Self { keep_alive: field("keepalive").map(Duration::from_secs), instance: field("instance") }
+    }
 }
 
 /// Tracks the last incoming bytes and the outstanding ping of one connection.
@@ -102,6 +111,14 @@ mod tests {
 
     const PING_AFTER: Duration = Duration::from_secs(5);
     const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+    #[test]
+    fn announcement_survives_the_client_version_and_is_empty_for_other_clients() {
+        let announced = Announcement { keep_alive: Some(Duration::from_secs(200)), instance: Some(7) };
+        assert_eq!(announced.append_to("Tidegate-1.0"), "Tidegate-1.0-keepalive-200-instance-7");
+        assert_eq!(Announcement::parse(&announced.append_to("Tidegate-1.0")), announced);
+        assert_eq!(Announcement::parse("Pulsar-Java-v4.0.7"), Announcement::default());
+    }
 
     #[test]
     fn pulsar_connection_is_declared_dead_only_after_an_unanswered_ping() {

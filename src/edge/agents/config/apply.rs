@@ -141,6 +141,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     /// Reloads the local configuration file, then overlays the configuration pushed from the cloud, if one is active.
     pub(super) async fn reload_local_config(&mut self) {
+        // The operator may have replaced a token or a certificate, which changes no key.
+        tidegate_common::net::announce_change();
         let own = match (self.reload)() {
             Ok(own) => own,
             Err(errors) => {

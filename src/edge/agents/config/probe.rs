@@ -6,11 +6,12 @@
 //!
 //! - *Uplink.* Pulsar must send a receipt for the default lane, and for each lane that the committed configuration does
 //!   not have. Receipts count from the moment the new uplink settings take effect. If any of them changed, the old
-//!   connections are closed by then. The receipt therefore tests the new address, TLS, credentials, tenant, topic,
-//!   producer and limits. Only receipts count: a lane's cursor also moves when a broker reports on connect what it
-//!   already has, which does not show that it can store anything. Any event will do. With a backlog of any length, its
-//!   receipts are immediate proof, and nothing needs to be appended to a full outbox. Without a backlog, a
-//!   `tidegate.probe` event takes the normal path through the outbox, the disk and the lane.
+//!   producers are closed by then, and a connection is reused only with equal settings. The receipt therefore tests
+//!   the new address, TLS, credentials, tenant, topic, producer and limits. Only receipts count: a lane's cursor also
+//!   moves when a broker reports on connect what it already has, which does not show that it can store anything. Any
+//!   event will do. With a backlog of any length, its receipts are immediate proof, and nothing needs to be appended to
+//!   a full outbox. Without a backlog, a `tidegate.probe` event takes the normal path through the outbox, the disk and
+//!   the lane.
 //! - *Control link.* The link must connect with this configuration, and the inbox read over that connection must
 //!   contain the assignment on trial or a newer one. Any Pulsar cluster may accept a connection, but only the one that
 //!   the cloud writes to has the assignment (`control_messages`). This check comes first, because the wrong cluster

@@ -195,6 +195,17 @@ impl LinkCore {
         }
     }
 
+    /// Continues the outage of an earlier state machine. The first attempt is not delayed.
+    pub fn continue_outage(&mut self, outage: Outage) {
+        self.slots.iter_mut().for_each(|slot| slot.outage = outage.with_schedule(self.settings.retry));
+    }
+
+    /// Returns the current outage, or `None` if the link is connected.
+    pub fn outage(&self) -> Option<Outage> {
+        let needed = [LinkChannel::Inbox, LinkChannel::Reports].map(|channel| self.slot(channel));
+        needed.iter().find(|slot| !matches!(slot.state, ChannelState::Open { .. })).map(|slot| slot.outage)
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

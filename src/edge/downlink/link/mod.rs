@@ -64,6 +64,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns whether `other` differs at most in how often it pings and retries, so that it cannot work any better.
+    pub fn connects_like(&self, other: &Self) -> bool {
+        let connector = Connector { keep_alive: self.connector.keep_alive, ..other.connector.clone() };
+        *self == Self { connector, retry: self.retry, ..other.clone() }
+    }
+
     /// Builds the connection settings for the Pulsar cluster at index `cluster` in the `[uplink]` section. Returns
     /// `None` if it has no address, and fails if a URL is invalid.
     pub fn of(config: &EdgeConfig, cluster: usize) -> Result<Option<Self>, LinkError> {
@@ -285,6 +291,19 @@ impl Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_link_settings_connect_alike_if_only_pings_and_retries_differ() {
+        let settings = |change: fn(&mut tidegate_config::edge::Uplink)| {
+            let mut config = EdgeConfig::default();
+            config.uplink.pulsar = vec!["pulsar://127.0.0.1:6650".to_owned()];
+            change(&mut config.uplink);
+            Settings::of(&config, 0).unwrap().unwrap()
+        };
+        let rarer = settings(|uplink| (uplink.keep_alive, uplink.retry_max) = (RETRY_MAX, RETRY_MAX));
+        assert!(rarer.connects_like(&settings(|_| {})));
+        assert!(!rarer.connects_like(&settings(|uplink| uplink.ca_file = Some("ca.pem".into()))));
+    }
 
     #[test]
     fn control_link_timeouts_are_independent_of_uplink_settings() {

@@ -53,8 +53,8 @@ struct Task {
     paused: Option<(Settings, String)>,
     /// Incremented whenever the state machine in `core` is replaced. Acknowledgments meant for the old one are ignored.
     epoch: u64,
-    /// The backoff for migration notices since the link was last up.
-    migrations: Option<Outage>,
+    /// The outage of the previous `core`. A failover, a migration or a pause does not end it.
+    outage: Option<Outage>,
     generation: u64,
     address_changes: u64,
     multiplexer: Multiplexer,
@@ -165,7 +165,7 @@ impl Task {
             reserve: Reserve::new(ByteCounter::default()),
             paused: None,
             epoch: 0,
-            migrations: None,
+            outage: None,
             generation: 0,
             address_changes: 0,
             multiplexer,
@@ -229,7 +229,7 @@ impl Task {
             Effect::Connected => {
                 self.metrics.connected.inc();
                 self.set_state(LinkState::Up);
-                (self.reported, self.migrations) = (None, None);
+                self.reported = None;
                 self.logged.retain(|(part, _)| part.is_some());
                 self.pending.set_state(Ok(()));
                 tracing::info!(generation = self.generation, "control link to the cloud is up");
@@ -316,7 +316,7 @@ impl Task {
 
     async fn set(&mut self, target: LinkTarget) {
         let moves = std::mem::replace(&mut self.address_changes, target.address_changes) != target.address_changes;
-        self.generation = target.generation;
+        let is_new = std::mem::replace(&mut self.generation, target.generation) != target.generation;
         if target.settings == self.configured {
             match &self.core {
                 Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
@@ -330,6 +330,8 @@ impl Task {
             return;
         }
         self.close().await;
+        // The settings of another configuration get quick retries, because their time is limited.
+        self.outage.take_if(|_| is_new);
         self.configured.clone_from(&target.settings);
         let Some(settings) = target.settings else {
             self.set_state(LinkState::Off);
@@ -354,7 +356,7 @@ impl Task {
         self.logged = logged;
         self.pending.set_state(Err(text));
         // The delay spreads out the fleet, and slows down two clusters that name each other.
-        let at = self.migrations.get_or_insert(Outage::new(settings.retry)).failed(Failure::Refused, Instant::now());
+        let at = self.outage.get_or_insert(Outage::new(settings.retry)).failed(Failure::Refused, Instant::now());
         self.start(settings, at);
     }
 
@@ -396,7 +398,8 @@ impl Task {
             return self.pause(settings, &reason);
         }
         self.set_state(LinkState::Connecting);
-        self.core = Some(LinkCore::new(settings, random::bits(), at));
+        let core = self.core.insert(LinkCore::new(settings, random::bits(), at));
+        self.outage.into_iter().for_each(|outage| core.continue_outage(outage));
         self.handle(Input::Time);
     }
 
@@ -409,6 +412,7 @@ impl Task {
         if core.is_connected() {
             self.metrics.connected.dec();
         }
+        self.outage = core.outage();
         let mut effects = Vec::new();
         core.close(&mut effects);
         effects.into_iter().for_each(|effect| self.apply(effect));

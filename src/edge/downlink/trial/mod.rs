@@ -126,7 +126,7 @@ pub struct TrialPolicy {
 
 impl Default for TrialPolicy {
     /// The defaults make a gateway reachable again within 120 s of any push: 85 s for the trial and 35 s for the
-    /// revert. A working link reconnects in 6 s (DESIGN §6), and the uplink's backoff is at most 10 s.
+    /// revert. A working link reconnects in 6 s, and new settings start without a backoff.
     fn default() -> Self {
         Self { timeout_ms: 85_000, control_ms: 35_000, health: false, lost_after_ms: 3_600_000 }
     }

@@ -24,7 +24,7 @@ use super::store::StoreJob;
 use super::subscriptions::{SubscriptionPlan, SubscriptionRecord};
 use super::window::{AckWindow, ArrivalKind, MessageTicket};
 use tidegate_common::event::topic;
-use tidegate_common::net::{Failure, ProxyRule, Retry, RetrySchedule};
+use tidegate_common::net::{Failure, Outage, ProxyRule, Retry, RetrySchedule};
 use tidegate_common::sys::random;
 use tidegate_config::edge::Bridge;
 use tidegate_mqtt::broker::EventId;
@@ -92,12 +92,8 @@ pub async fn run(
     };
     let mut retry = Retry::new(RetrySchedule::with_max(RETRY_MAX));
     loop {
-        let connected_at = Instant::now();
-        let end = run_connection(&context, &mut session).await;
+        let end = run_connection(&context, &mut session, &mut retry.outage).await;
         context.report.connected(false);
-        if connected_at.elapsed() >= STABLE_AFTER {
-            retry.outage.end();
-        }
         match end {
             ConnectionEnd::Stopped => return Ok(()),
             ConnectionEnd::Stalled => {
@@ -116,7 +112,7 @@ pub async fn run(
 }
 
 /// Opens one connection and runs it until it ends.
-async fn run_connection(context: &BridgeContext, session: &mut BridgeSession) -> ConnectionEnd {
+async fn run_connection(context: &BridgeContext, session: &mut BridgeSession, outage: &mut Outage) -> ConnectionEnd {
     let opening = async {
         let (bridge, node) = (context.bridge.clone(), context.node.clone());
         let read = tokio::task::spawn_blocking(move || options::read(&bridge, &node)).await;
@@ -133,7 +129,11 @@ async fn run_connection(context: &BridgeContext, session: &mut BridgeSession) ->
     if let Err(e) = link.start(&mut connection, session).await {
         return ConnectionEnd::Failed(e);
     }
+    let connected_at = Instant::now();
     let end = receive(&mut link, session, &mut connection).await.unwrap_or_else(ConnectionEnd::Failed);
+    if connected_at.elapsed() >= STABLE_AFTER {
+        outage.end();
+    }
     if !matches!(end, ConnectionEnd::Stopped) {
         let _ = tokio::time::timeout(CATCH_UP, drain_read_ahead(session, &mut connection)).await;
     }

@@ -120,6 +120,10 @@ impl DeliverySession<'_> {
             // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
             wire.keep_alive.forgive(now, PING_AFTER);
         }
+        let reads = wire.shared_reads.0.load(Ordering::Relaxed);
+        if std::mem::replace(&mut wire.shared_reads.1, reads) != reads {
+            wire.keep_alive.forgive(now, HEAD_START);
+        }
         let largest = self.sent.iter().map(|(_, bytes)| *bytes).max();
         let (waits, more) = (largest.is_some(), largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes));
         let limit = self.lane.receipt_timeout + on_slowest_link(more);

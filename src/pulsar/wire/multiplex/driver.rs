@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -71,6 +72,7 @@ pub struct Driver {
     traffic: TrafficShare,
     broker: String,
     path: Option<Path>,
+    reads: Arc<AtomicU64>,
     connector: Connector,
     router: Router,
     users: BTreeMap<ChannelNumber, User>,
@@ -84,7 +86,7 @@ pub struct Driver {
 
 impl Driver {
     pub fn new(connection: Connection, connector: Connector, traffic: TrafficShare) -> Self {
-        let path = connection.path;
+        let (path, reads) = (connection.path, connection.shared_reads.clone());
         let (io, input, broker) = connection.into_parts();
         let mut router = Router::default();
         router.from_broker = input;
@@ -93,6 +95,7 @@ impl Driver {
             traffic,
             broker,
             path,
+            reads,
             connector,
             router,
             users: BTreeMap::new(),
@@ -245,6 +248,7 @@ impl Driver {
             return Poll::Ready(Err(LinkError::closed_by_peer(&self.broker)));
         }
         self.keep_alive.received(Instant::now());
+        self.reads.fetch_add(1, Ordering::Relaxed);
         self.unanswered_bytes = 0;
         Poll::Ready(Ok(()))
     }

@@ -4,32 +4,39 @@
 //! A user gets a *channel*: a [`Connection`] that behaves as if it were the only one. `router` keeps the channels'
 //! frames apart. `driver` owns the socket, answers the broker's pings and challenges, and detects a dead connection.
 //!
-//! A large frame delays all channels, so bulk transfers use a connection of their own.
+//! A large frame delays all channels, so model downloads and lanes with bulk traffic use their own connections.
 
 mod driver;
 mod router;
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 
 use super::{Address, Connection, Connector, LinkError};
 use driver::{Driver, TrafficShare, User};
+use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Secret;
 
 /// Bytes that a channel buffers in each direction.
 const CHANNEL_BYTES: usize = 64 << 10;
 
+/// A new `connect_timeout` needs a new connection, so that a trial tests it. From this value on, that is pointless, and
+/// the control link's timeout differs from that of the lanes.
+const TIMEOUTS_EQUAL_FROM: Duration = Duration::from_secs(30);
+
 /// The shared connections of one gateway. Cheap to clone.
 #[derive(Clone)]
 pub struct Multiplexer {
     tasks: Tasks,
+    pub(super) instance: u64,
     slots: Arc<Mutex<Vec<(Key, SharedSlot)>>>,
 }
 
@@ -70,13 +77,14 @@ struct SharedConnection {
     message_max: usize,
     is_tls: bool,
     is_embedded: bool,
+    reads: Arc<AtomicU64>,
     failure: Arc<OnceLock<LinkError>>,
 }
 
 impl Multiplexer {
     /// Runs the connections in `tasks`. Each ends shortly after its last channel.
     pub fn new(tasks: &Tasks) -> Self {
-        Self { tasks: tasks.clone(), slots: Arc::default() }
+        Self { tasks: tasks.clone(), instance: random::bits(), slots: Arc::default() }
     }
 
     /// Opens a channel to the broker, and connects first if necessary. The caller sets the time limit.
@@ -90,7 +98,8 @@ impl Multiplexer {
         let (started, token) = (Instant::now(), connector.credentials.token().await.ok().flatten());
         let tls = address.tls.then(|| connector.tls_config().ok()).flatten();
         let slot = |proxied: Option<&str>| {
-            let connector = Connector { connect_timeout: Default::default(), ..connector.dedicated() };
+            let connect_timeout = connector.connect_timeout.min(TIMEOUTS_EQUAL_FROM);
+            let connector = Connector { connect_timeout, ..connector.dedicated() };
             self.slot(Key {
                 connector,
                 address: address.clone(),
@@ -135,8 +144,8 @@ impl Multiplexer {
         let connection = socket.connect_unbounded(address, proxied).await?;
         let (users, joining) = mpsc::unbounded_channel();
         let Connection { message_max, is_tls, is_embedded, .. } = connection;
-        let (broker, failure) = (connection.broker.clone(), Arc::default());
-        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, failure };
+        let (broker, reads, failure) = (connection.broker.clone(), connection.shared_reads.clone(), Arc::default());
+        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, failure };
         let driver = Driver::new(connection, socket, traffic);
         let running = driver.run(joining, shared.failure.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_contained("shared connection", running);
@@ -184,6 +193,7 @@ impl SharedConnection {
         let channel = Channel { stream, failure: self.failure.clone() };
         let mut connection = Connection::new(Box::new(channel), self.broker.clone(), connector.credentials.clone());
         (connection.message_max, connection.is_tls) = (self.message_max, self.is_tls);
+        connection.shared_reads = self.reads.clone();
         Some(connection)
     }
 

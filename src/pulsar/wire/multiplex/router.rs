@@ -40,7 +40,8 @@ pub struct ChannelState {
     /// The producers and consumers that may exist at the broker, by their IDs on the connection.
     producers: BTreeSet<u64>,
     consumers: BTreeSet<u64>,
-    /// Number of messages without a receipt or an error.
+    /// Number of a lane's batches without a receipt or an error. Reports do not count, because no later producer needs
+    /// the name of theirs.
     unconfirmed: usize,
 }
 
@@ -156,8 +157,9 @@ impl ChannelState {
         if let Some(closed) = &command.close_consumer {
             self.consumers.remove(&closed.consumer_id);
         }
+        let is_batch = command.send.as_ref().is_some_and(|send| send.highest_sequence_id.is_some());
         let is_answer = command.send_receipt.is_some() || command.send_error.is_some();
-        self.unconfirmed = (self.unconfirmed + usize::from(command.send.is_some())).saturating_sub(is_answer.into());
+        self.unconfirmed = (self.unconfirmed + usize::from(is_batch)).saturating_sub(is_answer.into());
     }
 }
 

@@ -1,7 +1,5 @@
 //! Tests the routing of frames, and shared connections to a scripted broker.
 
-use std::time::Duration;
-
 use bytes::BytesMut;
 use pulsar::message::proto::{
     BaseCommand, CommandAuthChallenge, CommandConnected, CommandError, CommandMessage, CommandSend, CommandSendReceipt,
@@ -90,7 +88,9 @@ fn leaving_channel_closes_its_producer_or_the_connection_if_messages_are_in_flig
         let producer_id = router.send(channel, &producer(3)).producer.unwrap().producer_id;
         router.send(
             channel,
-            &command(Type::Send, |c| c.send = Some(CommandSend { producer_id: 3, ..Default::default() })),
+            &command(Type::Send, |c| {
+                c.send = Some(CommandSend { producer_id: 3, highest_sequence_id: Some(1), ..Default::default() })
+            }),
         );
         if is_confirmed {
             let receipt = CommandSendReceipt { producer_id, ..CommandSendReceipt::default() };
@@ -183,4 +183,12 @@ async fn unanswered_ping_fails_every_channel_of_a_shared_connection() {
         let event = std::future::poll_fn(|cx| user.poll(cx)).await;
         assert!(matches!(event, crate::wire::connection::Event::Lost(LinkError::Silent { .. })), "{event:?}");
     }
+}
+
+#[tokio::test]
+async fn user_with_a_shorter_connect_timeout_does_not_join_an_open_connection() {
+    let broker = Broker::bind(Duration::from_secs(3600)).await;
+    let _open = broker.two_users(&connected()).await;
+    let hasty = Connector { connect_timeout: Duration::from_millis(100), ..broker.connector.clone() };
+    assert_eq!(hasty.connect(&broker.address, None).await.err().unwrap().class(), "timeout");
 }

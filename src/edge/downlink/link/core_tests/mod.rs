@@ -143,6 +143,18 @@ fn control_link_retries_at_once_when_the_network_changes() {
 }
 
 #[test]
+fn control_link_keeps_its_long_wait_after_a_failover() {
+    let mut world = World::new(7);
+    world.connect(false);
+    let outage = world.core.outage().unwrap();
+    world.now += Duration::from_secs(3600);
+    world.restart(7);
+    world.core.continue_outage(outage);
+    world.connect(false);
+    assert_eq!(world.core.deadline(), Some(world.now + Duration::from_millis(204_800)));
+}
+
+#[test]
 fn unreachable_advertised_broker_address_is_reported_with_remedy() {
     let mut world = connected();
     let lost = |host: &str| LinkError::Dns { host: host.to_owned(), reason: "no such name".to_owned() };
