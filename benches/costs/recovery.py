@@ -19,10 +19,10 @@ LONG = int(os.environ.get("OUTAGE", 300))
 GATEWAYS = 5
 
 
-async def seconds_until(gateway, condition):
+async def seconds_until(gateway, condition, poll=0.05):
     begin = time.monotonic()
     while not condition((await gateway.status())["lanes"][0]):
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(poll)
     return time.monotonic() - begin
 
 

@@ -9,6 +9,10 @@ use tidegate_config::edge::Compression;
 /// A ping and its answer.
 const PING_BYTES: f64 = 230.0;
 
+/// A TCP keepalive probe of the embedded broker with its answer, and the silence in seconds that causes one.
+const PROBE_BYTES: f64 = 104.0;
+const PROBE_AFTER: f64 = 60.0;
+
 /// A heartbeat and its receipt.
 const HEARTBEAT_BYTES: f64 = 745.0;
 
@@ -52,7 +56,10 @@ fn month_bytes(config: &EdgeConfig, rate: f64) -> f64 {
     // All lanes share one connection, which is pinged only in the gaps between other messages.
     let gaps = batches.max(heartbeats);
     let pings = gaps * (1.0 / gaps / uplink.keep_alive.as_secs_f64()).floor();
-    (batches * first + (rate - batches) * further + heartbeats * heartbeat + pings * PING_BYTES) * MONTH_SECONDS
+    let silence = (1.0 / gaps).min(uplink.keep_alive.as_secs_f64());
+    let probes = ((silence / PROBE_AFTER).ceil() - 1.0) / silence;
+    let idle = heartbeats * heartbeat + pings * PING_BYTES + probes * PROBE_BYTES;
+    (batches * first + (rate - batches) * further + idle) * MONTH_SECONDS
 }
 
 #[cfg(test)]
