@@ -24,6 +24,8 @@ async def measure(cloud, cloud_fd, name, rate, grant, uplink):
     sender = Mqtt(site.host, gateway.mqtt)
     await sender.open()
     await load(sender, rate, SECONDS)
+    for listener in sender.listeners:
+        listener.cancel()
     status = await gateway.status()
     carried = sum(size for _, size in site.between(0, time.monotonic()))
     counted = status["traffic"]["wire_bytes_today"]

@@ -42,7 +42,7 @@ pub enum LaneError {
 }
 
 impl LaneError {
-    /// Classifies the error for the backoff. A busy name is no refusal, because the broker soon drops a dead connection.
+    /// Classifies the error for the backoff. A busy name is no refusal: the broker soon drops a dead connection.
     pub fn failure(&self) -> Failure {
         match self {
             Self::Link(error) if !self.is_name_busy() => error.failure(),

@@ -63,7 +63,7 @@ impl KeepAlive {
         self.received
     }
 
-    /// Forgives all silence but the last `kept`. Call it when the wait for an answer starts, or when progress in writing
+    /// Forgives all silence but the last `kept`. Call it when a wait for an answer starts, or when progress in writing
     /// shows that the peer is alive.
     pub fn forgive(&mut self, now: Instant, kept: Duration) {
         if now.saturating_duration_since(self.received) > kept {
