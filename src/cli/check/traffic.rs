@@ -22,7 +22,7 @@ const PROGRESS_BYTES: f64 = 105.0;
 /// Mean time between heartbeats as a share of the configured maximum, because the gateway sends them a little early.
 const HEARTBEAT_SHARE: f64 = 0.875;
 
-/// A batch of one event and its receipt, and then each further event in the same batch.
+/// Returns the bytes for a batch of one event with its receipt, and the bytes that each further event adds.
 const fn batch_bytes(compression: Compression) -> (f64, f64) {
     match compression {
         Compression::Zstd => (720.0, 56.0),

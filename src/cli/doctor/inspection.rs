@@ -1,4 +1,4 @@
-//! Recognizes a proxy or firewall that inspects TLS. It ends TLS itself and expects HTTP inside, so Pulsar's protocol
+//! Detects a proxy or firewall that inspects TLS. Such a proxy terminates TLS and expects HTTP, so Pulsar's protocol
 //! cannot pass, even if the gateway trusts its CA.
 //!
 //! The probe accepts any certificate, and therefore sends no credential.

@@ -59,7 +59,7 @@ impl Retry {
         Self { outage: Outage::new(schedule), changes: Changes::default() }
     }
 
-    /// Records a failed attempt, and returns when the next one is due.
+    /// Records a failed attempt, and sleeps until the next one is due.
     pub async fn wait(&mut self, failure: Failure) {
         let due = self.outage.failed(failure, Instant::now());
         loop {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 /// Counts IP bytes in both directions. Clones share the count.
 ///
-/// A counter only tells its limit. The user must ask before it causes traffic.
+/// A counter does not enforce its limit. Call [`ByteCounter::available`] before causing traffic.
 #[derive(Clone, Default)]
 pub struct ByteCounter {
     bytes: Arc<AtomicU64>,

@@ -22,10 +22,10 @@ const HURRY: Duration = Duration::from_secs(5);
 const HURRIES_FREE: u64 = 10;
 const HURRY_EARNED_EVERY: Duration = Duration::from_secs(300);
 
-/// The moments at which links may try again.
+/// The times at which a gateway's links may retry after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetrySchedule {
-    /// The longest wait.
+    /// Upper limit of the wait between two attempts.
     pub max: Duration,
     /// Attempts start when the time since `origin`, plus `phase`, is a multiple of the wait.
     pub origin: Instant,
@@ -37,7 +37,7 @@ pub struct RetrySchedule {
 pub enum Failure {
     /// The server was not reached, or the connection broke.
     Unreachable,
-    /// The server answered and said no. The wait grows from the start, because a fleet that keeps asking can prevent a
+    /// The server rejected the request. The wait grows from the start, because a fleet that keeps asking can prevent a
     /// cluster from starting.
     Refused,
 }
@@ -126,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn link_with_longer_outage_retries_only_when_other_links_do(phase in 0u64..10_000_000, later in 0u64..300_000) {
+        fn links_of_one_gateway_retry_at_the_same_times(phase in 0u64..10_000_000, later in 0u64..300_000) {
             let schedule = schedule(phase);
             let from = schedule.origin + Duration::from_millis(later);
             let older = attempts(&mut Outage::new(schedule), Failure::Refused, schedule.origin, HOUR / 3);

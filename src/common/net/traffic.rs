@@ -33,7 +33,7 @@ const TCP_LAST_ACK: u8 = 9;
 /// A lookup that is faster than this was answered on this machine or in its local network.
 const LOCAL_LOOKUP_MAX: Duration = Duration::from_millis(5);
 
-/// Bytes of a lookup apart from the name, which each of its four packets has: queries and answers for IPv4 and IPv6.
+/// Bytes of a DNS lookup without the host name. The name is in all four packets: query and answer, for IPv4 and IPv6.
 const LOOKUP_BYTES: usize = 280;
 
 /// A TCP stream that adds its IP bytes to a [`ByteCounter`].

@@ -75,7 +75,7 @@ pub struct Traffic {
     pub wire_bytes_month: Option<u64>,
 }
 
-/// Tells the current traffic of one lane, or for `None` that of the whole link.
+/// Provides the current traffic of one lane, or for `None` that of the whole link.
 pub trait TrafficSource: std::fmt::Debug + Send + Sync {
     fn traffic(&self, lane: Option<&str>) -> Traffic;
 }

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn poll_repeats_until_its_group_stops_and_then_holds_nothing() {
+    async fn poll_repeats_until_its_group_stops_and_then_drops_its_work() {
         let (tasks, (ran, mut runs)) = (Tasks::new(), tokio::sync::mpsc::unbounded_channel());
         start(&tasks, "repeats", Duration::from_millis(1), move || ran.send(()).unwrap());
         start(&tasks, "sleeps", Duration::from_secs(3600), || panic!("too early"));

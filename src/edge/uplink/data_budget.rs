@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn control_link_that_takes_all_it_gets_lasts_the_day_within_the_limit() {
+    fn control_link_reserve_lasts_the_day_within_the_limit() {
         let (mut budget, mut contacts) = (link(DataUsage::default()), Vec::new());
         budget.count(budget.remaining(1, at(1, 1, 0)).unwrap(), at(1, 1, 0));
         assert_eq!(budget.remaining(1, at(1, 1, 0)), Err(PauseReason::DailyLimit(LIMIT)));
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn reserve_is_untouched_by_exempt_lanes_and_quiet_hours() {
+    fn priority_1_lanes_and_quiet_hours_leave_the_control_links_reserve_available() {
         let mut budget = link(DataUsage::default());
         budget.limits.quiet = vec![Hours::parse("00:00-24:00").unwrap()];
         budget.count(10 * LIMIT, at(1, 1, 0));

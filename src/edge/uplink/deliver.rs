@@ -513,7 +513,7 @@ impl<'a> DeliverySession<'a> {
             metrics.duplicates.inc();
         }
         self.progress = now;
-        // Only a receipt tells a backlog from a dead link.
+        // Checked on a receipt, because a dead link also fills the queue with late events.
         if self.late && !self.queue.needs_more() {
             self.lane.bulk.record(now);
         }

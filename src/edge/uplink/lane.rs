@@ -253,7 +253,7 @@ async fn run_session(
         outage.end();
     }
     if is_abandoned && !matches!(end, SessionEnd::Failed(LaneError::Link(LinkError::Lost { .. }))) {
-        // This closes a shared connection, which the other lanes must not suffer again and again.
+        // Leaving with events in flight closes a shared connection. Use a separate one from now on.
         lane.bulk.record(Instant::now());
     }
     lane.schedule.lost();
@@ -361,7 +361,7 @@ impl LaneTask {
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
     /// connection uses data.
     ///
-    /// A lane of priority 1 is exempt for the sake of its events. Without any, it does not retry beyond the limit.
+    /// A lane of priority 1 is exempt, but retries beyond the limit only while it has events to send.
     async fn wait_while_paused(&self, reader: &mut OutboxReader, is_retry: bool) {
         let mut changes = self.schedule.limit_changes();
         loop {

@@ -143,7 +143,7 @@ mod tests {
 
     /// The clock is paused. Appending blocks the thread, because the clock would jump ahead during an `await`.
     #[tokio::test(start_paused = true)]
-    async fn new_events_linger_until_a_cause_ends_the_wait_but_a_backlog_does_not() {
+    async fn linger_delays_new_events_but_not_a_backlog() {
         for cause in [Cause::Time, Cause::Flush, Cause::Stop, Cause::Events, Cause::Bytes, Cause::OwnEvent] {
             let (_dir, mut config) = testing::config(&["a"]);
             config.uplink.linger = Duration::from_secs(60);

@@ -23,7 +23,7 @@ use tidegate_config::{EdgeConfig, edge};
 /// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
 
-/// Minimum time between two saves.
+/// Minimum time between two writes of [`FILE`].
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum time for which the last save waits for the lanes, which go on sending for a moment.

@@ -221,7 +221,7 @@ impl LinkError {
         Self::Lost { broker: broker.to_owned(), reason: "closed by the other end".to_owned() }
     }
 
-    /// Returns whether the cluster was reached and refused the gateway or the topic, or sent it to a dead end.
+    /// Classifies the error for the backoff. A redirect to an unusable broker counts as a refusal.
     pub fn failure(&self) -> Failure {
         match self {
             Self::Refused { .. }

@@ -113,7 +113,7 @@ mod tests {
     const SILENCE_MAX: Duration = Duration::from_secs(20);
 
     #[test]
-    fn announcement_survives_the_client_version_and_is_empty_for_other_clients() {
+    fn keep_alive_and_instance_are_parsed_only_from_a_gateways_client_version() {
         let announced = Announcement { keep_alive: Some(Duration::from_secs(200)), instance: Some(7) };
         assert_eq!(announced.append_to("Tidegate-1.0"), "Tidegate-1.0-keepalive-200-instance-7");
         assert_eq!(Announcement::parse(&announced.append_to("Tidegate-1.0")), announced);

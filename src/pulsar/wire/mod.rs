@@ -2,8 +2,8 @@
 //!
 //! A [`Connection`] talks to one broker: it writes and reads frames, answers pings, and detects a dead broker. A
 //! [`Cluster`] finds the broker of a topic. A [`Multiplexer`] lets several users share a connection.
-//! The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive`,
-//! `migration` and `permits` contain protocol logic without I/O.
+//! The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive`, `migration` and `permits` contain protocol logic
+//! without I/O.
 //!
 //! We use only the message types of the `pulsar` crate (6.9.1), because its client
 //! - trusts public CAs in addition to private ones, supports no client certificates and sets no sequence IDs,

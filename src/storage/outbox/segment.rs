@@ -212,7 +212,7 @@ impl ActiveSegment {
         if self.file_bytes <= before {
             return Ok(0);
         }
-        // Small commits fill a segment by their number. Zeros beyond the last one would be wasted.
+        // A segment holds a limited number of commits. Zeros beyond the last one would be wasted.
         let values = (self.trees.saturating_sub(1) * TREE_VALUES_MAX + self.in_tree).max(1) as u64;
         let values_left = ((TREES_MAX * TREE_VALUES_MAX) as u64).saturating_sub(values);
         let remaining = (values_left * self.file_bytes / values + PAGE_BYTES).min(bytes_max.saturating_sub(self.bytes));

@@ -64,7 +64,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns whether `other` differs at most in how often it pings and retries, so that it cannot work any better.
+    /// Returns whether `other` is equal apart from its ping and retry intervals.
     pub fn connects_like(&self, other: &Self) -> bool {
         let connector = Connector { keep_alive: self.connector.keep_alive, ..other.connector.clone() };
         *self == Self { connector, retry: self.retry, ..other.clone() }

@@ -20,7 +20,7 @@ const PING_AFTER: Duration = Duration::from_secs(3);
 /// Time without input after which a connection counts as dead. The transfer time of the batch in flight is added to it.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Silence that counts as already past when the lane starts to wait for an answer.
+/// Maximum silence from an idle period that counts toward the timeouts once the lane waits for an answer.
 const HEAD_START: Duration = Duration::from_millis(1500);
 
 /// Interval at which an idle lane updates its status and checks its limits.

@@ -28,8 +28,8 @@ use tidegate_config::edge::Secret;
 /// Bytes that a channel buffers in each direction.
 const CHANNEL_BYTES: usize = 64 << 10;
 
-/// A new `connect_timeout` needs a new connection, so that a trial tests it. From this value on, that is pointless, and
-/// the control link's timeout differs from that of the lanes.
+/// Users share a connection only if their `connect_timeout` is equal, so that a trial tests a new value. Longer
+/// timeouts than this count as equal, because the control link caps its own here.
 const TIMEOUTS_EQUAL_FROM: Duration = Duration::from_secs(30);
 
 /// The shared connections of one gateway. Cheap to clone.

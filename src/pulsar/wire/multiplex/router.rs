@@ -40,8 +40,8 @@ pub struct ChannelState {
     /// The producers and consumers that may exist at the broker, by their IDs on the connection.
     producers: BTreeSet<u64>,
     consumers: BTreeSet<u64>,
-    /// Number of a lane's batches without a receipt or an error. Reports do not count, because no later producer needs
-    /// the name of theirs.
+    /// Number of a lane's batches without a receipt or an error. Reports do not count, because their producer's
+    /// name is never used again.
     unconfirmed: usize,
 }
 
