@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestError, TestRunner};
+use proptest::test_runner::{Config, RngAlgorithm, TestError, TestRng, TestRunner};
 
 use super::*;
 
@@ -506,21 +506,22 @@ proptest! {
     }
 }
 
+/// Returns whether a history of `histories` fails. The seed is fixed, because 3,000 random ones can miss a rare bug.
+fn finds_failure<S: Strategy>(histories: S, run: impl Fn(S::Value) -> Result<(), TestCaseError>) -> bool {
+    let config = Config { cases: 30_000, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    matches!(runner.run(&histories, run), Err(TestError::Fail(..)))
+}
+
 #[test]
 fn uplink_simulation_detects_each_injected_bug() {
     for bug in [Bug::Straddle, Bug::TrustLast, Bug::ConfirmBeforeReceipt, Bug::NoResend] {
-        let config = Config { cases: 3000, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
-        let outcome = TestRunner::new(config).run(&steps(), |steps| run(steps, Some(bug)));
-        assert!(matches!(outcome, Err(TestError::Fail(..))), "{bug:?} was not found");
+        assert!(finds_failure(steps(), |steps| run(steps, Some(bug))), "{bug:?} was not found");
     }
-    let config = Config { cases: 3000, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
-    let outcome = TestRunner::new(config)
-        .run(&(steps(), refusals()), |(steps, at)| run_with_refusals(steps, at, Some(Bug::ForgetRefusal)));
-    assert!(matches!(outcome, Err(TestError::Fail(..))), "a forgotten refusal was not found");
-    let config = Config { cases: 3000, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
-    let outcome = TestRunner::new(config)
-        .run(&(steps(), limit()), |(steps, limit)| run_limited(steps, limit, Some(Bug::NoTrial)));
-    assert!(matches!(outcome, Err(TestError::Fail(..))), "what was sent behind a refused message was not found");
+    let forgetful = |(steps, at)| run_with_refusals(steps, at, Some(Bug::ForgetRefusal));
+    assert!(finds_failure((steps(), refusals()), forgetful), "a forgotten refusal was not found");
+    let hasty = |(steps, limit)| run_limited(steps, limit, Some(Bug::NoTrial));
+    assert!(finds_failure((steps(), limit()), hasty), "what was sent behind a refused message was not found");
 }
 
 /// Returns the effects of one input.
