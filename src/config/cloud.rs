@@ -23,8 +23,8 @@ use super::value_types::{
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) const SECTIONS: [&str; 11] =
-    ["pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "control", "models", "trace", "log"];
+pub(super) const SECTIONS: [&str; 12] =
+    ["pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "control", "join", "models", "trace", "log"];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
@@ -41,6 +41,7 @@ pub struct CloudConfig {
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
     pub control: Control,
+    pub join: Join,
     pub models: Models,
     pub trace: Trace,
     pub log: Log,
@@ -319,6 +320,32 @@ section! {
 }
 
 section! {
+    /// `[join]`: lets gateways join with a token, and renews their credentials. `tidegate init` writes this section.
+    /// See docs/reference/joining.md.
+    "join" => Join {
+        /// File with the trust bundle, which tells gateways the fleet's addresses, CAs and signing keys. It is signed
+        /// by a root key, and reread when it changes. If not set, no gateway can join.
+        bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
+        /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored from
+        /// a backup recognizes the gateways that joined later. Required with `bundle_file`.
+        secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
+        /// Whether only joined gateways may deliver events and send reports. Everything else is then dead-lettered,
+        /// including the events of gateways that were set up by hand and of your own producers.
+        required: bool = false, key(Flag);
+        /// File with the key that signs the gateways' tokens for a Pulsar cluster: the broker's `tokenSecretKey`, or the
+        /// PEM private key for its `tokenPublicKey`. Whoever can read it can also create superuser tokens; use
+        /// `token_command` to keep it elsewhere. The embedded broker uses `broker.secret_file`.
+        token_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/pulsar.key\"");
+        /// Program and arguments that print a token for Pulsar, instead of `token_key_file`. The role and the lifetime
+        /// in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
+        token_command: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/pulsar-token\"]");
+        /// How long a gateway's token for the broker is valid. A gateway renews it after a third of this time, so
+        /// delivery to Pulsar continues for at least two thirds of it without a cloud process.
+        token_lifetime: Duration = 30 * DAY, key(Time(3 * SECOND, 365 * DAY));
+    }
+}
+
+section! {
     /// `[models]`: publishing machine learning models to gateways.
     "models" => Models {
         /// Directory that holds models while they are uploaded and verified. These temporary files are unnamed and
@@ -376,6 +403,7 @@ impl Default for CloudConfig {
             lanes: vec![Lane::default()],
             sinks: vec![Sink::Files(FilesSink::default())],
             control: Control::default(),
+            join: Join::default(),
             models: Models::default(),
             trace: Trace::default(),
             log: Log::default(),
@@ -397,6 +425,7 @@ impl CloudConfig {
             lanes: non_empty(reader.tables(Lane::NAME, |fields| Some(Lane::read(fields))), default.lanes),
             sinks: non_empty(reader.tables(FilesSink::NAME, read_sink), default.sinks),
             control: reader.section(),
+            join: reader.section(),
             models: reader.section(),
             trace: reader.section(),
             log: reader.section(),
@@ -452,6 +481,7 @@ impl CloudConfig {
             }
         }
         lines.extend(changes(&self.control, &default.control));
+        lines.extend(changes(&self.join, &default.join));
         lines.extend(changes(&self.models, &default.models));
         lines.extend(changes(&self.trace, &default.trace));
         lines.extend(changes(&self.log, &default.log));
@@ -502,6 +532,7 @@ pub(super) fn variables() -> Vec<String> {
         variables_of::<Http>(),
         variables_of::<Tls>(),
         variables_of::<Control>(),
+        variables_of::<Join>(),
         variables_of::<Models>(),
         variables_of::<Trace>(),
         variables_of::<Log>(),

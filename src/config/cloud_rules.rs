@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::cloud::{
-    Broker, ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Http, Lane, Models, PostgresSink, Pulsar, Sink,
-    Trace,
+    Broker, ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Http, Join, Lane, Models, PostgresSink, Pulsar,
+    Sink, Trace,
 };
 use super::edge::ClientCertificates;
 use super::env::Env;
@@ -47,6 +47,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     clusters(config, reader);
     sinks(&config.sinks, reader);
     control(&config.control, reader);
+    join(&config.join, reader);
     exposure(config, reader);
     super::device_rules::check_tls_keys(&config.tls, reader);
     readable::<Models>(None, "ca_file", config.models.ca_file.as_deref(), reader);
@@ -121,6 +122,22 @@ fn broker(broker: &Broker, reader: &mut ConfigReader<'_>) {
             );
             reader.warn(KeyPath::of::<Broker>(key), text);
         }
+    }
+}
+
+fn join(join: &Join, reader: &mut ConfigReader<'_>) {
+    for (key, path) in [
+        ("bundle_file", &join.bundle_file),
+        ("secret_file", &join.secret_file),
+        ("token_key_file", &join.token_key_file),
+    ] {
+        readable::<Join>(None, key, path.as_deref(), reader);
+    }
+    if join.bundle_file.is_some() && join.secret_file.is_none() {
+        reader.error(KeyPath::of::<Join>("bundle_file"), "needs secret_file; name a file with 32 random bytes there");
+    }
+    if join.token_key_file.is_some() && !join.token_command.is_empty() {
+        reader.error(KeyPath::of::<Join>("token_command"), "and token_key_file exclude each other; remove one of them");
     }
 }
 

@@ -59,6 +59,7 @@ pub fn cloud() -> String {
     keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::postgres_keys());
     keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::clickhouse_keys());
     section::<cloud::Control>(&mut out, Header::Table);
+    section::<cloud::Join>(&mut out, Header::Table);
     section::<cloud::Models>(&mut out, Header::Table);
     section::<cloud::Trace>(&mut out, Header::Table);
     section::<Log>(&mut out, Header::Table);
@@ -194,6 +195,9 @@ mod tests {
                 "controller_key ",
                 "policy ",
                 "operators_file",
+                "bundle_file",
+                "secret_file",
+                "token_key_file",
                 "preset ",
                 "base_topic",
             ];

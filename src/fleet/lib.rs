@@ -8,6 +8,7 @@ pub mod delta;
 pub mod gates;
 pub mod hash;
 pub mod index;
+pub mod join;
 pub mod manifest;
 pub mod model_layout;
 pub mod names;

@@ -122,6 +122,16 @@ pub fn results_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{MODELS}/results")
 }
 
+/// Returns the broker role of the joined gateway `node` with the key ID `key`. A replacement has another role.
+pub fn gateway_role(node: &str, key: impl std::fmt::Display) -> String {
+    format!("gw.{node}.{key}")
+}
+
+/// Returns the name of the gateway in a [`gateway_role`], or `None` for any other role.
+pub fn node_of_role(role: &str) -> Option<&str> {
+    Some(role.strip_prefix("gw.")?.split_once('.')?.0)
+}
+
 /// Returns the name of one partition of a partitioned topic.
 pub fn partition(topic: &str, index: u32) -> String {
     format!("{topic}-partition-{index}")

@@ -49,8 +49,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         Some(PayloadKind::Config) => return document(args, &env, envelope, &trust, now),
         Some(PayloadKind::Keyring) => keyring(envelope, &trust),
         Some(PayloadKind::Command) => command(envelope, &trust, &local.node.id, now),
-        // `assignment()` rejects unknown payload types.
-        Some(PayloadKind::Assignment) | None => assignment(envelope, &trust, &local.node.id, now),
+        // `assignment()` rejects all other payload types.
+        _ => assignment(envelope, &trust, &local.node.id, now),
     };
     let what = judged.map_err(|refusal| rejected(&args.file, &refusal))?;
     Ok(format!("{}: ok ({what})\n", args.file.display()))

@@ -45,10 +45,11 @@ pub enum PayloadKind {
     Assignment,
     Keyring,
     Command,
+    TrustBundle,
 }
 
 impl PayloadKind {
-    pub const ALL: [Self; 4] = [Self::Config, Self::Assignment, Self::Keyring, Self::Command];
+    pub const ALL: [Self; 5] = [Self::Config, Self::Assignment, Self::Keyring, Self::Command, Self::TrustBundle];
 
     /// Returns the DSSE payload type.
     pub fn media_type(self) -> &'static str {
@@ -57,6 +58,7 @@ impl PayloadKind {
             Self::Assignment => "application/vnd.tidegate.assignment.v1+json",
             Self::Keyring => "application/vnd.tidegate.keyring.v1+json",
             Self::Command => "application/vnd.tidegate.command.v1+json",
+            Self::TrustBundle => "application/vnd.tidegate.trust-bundle.v1+json",
         }
     }
 
@@ -72,6 +74,7 @@ impl fmt::Display for PayloadKind {
             Self::Assignment => "assignment",
             Self::Keyring => "keyring",
             Self::Command => "command",
+            Self::TrustBundle => "trust bundle",
         })
     }
 }

@@ -14,6 +14,7 @@
 
 pub mod acceptance;
 pub mod assignment;
+pub mod bundle;
 pub mod command;
 mod digest;
 pub mod envelope;
@@ -28,6 +29,7 @@ pub mod trust;
 
 pub use acceptance::{DesiredState, Document, InboxVerdict, LastAccepted, VerifyContext, verify_inbox_message};
 pub use assignment::{Assignment, DocumentRef};
+pub use bundle::{BrokerAccess, CaCertificate, TrustBundle};
 pub use command::Command;
 pub use digest::Sha256Digest;
 pub use envelope::{Envelope, EnvelopeError, PayloadKind, VerifiedPayload};

@@ -5,7 +5,7 @@ use super::envelope::PayloadKind;
 /// The role of a key, which determines what it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// A root key signs keyrings, which add and revoke other keys.
+    /// A root key signs keyrings, which add and revoke other keys, and the trust bundle.
     Root,
     /// An artifact key signs configuration documents and model manifests.
     Artifact,
@@ -21,7 +21,7 @@ impl Role {
         match kind {
             PayloadKind::Config => Self::Artifact,
             PayloadKind::Assignment | PayloadKind::Command => Self::Controller,
-            PayloadKind::Keyring => Self::Root,
+            PayloadKind::Keyring | PayloadKind::TrustBundle => Self::Root,
         }
     }
 

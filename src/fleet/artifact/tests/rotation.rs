@@ -67,7 +67,7 @@ impl Model {
         let added =
             |keys: fn(&KeyringSpec) -> &BTreeSet<u8>| self.ring.as_ref().is_some_and(|ring| keys(ring).contains(&n));
         let listed = match kind {
-            PayloadKind::Keyring => ROOTS.contains(&n),
+            PayloadKind::Keyring | PayloadKind::TrustBundle => ROOTS.contains(&n),
             PayloadKind::Config => n == ARTIFACT || added(|ring| &ring.artifact),
             PayloadKind::Assignment | PayloadKind::Command => n == CONTROLLER || added(|ring| &ring.controller),
         };

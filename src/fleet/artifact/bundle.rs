@@ -1,0 +1,121 @@
+//! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. [pure]
+//!
+//! It holds what an operator would otherwise write into each `edge.toml`. The cloud only hands it out, so a stolen
+//! server can neither add a signing key nor send gateways elsewhere. A keyring applies on top of it, as it does on top
+//! of a local configuration.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
+use super::json;
+use super::keys::PublicKey;
+use super::rejection::Rejection;
+use crate::join::Fingerprint;
+use tidegate_config::overlay::VERSION_MAX;
+
+/// Maximum size of a bundle's JSON in bytes. One with two CAs takes about 2 KB.
+pub const BUNDLE_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum length of each list, as for the keys of `edge.toml` that the lists stand for.
+const ITEMS_MAX: usize = 16;
+
+/// Unknown fields are ignored, because gateways of earlier releases must be able to read every bundle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrustBundle {
+    /// Starts at 1 and increases with every change. A gateway never goes back to a lower one.
+    pub version: u64,
+    /// Where gateways renew their credentials, as `host:port`. They are tried in turn.
+    pub addresses: Vec<String>,
+    /// The CAs of the servers at `addresses`. The first one signs new certificates.
+    pub cas: Vec<CaCertificate>,
+    /// Replaced CAs. Nothing trusts them, but the join tokens that name them stay valid.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_cas: Vec<Fingerprint>,
+    pub broker: BrokerAccess,
+    /// A gateway keeps the root keys of the bundle that it joined with.
+    pub root_keys: Vec<PublicKey>,
+    pub artifact_keys: Vec<PublicKey>,
+    pub controller_keys: Vec<PublicKey>,
+}
+
+/// Where gateways deliver. The fields stand for the keys of `[uplink]` with the same names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrokerAccess {
+    pub pulsar: Vec<String>,
+    pub tenant: String,
+    pub cluster: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standby: Vec<String>,
+    /// The content of `uplink.ca_file`. If it is empty, gateways trust their system's CAs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cas: Vec<CaCertificate>,
+}
+
+/// An X.509 certificate in DER, serialized in base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaCertificate(#[serde(with = "json::base64")] pub Vec<u8>);
+
+impl TrustBundle {
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::TrustBundle, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses and validates a bundle from a payload signed by a root key.
+    pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
+        verified.parse(PayloadKind::TrustBundle, BUNDLE_BYTES_MAX, Self::validate)
+    }
+
+    /// Parses a bundle without checking who signed it.
+    pub(crate) fn unverified(envelope: &Envelope) -> Result<Self, Rejection> {
+        json::read(envelope.unverified_payload(), BUNDLE_BYTES_MAX)
+            .map_err(|e| Rejection::Malformed { what: PayloadKind::TrustBundle, why: e.to_string() })
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        if !(1..=VERSION_MAX).contains(&self.version) {
+            return Err(format!("its version is {}, expected 1 to {VERSION_MAX}", self.version));
+        }
+        for (what, found) in [
+            ("addresses", self.addresses.len()),
+            ("cas", self.cas.len()),
+            ("broker.pulsar", self.broker.pulsar.len()),
+            ("root_keys", self.root_keys.len()),
+            ("artifact_keys", self.artifact_keys.len()),
+            ("controller_keys", self.controller_keys.len()),
+        ] {
+            if !(1..=ITEMS_MAX).contains(&found) {
+                return Err(format!("its {what} list has {found} entries, expected 1 to {ITEMS_MAX}"));
+            }
+        }
+        match self.addresses.iter().all(|address| split_address(address).is_some()) {
+            true => Ok(()),
+            false => Err("one of its addresses is not of the form host:port".to_owned()),
+        }
+    }
+}
+
+impl CaCertificate {
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(&self.0)
+    }
+
+    /// Returns the certificate as a PEM block (RFC 7468 §5).
+    pub fn to_pem(&self) -> String {
+        let lines: String = self.0.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+        format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+    }
+}
+
+/// Splits `host:port`. An IPv6 address must be in brackets, and is returned without them.
+pub fn split_address(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_valid = match ipv6 {
+        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c)),
+    };
+    Some((ipv6.unwrap_or(host), port.parse().ok().filter(|port| is_valid && *port != 0)?))
+}

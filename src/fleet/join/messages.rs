@@ -1,0 +1,146 @@
+//! The request and the responses with which a gateway joins or renews its credentials. [pure]
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::SharedSecret;
+use crate::artifact::{Envelope, PublicKey, SecretKey, json};
+
+/// The path of both requests.
+pub const PATH: &str = "/v1/join";
+
+/// Maximum size of a request or response in bytes. The largest is a [`Greeting`] with a full trust bundle.
+pub const MESSAGE_BYTES_MAX: usize = 128 << 10;
+
+/// The DSSE payload type of a [`JoinRequest`].
+const MEDIA_TYPE: &str = "application/vnd.tidegate.join.v1+json";
+
+const HARDWARE_BYTES_MAX: usize = 64;
+
+/// The response to `GET /v1/join?bundle=VERSION`. Anyone may request it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Greeting {
+    /// A value for the next request. The cloud accepts it for a few minutes, so a recorded request is useless later.
+    pub challenge: String,
+    /// The DSSE envelope of the trust bundle as text, unless the client already has that version or a newer one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bundle: Option<String>,
+}
+
+/// The body of `POST /v1/join`, in a DSSE envelope that `key` has signed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub challenge: String,
+    /// The gateway's key, which also signs its reports.
+    pub key: PublicKey,
+    /// The name that the gateway has or asks for.
+    pub node: String,
+    /// ID of the machine, which differs between clones of a disk: at most 64 letters, digits, `-` and `_`. Empty if the
+    /// machine has none.
+    pub hardware: String,
+    /// The secret of a join token, until the gateway has its first credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<SharedSecret>,
+    /// The last [`Credentials::receipt`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receipt: Option<String>,
+}
+
+/// The response to a [`JoinRequest`]. Any other body, as with status 429 or 503, means "try again later".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(tag = "result", rename_all = "kebab-case")]
+pub enum JoinReply {
+    Granted(Credentials),
+    /// The key is registered, and waits for an operator's approval.
+    Pending {
+        /// Seconds until the gateway should ask again.
+        retry_in_s: u64,
+    },
+    /// An operator gave this machine another name. It must create a new key, and join with it and `secret`.
+    Renamed {
+        node: String,
+        #[cfg_attr(feature = "testing", schemars(with = "String"))]
+        secret: SharedSecret,
+    },
+    /// Nothing was changed.
+    Refused {
+        reason: JoinRefusal,
+        /// What is wrong and what to do, for the gateway's log.
+        detail: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum JoinRefusal {
+    /// The token is unknown, revoked, expired, used up or meant for another name.
+    Token,
+    NameTaken,
+    /// The key was revoked, replaced or removed.
+    Revoked,
+    /// The key is not registered, and the request has neither a token nor a valid receipt.
+    UnknownKey,
+    /// A reason of a later release.
+    #[serde(other)]
+    Other,
+}
+
+/// Everything that a gateway needs besides its key and the trust bundle.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayCredentials"))]
+pub struct Credentials {
+    /// The name under which the key is registered.
+    pub node: String,
+    /// The token for the broker, unless the broker uses none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// The secret that tags this gateway's batches. It stays the same for as long as the key.
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
+    pub tag_secret: SharedSecret,
+    /// The registration, sealed by the cloud. A cloud that was restored from an older backup accepts it in place of a
+    /// join token.
+    pub receipt: String,
+    /// Seconds until the gateway should renew.
+    pub renew_in_s: u64,
+    /// Whether the key was registered on other hardware, so that this machine is a clone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_clone: bool,
+}
+
+impl JoinRequest {
+    /// Returns the body of the request. `key` must be the secret half of [`Self::key`].
+    pub fn signed_by(&self, key: &SecretKey) -> String {
+        // Serializing strings cannot fail.
+        Envelope::with_payload_type(MEDIA_TYPE, serde_json::to_vec(self).unwrap_or_default()).signed_by(key).encode()
+    }
+
+    /// Parses a request, and checks that its own key has signed it. The error never quotes `body`.
+    pub fn verify(body: &[u8]) -> Result<Self, String> {
+        let envelope = Envelope::decode(body).map_err(|e| e.to_string())?;
+        let request: Self = json::read(envelope.unverified_payload(), MESSAGE_BYTES_MAX).map_err(|e| e.to_string())?;
+        let is_signed =
+            matches!(envelope.signatures(), [only] if request.key.verifies(&envelope.signed_bytes(), &only.bytes));
+        if envelope.payload_type() != MEDIA_TYPE || !is_signed {
+            return Err("the request is not signed by the key that it names".to_owned());
+        }
+        let is_plain = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'_';
+        if request.hardware.len() > HARDWARE_BYTES_MAX || !request.hardware.bytes().all(is_plain) {
+            return Err(format!("the hardware ID must have at most {HARDWARE_BYTES_MAX} letters, digits, - and _"));
+        }
+        match tidegate_config::node_id(&request.node) {
+            Ok(node) if node == request.node => Ok(request),
+            _ => Err("the gateway's name must have 1 to 64 letters, digits, - and _".to_owned()),
+        }
+    }
+}
+
+/// Omits the secrets.
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Credentials({})", self.node)
+    }
+}

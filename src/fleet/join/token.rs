@@ -1,0 +1,181 @@
+//! The one string that tells a gateway or an operator where the cloud is, how to recognize it, and how to get in.
+//! [pure]
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+
+use super::secret::{SECRET_BYTES, SharedSecret};
+use crate::artifact::bundle::{TrustBundle, split_address};
+use crate::artifact::{Envelope, PayloadKind, PublicKey, Rejection, TrustStore};
+use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::hex::{parse_hex, to_hex};
+
+const FINGERPRINT_BYTES: usize = 16;
+
+/// The first 128 bits of a SHA-256 digest, serialized in hexadecimal.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Fingerprint([u8; FINGERPRINT_BYTES]);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenKind {
+    /// For `tidegate join`.
+    Gateway,
+    /// For `tidegate login`.
+    Operator,
+}
+
+/// Written as `tgjoin1.DATA@HOST:PORT[/NAME]`, or with `tglogin1` for an operator. `DATA` is `ca`, `root`, `secret`
+/// and a CRC-32 of everything, in URL-safe base64.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinToken {
+    pub kind: TokenKind,
+    /// The cloud's `host:port`, which speaks HTTPS.
+    pub address: String,
+    /// The CA that was in use when the token was made. An older trust bundle does not list it.
+    pub ca: Fingerprint,
+    /// A root key. It signs the trust bundle, which lists all other keys.
+    pub root: Fingerprint,
+    pub secret: SharedSecret,
+    /// The only name under which the token can be used, as for the replacement of a gateway.
+    pub node: Option<String>,
+}
+
+/// The errors never quote the token.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("this is not {}; it starts with \"{}\", and {} prints it", .0.noun(), .0.prefix(), .0.source())]
+    Unknown(TokenKind),
+    #[error("this is {}; use it with {}", .0.noun(), .0.command())]
+    OtherKind(TokenKind),
+    #[error("the token is incomplete or was changed; copy the whole line again")]
+    Damaged,
+    #[error(
+        "the server at {0} does not have the root key that the token names; check that the token is from this \
+         server, and that no proxy or portal answers in its place"
+    )]
+    WrongRoot(String),
+    #[error(
+        "the server at {0} does not have the CA that the token names; create a new token, and check that the server \
+         was not restored from an older backup"
+    )]
+    WrongCa(String),
+    #[error(transparent)]
+    Bundle(#[from] Rejection),
+}
+
+impl JoinToken {
+    /// Parses a token of the given kind, ignoring white space around it.
+    pub fn parse(text: &str, kind: TokenKind) -> Result<Self, TokenError> {
+        let text = text.trim();
+        let Some(rest) = text.strip_prefix(kind.prefix()) else {
+            let other = [TokenKind::Gateway, TokenKind::Operator].into_iter().find(|k| text.starts_with(k.prefix()));
+            return Err(other.map_or(TokenError::Unknown(kind), TokenError::OtherKind));
+        };
+        // Encoding it again compares the checksum.
+        Self::decode(rest, kind).filter(|token| token.reveal() == text).ok_or(TokenError::Damaged)
+    }
+
+    fn decode(text: &str, kind: TokenKind) -> Option<Self> {
+        let (data, place) = text.split_once('@')?;
+        let (address, node) = place.split_once('/').map_or((place, None), |(address, node)| (address, Some(node)));
+        split_address(address)?;
+        let data = URL_SAFE_NO_PAD.decode(data).ok()?;
+        let (ca, data) = data.split_first_chunk()?;
+        let (root, data) = data.split_first_chunk()?;
+        Some(Self {
+            kind,
+            address: address.to_owned(),
+            ca: Fingerprint(*ca),
+            root: Fingerprint(*root),
+            secret: SharedSecret(*data.first_chunk::<SECRET_BYTES>()?),
+            node: node.map(tidegate_config::node_id).transpose().ok()?,
+        })
+    }
+
+    /// Returns the token as text, including its secret.
+    pub fn reveal(&self) -> String {
+        let place = self.node.as_ref().map_or_else(|| self.address.clone(), |node| format!("{}/{node}", self.address));
+        let mut data = [&self.ca.0[..], &self.root.0, &self.secret.0].concat();
+        data.extend(crc32fast::hash(&[&data, place.as_bytes()].concat()).to_be_bytes());
+        format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))
+    }
+
+    /// Returns the trust bundle in `envelope` if it belongs to the fleet that made this token.
+    ///
+    /// The token's root key must have signed it, and it must list the token's CA as a current or a former one.
+    pub fn verify(&self, envelope: &Envelope) -> Result<TrustBundle, TokenError> {
+        let wrong_root = || TokenError::WrongRoot(self.address.clone());
+        let claimed = TrustBundle::unverified(envelope)?;
+        let root = claimed.root_keys.iter().find(|key| Fingerprint::of_key(key) == self.root).ok_or_else(wrong_root)?;
+        let bundle = TrustBundle::of(&TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle)?)?;
+        if !bundle.cas.iter().map(|ca| ca.fingerprint()).chain(bundle.former_cas.clone()).any(|ca| ca == self.ca) {
+            return Err(TokenError::WrongCa(self.address.clone()));
+        }
+        Ok(bundle)
+    }
+}
+
+impl TokenKind {
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Self::Gateway => "tgjoin1.",
+            Self::Operator => "tglogin1.",
+        }
+    }
+
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Gateway => "a join token",
+            Self::Operator => "a login token",
+        }
+    }
+
+    fn source(self) -> &'static str {
+        match self {
+            Self::Gateway => "\"tidegate join-token create\"",
+            Self::Operator => "\"tidegate init\"",
+        }
+    }
+
+    fn command(self) -> &'static str {
+        match self {
+            Self::Gateway => "\"tidegate join\"",
+            Self::Operator => "\"tidegate login\"",
+        }
+    }
+}
+
+impl Fingerprint {
+    pub fn of(bytes: &[u8]) -> Self {
+        let digest = sha256(bytes);
+        Self(std::array::from_fn(|index| digest[index]))
+    }
+
+    pub fn of_key(key: &PublicKey) -> Self {
+        Self::of(key.to_string().as_bytes())
+    }
+}
+
+impl TryFrom<String> for Fingerprint {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        parse_hex(&text).map(Self).ok_or("a fingerprint has 32 hexadecimal digits")
+    }
+}
+
+impl From<Fingerprint> for String {
+    fn from(fingerprint: Fingerprint) -> Self {
+        to_hex(&fingerprint.0)
+    }
+}
+
+impl fmt::Debug for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&to_hex(&self.0))
+    }
+}
