@@ -3,6 +3,7 @@
 mod control;
 mod control_link;
 mod hostile_configs;
+mod joining;
 mod metered;
 mod scale;
 mod trial;

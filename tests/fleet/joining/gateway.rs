@@ -1,0 +1,1 @@
+//! How a gateway joins and renews its credentials.

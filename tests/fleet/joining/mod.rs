@@ -1,0 +1,5 @@
+//! Gateways that join with a token: set-up, renewal, revocation, clones and forged events.
+
+mod gateway;
+mod nodes;
+mod server;

@@ -1,0 +1,1 @@
+//! Join tokens, and what operators do with joined gateways.

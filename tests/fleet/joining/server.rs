@@ -1,0 +1,1 @@
+//! Setting up a server, logging in, and replacing its certificates.
