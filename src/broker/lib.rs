@@ -42,6 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use auth::{TokenError, token};
+pub use listener::SharedPort;
 
 use broker::Broker;
 use listener::Listeners;
@@ -70,6 +71,15 @@ pub struct RunningBroker {
 
 /// Opens `broker.dir` and starts the broker on the current runtime. Reads only `[broker]` and `pulsar.clusters`.
 pub async fn start(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
+    start_sharing(config, clock, None).await
+}
+
+/// Like [`start`], and passes the HTTP connections on `broker.tls_listen` that are not for the admin API to `shared`.
+pub async fn start_sharing(
+    config: &CloudConfig,
+    clock: &Clock,
+    shared: Option<SharedPort>,
+) -> Result<RunningBroker, AppError> {
     if config.broker.dir.join(MIGRATED_FILE).exists() {
         return Err(setup(format!(
             "the broker in {} is closed, because its data moves to a Pulsar cluster; run \"tidegate migrate\" again, \
@@ -77,11 +87,15 @@ pub async fn start(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker,
             config.broker.dir.display()
         )));
     }
-    start_even_if_migrated(config, clock).await
+    open(config, clock, shared).await
 }
 
 /// Like [`start`], for `tidegate migrate`, which only reads.
 pub async fn start_even_if_migrated(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
+    open(config, clock, None).await
+}
+
+async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -> Result<RunningBroker, AppError> {
     let listeners = Listeners::bind(&config.broker, clock)?;
     let (address, tls_address) = listeners.addresses();
     let (settings, clock) = (config.broker.clone(), clock.clone());
@@ -89,7 +103,7 @@ pub async fn start_even_if_migrated(config: &CloudConfig, clock: &Clock) -> Resu
     let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
     let broker = Arc::new(opening.await.map_err(unavailable)??);
     let tasks = Tasks::new();
-    listeners.serve(&broker, &tasks)?;
+    listeners.serve(&broker, shared, &tasks)?;
     maintenance::start(&broker, &tasks);
     tracing::info!(%address, dir = %config.broker.dir.display(), "the embedded broker is listening");
     Ok(RunningBroker { address, tls_address, tasks, broker })

@@ -1,4 +1,4 @@
-//! Accepts connections, and passes each to the binary protocol or the admin API.
+//! Accepts connections, and passes each to the binary protocol, the admin API or the cloud.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::broker::Broker;
 use crate::{admin, connection};
-use tidegate_common::listen::{self, BoundListener};
+use tidegate_common::listen::{self, BoundListener, Io, SharedConnection};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::security::connection_limit::ConnectionLimit;
+use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::{ClientCertificates, ServerTls, Tls};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud;
-use tidegate_pulsar::wire::connection::Io;
 
 /// Maximum number of connections per port. A gateway needs one, and more during bulk transfers.
 const CONNECTIONS_MAX: usize = 4096;
@@ -31,6 +31,12 @@ const TLS_SESSIONS_MAX: usize = 2 * CONNECTIONS_MAX;
 
 /// Time limit for each step before a client is authenticated: TLS, the first byte, and the first request.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum length of an HTTP method with its space, in bytes.
+const METHOD_BYTES_MAX: usize = 16;
+
+/// Takes the HTTP connections on the TLS port that are not for the admin API. Their permits bound the queue.
+pub type SharedPort = mpsc::UnboundedSender<SharedConnection>;
 
 pub type Stream = BufReader<Box<dyn Io>>;
 
@@ -74,24 +80,22 @@ impl Listeners {
     }
 
     /// Serves clients until `tasks` stops. Each port has its own limit, so strangers cannot lock out the local cloud.
-    pub fn serve(self, broker: &Arc<Broker>, tasks: &Tasks) -> Result<(), AppError> {
+    pub fn serve(self, broker: &Arc<Broker>, shared: Option<SharedPort>, tasks: &Tasks) -> Result<(), AppError> {
         let others = if self.secure.is_some() { CONNECTIONS_MAX } else { 0 };
         let connections = listen::connections_max("broker.listen", CONNECTIONS_MAX, others);
         if let Some((_, tls)) = &self.secure {
             tls.watch(tasks, &Metrics::default()).map_err(unavailable)?;
         }
-        let secure = self.secure.map(|(listener, tls)| (listener, Some(tls)));
-        for (listener, tls) in secure.into_iter().chain([(self.plain, None)]) {
-            let (broker, group) = (broker.clone(), tasks.clone());
+        let secure = self.secure.map(|(listener, tls)| (listener, Some(tls), shared));
+        for (listener, tls, shared) in secure.into_iter().chain([(self.plain, None, None)]) {
+            let (port, group) = (Arc::new(Port { broker: broker.clone(), tls, shared }), tasks.clone());
             tasks.spawn("broker listener", async move {
                 let on_connection = |stream, address, permit| {
-                    let (stopping, work) =
-                        (group.stopping().clone(), serve(broker.clone(), stream, address, tls.clone()));
+                    let (stopping, work) = (group.stopping().clone(), port.clone().serve(stream, address, permit));
                     group.spawn_contained("broker connection", async move {
                         if let Some(Err(reason)) = stopping.run_until_cancelled(work).await {
                             tracing::debug!(client = %address, %reason, "closed a connection to the broker");
                         }
-                        drop(permit);
                     });
                 };
                 let (limit, errors) = (ConnectionLimit::new(connections), Counter::default());
@@ -102,23 +106,57 @@ impl Listeners {
     }
 }
 
-async fn serve(broker: Arc<Broker>, stream: TcpStream, address: SocketAddr, tls: Option<ServerTls>) -> io::Result<()> {
-    // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
-    let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
-    let mut client = Client { address, local: stream.local_addr()?, is_tls: tls.is_some(), certificate: None };
-    let stream: Box<dyn Io> = match tls {
-        Some(tls) => {
-            let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;
-            client.certificate = certificate.map(|certificate| certificate.to_vec());
-            Box::new(stream)
+struct Port {
+    broker: Arc<Broker>,
+    tls: Option<ServerTls>,
+    shared: Option<SharedPort>,
+}
+
+impl Port {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        address: SocketAddr,
+        permit: ConnectionPermit,
+    ) -> io::Result<()> {
+        // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
+        let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
+        let mut client = Client { address, local: stream.local_addr()?, is_tls: self.tls.is_some(), certificate: None };
+        let stream: Box<dyn Io> = match &self.tls {
+            Some(tls) => {
+                let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;
+                client.certificate = certificate.map(|certificate| certificate.to_vec());
+                Box::new(stream)
+            }
+            None => Box::new(stream),
+        };
+        let mut stream = BufReader::with_capacity(1, stream);
+        // The first frame starts with its size, whose highest byte is zero. An HTTP request starts with a letter.
+        match timeout(HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() {
+            Some(0) => return Box::pin(connection::serve(&self.broker, stream, &client)).await,
+            Some(_) => {}
+            None => return Ok(()),
         }
-        None => Box::new(stream),
-    };
-    let mut stream = BufReader::with_capacity(1, stream);
-    // The first frame starts with its size, whose highest byte is zero. An HTTP request starts with a letter.
-    match timeout(HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() {
-        Some(0) => Box::pin(connection::serve(&broker, stream, &client)).await,
-        Some(_) => Box::pin(admin::serve(&broker, stream, &client)).await,
-        None => Ok(()),
+        match (&self.shared, timeout(HANDSHAKE_TIMEOUT, peek_path(stream)).await??) {
+            (Some(shared), (false, stream)) => {
+                let connection = SharedConnection { stream, peer: address, permit };
+                shared.send(connection).map_err(|_| io::Error::other("the cloud has stopped"))
+            }
+            (_, (_, stream)) => Box::pin(admin::serve(&self.broker, stream, &client)).await,
+        }
     }
+}
+
+/// Returns whether an HTTP connection starts with a request for the admin API, and the connection with all its bytes.
+async fn peek_path(mut stream: Stream) -> io::Result<(bool, Box<dyn Io>)> {
+    let mut start = Vec::new();
+    while !start.ends_with(b" ") && start.len() < METHOD_BYTES_MAX {
+        start.push(stream.read_u8().await?);
+    }
+    // The rest of even the shortest request line is longer.
+    let mut path = [0; b"/admin/".len()];
+    stream.read_exact(&mut path).await?;
+    start.extend(path);
+    let (reader, writer) = tokio::io::split(stream);
+    Ok((&path == b"/admin/", Box::new(tokio::io::join(io::Cursor::new(start).chain(reader), writer))))
 }

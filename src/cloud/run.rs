@@ -22,7 +22,6 @@ use crate::store::sinks::bucket::Uploader;
 use crate::store::{lane, standby};
 use crate::stream::LiveStream;
 use crate::topics::TopicError;
-use tidegate_common::listen::BoundListener;
 use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
@@ -78,7 +77,7 @@ pub struct RunningCloud {
 impl RunningCloud {
     /// Starts the cloud side, which is ready once the API listens. It does not wait for Pulsar: an outage shows in the
     /// status line and is no reason for a restart.
-    pub fn start(config: &CloudConfig, listener: BoundListener) -> Result<Self, AppError> {
+    pub fn start(config: &CloudConfig, listener: api::Listener) -> Result<Self, AppError> {
         let (tasks, spans) = (Tasks::new(), Tasks::new());
         let (http, clock) = (listener.local_addr(), Clock::system());
         let metrics = Metrics::of_process(&clock);
@@ -110,7 +109,7 @@ impl RunningCloud {
 pub fn start(
     tasks: &Tasks,
     config: &CloudConfig,
-    listener: BoundListener,
+    listener: api::Listener,
     clock: Clock,
     metrics: &Metrics,
 ) -> Result<Arc<[LaneMonitor]>, StartError> {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -60,6 +61,17 @@ pub struct BindError {
     pub listen: SocketAddr,
     pub reason: io::Error,
     pub remedy: String,
+}
+
+/// A connection with or without TLS.
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// A connection that one server has accepted and decrypted, and that another server in the process answers.
+pub struct SharedConnection {
+    pub stream: Box<dyn Io>,
+    pub peer: SocketAddr,
+    pub permit: ConnectionPermit,
 }
 
 /// A bound TCP socket. Clients can already connect, and wait in the kernel's backlog until [`Self::accept`] runs.

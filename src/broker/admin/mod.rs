@@ -22,8 +22,9 @@ use serde_json::{Value, json};
 
 use crate::broker::Broker;
 use crate::dedup::PRODUCERS_MAX;
-use crate::listener::{Client, HANDSHAKE_TIMEOUT, Stream};
+use crate::listener::{Client, HANDSHAKE_TIMEOUT};
 use crate::refusal::Refusal;
+use tidegate_common::listen::Io;
 use tidegate_common::security::cross_site::{Audience, RequestSource};
 
 /// Maximum size of a request's head, and of its body, in bytes.
@@ -85,7 +86,7 @@ impl Call<'_> {
     }
 }
 
-pub async fn serve(broker: &Broker, stream: Stream, client: &Client) -> io::Result<()> {
+pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io::Result<()> {
     let service = service_fn(|request| async {
         let (status, body) = match handle(broker, client, request).await {
             Ok(Value::Null) => (StatusCode::NO_CONTENT, String::new()),

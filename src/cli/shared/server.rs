@@ -5,10 +5,9 @@ use std::time::Duration;
 use super::args::ConfigArgs;
 use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::terminal::print_warnings;
-use tidegate_broker::RunningBroker;
+use tidegate_broker::{RunningBroker, SharedPort};
 use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
-use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
@@ -38,8 +37,8 @@ pub struct Server {
 
 impl Server {
     /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
-    pub async fn start(config: &CloudConfig, listener: BoundListener) -> Result<Self, AppError> {
-        let broker = if config.is_embedded { Some(start_broker(config).await?) } else { None };
+    pub async fn start(config: &CloudConfig, mut listener: api::Listener) -> Result<Self, AppError> {
+        let broker = if config.is_embedded { Some(start_broker(config, listener.share()).await?) } else { None };
         Ok(Self { cloud: RunningCloud::start(config, listener)?, broker })
     }
 
@@ -58,8 +57,8 @@ impl Server {
     }
 }
 
-async fn start_broker(config: &CloudConfig) -> Result<RunningBroker, AppError> {
-    let broker = tidegate_broker::start(config, &Clock::system()).await?;
+async fn start_broker(config: &CloudConfig, shared: SharedPort) -> Result<RunningBroker, AppError> {
+    let broker = tidegate_broker::start_sharing(config, &Clock::system(), Some(shared)).await?;
     let config = config.clone();
     let provision = move || provision::provision(&config, false, Duration::ZERO, &mut ProgressLog);
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };

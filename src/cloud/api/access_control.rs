@@ -128,7 +128,7 @@ impl AccessControl {
 
     fn source<'r>(&self, request: &'r Request) -> RequestSource<'r> {
         let Request { method, headers, peer, .. } = request;
-        RequestSource { method, headers, peer: peer.from, is_encrypted: self.0.is_encrypted }
+        RequestSource { method, headers, peer: peer.from, is_encrypted: self.0.is_encrypted || peer.is_on_broker_port }
     }
 
     /// Authenticates the request. Only invalid credentials are throttled, so that one stale token cannot lock out

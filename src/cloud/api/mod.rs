@@ -23,7 +23,7 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use warp::Filter as _;
 use warp::http::{HeaderMap, Method, StatusCode, header};
 
@@ -41,7 +41,7 @@ use crate::history::Readings;
 use crate::replay::Replays;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
 use crate::stream::LiveStream;
-use tidegate_common::listen::{BindError, BoundListener};
+use tidegate_common::listen::{BindError, BoundListener, SharedConnection};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::{self, Metrics};
 use tidegate_common::observe::refusals::{self, RefusalSummary};
@@ -74,6 +74,9 @@ const CONNECTIONS_MAX: usize = 512;
 /// Time limit for receiving the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time limit for a whole connection on the embedded broker's port, which serves one exchange with a gateway.
+const BROKER_PORT_TIMEOUT: Duration = Duration::from_secs(120);
+
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// Time that responses in progress get to finish at shutdown.
@@ -96,14 +99,37 @@ pub(super) struct ApiContext {
     pub operator_log: OperatorLog,
 }
 
+/// The sources of the API's connections.
+#[derive(Debug)]
+pub struct Listener {
+    own: BoundListener,
+    broker_port: Option<mpsc::UnboundedReceiver<SharedConnection>>,
+}
+
+impl Listener {
+    pub fn local_addr(&self) -> SocketAddr {
+        self.own.local_addr()
+    }
+
+    /// Returns a queue for connections from the embedded broker's TLS port. They may only join and renew credentials.
+    pub fn share(&mut self) -> mpsc::UnboundedSender<SharedConnection> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.broker_port = Some(receiver);
+        sender
+    }
+}
+
 /// Binds the API's address early, so that a port in use is reported before any slow startup work.
-pub fn bind(config: &Http) -> Result<BoundListener, BindError> {
-    BoundListener::bind("HTTP", "http.listen", config.listen)
+pub fn bind(config: &Http) -> Result<Listener, BindError> {
+    Ok(Listener { own: BoundListener::bind("HTTP", "http.listen", config.listen)?, broker_port: None })
 }
 
 /// Serves requests on `listener` until the task group stops.
-pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
+pub(super) fn serve(Listener { own: listener, broker_port }: Listener, shared: ApiContext) {
     let group = shared.tasks.clone();
+    if let Some(connections) = broker_port {
+        group.spawn("cloud api on the broker's port", serve_broker_port(connections, shared.clone()));
+    }
     group.clone().spawn("cloud api", async move {
         let stopping = group.stopping().clone();
         let accepted = |stream, peer: SocketAddr, permit| {
@@ -122,6 +148,20 @@ pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
     });
 }
 
+async fn serve_broker_port(
+    mut connections: mpsc::UnboundedReceiver<SharedConnection>,
+    shared: ApiContext,
+) -> Result<(), Infallible> {
+    while let Some(Some(connection)) = shared.tasks.stopping().run_until_cancelled(connections.recv()).await {
+        let peer = Peer { from: connection.peer.ip(), certificate: None, is_on_broker_port: true };
+        let work = serve_connection(connection.stream, peer, shared.clone(), ConnectionSlot::new(connection.permit));
+        shared.tasks.spawn_contained("cloud connection", async {
+            let _ = tokio::time::timeout(BROKER_PORT_TIMEOUT, work).await;
+        });
+    }
+    Ok(())
+}
+
 async fn handle_connection(
     stream: TcpStream,
     from: IpAddr,
@@ -130,13 +170,14 @@ async fn handle_connection(
     group: Tasks,
 ) {
     let slot = ConnectionSlot::new(permit);
+    let peer = Peer { from, certificate: None, is_on_broker_port: false };
     match shared.tls.clone() {
-        None => serve_connection(stream, Peer { from, certificate: None }, shared, slot.clone()).await,
+        None => serve_connection(stream, peer, shared, slot.clone()).await,
         Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
             Ok((stream, certificate)) => {
                 let certificate = certificate.map(|leaf| sha256(&leaf));
                 // Boxed because the TLS future is larger, and plain connections should not pay for that.
-                Box::pin(serve_connection(stream, Peer { from, certificate }, shared, slot.clone())).await;
+                Box::pin(serve_connection(stream, Peer { certificate, ..peer }, shared, slot.clone())).await;
             }
             Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
         },
@@ -149,6 +190,7 @@ struct Peer {
     from: IpAddr,
     /// SHA-256 of the client certificate, which the TLS handshake has verified.
     certificate: Option<[u8; 32]>,
+    is_on_broker_port: bool,
 }
 
 /// Serves one connection until it closes or is handed over to the live stream.
@@ -231,6 +273,9 @@ async fn respond<B: Buf + Send + 'static>(
     body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
 ) -> Result<warp::reply::Response, Problem> {
     let path = request.path.as_str();
+    if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
+        return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
+    }
     if let (&(Method::GET | Method::HEAD), Some(file)) =
         (&request.method, Page::Cloud.respond(path, request.headers.get(header::IF_NONE_MATCH)))
     {

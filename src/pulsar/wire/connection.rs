@@ -13,7 +13,7 @@ use pulsar::message::proto::{
     AuthData, BaseCommand, CommandAuthResponse, CommandConnect, FeatureFlags, ServerError, base_command,
 };
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncWrite as _;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_util::io::poll_read_buf;
@@ -25,6 +25,7 @@ use super::keep_alive::{Announcement, Check, KeepAlive};
 use super::multiplex::Multiplexer;
 use super::requests;
 use crate::credentials::Credentials;
+pub use tidegate_common::listen::Io;
 use tidegate_common::net::{ByteCounter, CountingStream, DialError, Path, ProxyRule};
 use tidegate_common::security::tls;
 use tidegate_config::edge;
@@ -58,9 +59,6 @@ const READ_BYTES: usize = 2 << 10;
 
 /// Maximum capacity of an empty buffer, in bytes. A larger buffer is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
-
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Credentials, TLS settings and timeout for connections to brokers.
 #[derive(Clone, Debug, PartialEq, Eq)]
