@@ -264,6 +264,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} skipped undecodable messages in lane {{ $labels.lane }}"
           description: Another producer is writing to the topic, or the messages come from an incompatible version.
+      - alert: TidegateCloudForged
+        expr: increase(tidegate_cloud_forged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} dead-lettered events of lane {{ $labels.lane }} that failed the check of their sender"
+          description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
       # Every cloud process exports the metrics below. They are aggregated so that each alert fires only once.
       - alert: TidegateGatewaysAway
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_gateways{state="away"}) > 0

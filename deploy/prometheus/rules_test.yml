@@ -429,12 +429,20 @@ tests:
             exp_annotations:
               summary: "press-8: /tls/gateway.pem expires in 10d 0h 0m 0s"
               description: Replace this client certificate now. Once it expires, Pulsar or the bridged broker rejects the gateway. Events then wait on disk, and a fix cannot be pushed from the cloud.
-  - name: one event that a database rejects, and one undecodable message
+  - name: one event that a database rejects, one undecodable message and one forged event
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_refused_total{instance="cloud", lane="telemetry", sink="postgres"}', values: "0x10 1x120"}
       - {series: 'tidegate_cloud_undecodable_total{instance="cloud", lane="telemetry", sink="postgres"}', values: "0x10 1x120"}
+      - {series: 'tidegate_cloud_forged_total{instance="cloud", lane="telemetry", sink="postgres"}', values: "0x10 1x120"}
     alert_rule_test:
+      - alertname: TidegateCloudForged
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: cloud, lane: telemetry, sink: postgres}
+            exp_annotations:
+              summary: cloud dead-lettered events of lane telemetry that failed the check of their sender
+              description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
       - alertname: TidegateCloudRefused
         eval_time: 30m
         exp_alerts:

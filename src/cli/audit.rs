@@ -72,7 +72,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
-    print(&if args.json { format!("{audit}\n") } else { render(&audit) });
+    print(&if args.json { format!("{audit}\n") } else { render(&audit) + &render_forged(&audit) });
     let is_unknown = audit["totals"]["streams"] == 0 && audit["totals"]["closed_streams"] == 0;
     match args.node.as_ref().filter(|_| is_unknown) {
         Some(node) => Err(CliError::usage(format!("the audit knows no events of {node}"))),
@@ -160,6 +160,16 @@ fn render(audit: &Value) -> String {
         out += &format!("{more} more streams are not shown; none of them has more missing events than those above\n");
     }
     out + &closed.unwrap_or_default()
+}
+
+fn render_forged(audit: &Value) -> String {
+    let line = |forged: &Value| {
+        let [node, lane, reason, advice] =
+            ["node", "lane", "reason", "advice"].map(|key| forged[key].as_str().unwrap_or("-"));
+        let name = if node.is_empty() { String::new() } else { format!(" in the name of {node}") };
+        format!("warning: {} event(s) of lane {lane}{name} were dead-lettered ({reason}): {advice}\n", forged["events"])
+    };
+    audit["forged"].as_array().into_iter().flatten().map(line).collect()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::fleet::models::Models;
 use crate::fleet::{self, Control};
 use crate::history::Readings;
 use crate::replay::Replays;
+use crate::store::dead_letters::DeadLetters;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
 use crate::store::metrics::{CloudMetrics, StoringCollector};
 use crate::store::observer::Observers;
@@ -21,7 +22,7 @@ use crate::store::sinks::LaneLock;
 use crate::store::sinks::bucket::Uploader;
 use crate::store::{lane, standby};
 use crate::stream::LiveStream;
-use crate::topics::TopicError;
+use crate::topics::{Cluster, TopicError};
 use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
@@ -119,7 +120,7 @@ pub fn start(
     let monitors: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
     let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
     let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
-    let replays = Replays::new(tasks, config, &clock)?;
+    let replays = Replays::new(tasks, config, control.senders().clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let has_certificate = config.tls.certificate_file.is_some();
     let tls = has_certificate.then(|| ServerTls::load(&config.tls, &clock)).transpose()?;
@@ -137,6 +138,8 @@ pub fn start(
         for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
             let claim = LaneLock::default();
             uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), claim.clone()));
+            let (cluster, dead_topic) =
+                (Cluster::of(&config.pulsar)?, names::dead_topic(&config.pulsar.tenant, &lane.name));
             let consume = partition_consumer::LaneContext {
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
                 purpose: Purpose::store(),
@@ -144,6 +147,8 @@ pub fn start(
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
                 monitor,
                 metrics: cloud_metrics.of((&*lane.name, sink.name())),
+                senders: control.senders().clone(),
+                dead_letters: (at == 0).then(|| DeadLetters::start(tasks, cluster, dead_topic, clock.clone())),
                 stopping: tasks.stopping().clone(),
                 writer_failed: CancellationToken::new(),
             };

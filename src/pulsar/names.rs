@@ -33,6 +33,8 @@ pub const RUN_START: &str = "tg_run_start";
 pub const LATE: &str = "tg_late";
 /// Name of the message property that marks an event as republished by an operator. The value is the ID of the replay.
 pub const REPLAY: &str = "tg_replay";
+/// Message property of a dead letter that says why it was not stored.
+pub const DEAD_REASON: &str = "tg_dead_reason";
 /// Message property with the CloudEvents `id`. The `ce_` names follow the CloudEvents Kafka binding.
 pub const ID: &str = "ce_id";
 pub const SOURCE: &str = "ce_source";
@@ -53,7 +55,7 @@ pub fn lane_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}")
 }
 
-/// Returns a lane's dead letter topic, for events that could not be stored.
+/// Returns a lane's dead letter topic, for events that do not come from the gateway that they name.
 pub fn dead_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}-dead")
 }

@@ -31,6 +31,21 @@ pub struct AuditResponse {
     streams: Vec<StreamView>,
     /// Number of streams omitted because of the response limit.
     streams_left_out: usize,
+    /// The events that failed the check of their sender since this process started. No counter above includes them.
+    forged: Vec<ForgedEvents>,
+}
+
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct ForgedEvents {
+    /// The gateway that the events name. Empty if they name none, or if there are too many names to list.
+    node: String,
+    lane: String,
+    #[cfg_attr(test, schemars(extend("enum" = ["untagged", "wrong-tag", "revoked", "not-joined"])))]
+    reason: &'static str,
+    /// The likely cause and the remedy.
+    advice: &'static str,
+    events: u64,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -97,8 +112,14 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let nodes = query.get("node").map(|node| NodePattern(node.to_owned()));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
-    let (mut totals, mut all) = (Totals::default(), Vec::new());
+    let (mut totals, mut all, mut forged) = (Totals::default(), Vec::new(), Vec::new());
     for monitor in monitors {
+        for ((node, reason), events) in monitor.forged() {
+            if nodes.as_ref().is_none_or(|nodes| nodes.matches(&node)) {
+                let lane = monitor.lane().to_string();
+                forged.push(ForgedEvents { node, lane, reason: reason.code(), advice: reason.advice(), events });
+            }
+        }
         let (mut found, without_stream) = monitor.audit(|name| nodes.as_ref().is_none_or(|n| n.matches(node_of(name))));
         if nodes.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
@@ -122,7 +143,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
     all.truncate(limit.unwrap_or(STREAMS_MAX));
     let streams = all.into_iter().map(|(name, lane, summary)| StreamView::of(&name, lane, summary)).collect();
-    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out })
+    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out, forged })
 }
 
 /// Accepts the gaps of streams or closes them, and answers once the sink has stored that.

@@ -101,13 +101,19 @@ mod tests {
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_config::CloudConfig;
 
+    fn replays() -> Replays {
+        let config = CloudConfig::default();
+        let senders = crate::store::senders::Senders::new(&config).unwrap();
+        Replays::new(&Tasks::new(), &config, senders, &Clock::system()).unwrap()
+    }
+
     fn whole_lane() -> ReplayRequest {
         ReplayRequest { lane: Some("telemetry".to_owned()), ..ReplayRequest::default() }
     }
 
     #[tokio::test]
     async fn operator_log_names_the_stopped_replay() {
-        let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
+        let replays = replays();
         create(&replays, &whole_lane(), "anna", StatusCode::CREATED).unwrap();
         let id = replays.jobs()[0].id.clone();
         let query = Query::parse(&format!("id={id}")).unwrap();
@@ -119,7 +125,7 @@ mod tests {
     /// No replay has run yet when the fifth is requested, so the test needs no broker.
     #[tokio::test]
     async fn at_most_four_replays_run_concurrently() {
-        let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
+        let replays = replays();
         let begin = || create(&replays, &whole_lane(), "anna", StatusCode::CREATED).map(drop);
         (0..4).for_each(|_| begin().unwrap());
         let refusal = begin().unwrap_err().response();

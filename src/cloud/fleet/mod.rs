@@ -62,6 +62,7 @@ use self::reports::ReportRejection;
 use self::rollout::{Author, Event, EventKind};
 use self::state::{ApplyResult, ControlState};
 use crate::store::lane_monitor::LaneMonitor;
+use crate::store::senders::Senders;
 use crate::topics::{
     self, Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, ReadBackWriter,
     TopicError, TopicEvent, WriteError, Writer,
@@ -120,6 +121,7 @@ struct Inner {
     state: Mutex<SharedState>,
     /// Per-lane delivery monitors, which are notified when a gateway reports that it lost events.
     lanes: Arc<[LaneMonitor]>,
+    senders: Senders,
     log: ReadBackWriter<ApplyResult>,
     documents: ReadBackWriter<Result<(), String>>,
     keys: Writer,
@@ -228,6 +230,7 @@ impl Control {
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
+            senders: Senders::new(config)?,
             log: ReadBackWriter::new(log),
             documents: ReadBackWriter::new(documents),
             keys,
@@ -340,6 +343,11 @@ impl Control {
         tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
     }
 
+    /// Returns the table of tag secrets, which follows the keys topic.
+    pub fn senders(&self) -> &Senders {
+        &self.0.senders
+    }
+
     fn lock(&self) -> MutexGuard<'_, SharedState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -442,6 +450,7 @@ impl Control {
         if let Err(reason) = shared.state.apply_key_event(entry.payload.as_deref()) {
             tracing::warn!(%reason, "skipping an unreadable message in the topic that stores the gateways' public keys");
         }
+        self.0.senders.set_read_through(entry.position);
     }
 
     fn handle_report(&self, entry: Entry) {

@@ -23,12 +23,14 @@ use self::request::ReplayPlan;
 pub use self::request::{ReplayRequest, Target};
 use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
+use crate::store::senders::Senders;
 use crate::topics::{Cluster, EntryId, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
+use tidegate_pulsar::names;
 
 /// Maximum number of concurrent replays, including paused ones. Bounds the load on the broker.
 pub const RUNNING_MAX: usize = 4;
@@ -48,6 +50,7 @@ struct Inner {
     clock: Clock,
     tenant: String,
     lanes: Vec<String>,
+    senders: Senders,
     tasks: Tasks,
     jobs: Mutex<VecDeque<Arc<ReplayJob>>>,
 }
@@ -72,6 +75,7 @@ struct Progress {
     events: u64,
     bytes: u64,
     unreadable: u64,
+    forged: u64,
     problem: Option<String>,
     ended: Option<(&'static str, i64)>,
 }
@@ -99,6 +103,8 @@ pub struct ReplayView {
     bytes: u64,
     /// Number of entries that were skipped because they could not be decoded.
     unreadable: u64,
+    /// Number of events of a lane that were skipped because they failed the check of their sender.
+    forged: u64,
     problem: Option<String>,
     by: String,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
@@ -156,6 +162,7 @@ impl ReplayJob {
             events: progress.events,
             bytes: progress.bytes,
             unreadable: progress.unreadable,
+            forged: progress.forged,
             problem: progress.problem,
             by: self.by.clone(),
             began: time(self.started_ms),
@@ -165,12 +172,13 @@ impl ReplayJob {
 }
 
 impl Replays {
-    pub fn new(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
+    pub fn new(tasks: &Tasks, config: &CloudConfig, senders: Senders, clock: &Clock) -> Result<Self, TopicError> {
         Ok(Self(Arc::new(Inner {
             cluster: Cluster::of(&config.pulsar)?,
             clock: clock.clone(),
             tenant: config.pulsar.tenant.clone(),
             lanes: config.lanes.iter().map(|lane| lane.name.clone()).collect(),
+            senders,
             tasks: tasks.clone(),
             jobs: Mutex::default(),
         })))
@@ -221,7 +229,10 @@ impl Replays {
                 Sink::Topic(Box::new(Copier::new(cluster.clone(), clock.clone(), topic.clone(), job.id.clone())))
             }
         };
-        let run = ReplayTask { job: job.clone(), cluster, sink };
+        let source = job.plan.topic.rsplit_once("-partition-").map_or(&*job.plan.topic, |(topic, _)| topic);
+        let is_lane = |lane: &String| [source, &job.plan.topic].contains(&&*names::lane_topic(&self.0.tenant, lane));
+        let senders = self.0.lanes.iter().any(is_lane).then(|| self.0.senders.clone());
+        let run = ReplayTask { job: job.clone(), cluster, senders, sink };
         self.0.tasks.spawn_contained("replay", run_replay(run, clock));
         Some((job, download))
     }

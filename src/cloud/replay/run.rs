@@ -14,6 +14,7 @@ use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
 use crate::store::ndjson::{self, Attributes};
+use crate::store::senders::{Proof, Senders};
 use crate::stream::FilterInput;
 use crate::topics::chunked::ChunkJoiner;
 use crate::topics::{Cluster, EntryId, TopicError, TopicRange, unpack};
@@ -47,6 +48,8 @@ pub enum ReplayError {
 pub struct ReplayTask {
     pub job: Arc<ReplayJob>,
     pub cluster: Cluster,
+    /// Set if the source is a lane, whose forged events are left out.
+    pub senders: Option<Senders>,
     pub sink: Sink,
 }
 
@@ -134,6 +137,9 @@ impl ReplayTask {
         if !std::mem::replace(&mut at.is_open, true) {
             at.end = part.end;
         }
+        if let Some(senders) = &self.senders {
+            senders.catch_up(Instant::now().into_std()).await.map_err(ReplayError::Source)?;
+        }
         job.update_progress(|progress| progress.problem = None);
         let mut pace = RateLimiter::new(plan.rate);
         let (mut flushed_at, mut since) = (Instant::now(), 0);
@@ -153,7 +159,7 @@ impl ReplayTask {
             };
             at.joiner.forget_through(entry_id);
             let count = match entry {
-                Some(entry) => self.handle_entry(plan, entry).await?,
+                Some(entry) => self.handle_entry(plan, (topic, entry_id), entry).await?,
                 None => 0,
             };
             at.last = Some(entry_id);
@@ -188,6 +194,7 @@ impl ReplayTask {
     async fn handle_entry(
         &mut self,
         plan: &ReplayPlan,
+        (partition, position): (&str, EntryId),
         entry: Result<Payload, EntryError>,
     ) -> Result<u64, ReplayError> {
         if let Ok(entry) = &entry {
@@ -198,15 +205,20 @@ impl ReplayTask {
                 return Ok(0);
             }
         }
-        let messages = match entry.and_then(unpack::messages) {
-            Ok(messages) => messages,
-            Err(error) => {
-                tracing::warn!(topic = plan.topic, %error, "replay skipped an unreadable entry");
-                self.job.update_progress(|progress| progress.unreadable += 1);
-                return Ok(1);
-            }
-        };
+        let (proof, messages) =
+            match entry.and_then(|entry| Ok((Proof::of(position, &entry), unpack::messages(entry)?))) {
+                Ok(unpacked) => unpacked,
+                Err(error) => {
+                    tracing::warn!(topic = plan.topic, %error, "replay skipped an unreadable entry");
+                    self.job.update_progress(|progress| progress.unreadable += 1);
+                    return Ok(1);
+                }
+            };
         let count = messages.len() as u64;
+        if self.senders.as_ref().is_some_and(|senders| senders.check(partition, &proof, messages.iter()).is_err()) {
+            self.job.update_progress(|progress| progress.forged += count);
+            return Ok(count);
+        }
         let (mut matched, mut bytes, mut line) = (0, 0, Vec::new());
         for message in messages {
             line.clear();

@@ -6,10 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 
+use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
+
+/// Maximum number of names under which forged events are counted. Further ones are counted without a name.
+const FORGED_NAMES_MAX: usize = 100;
 
 /// Shared health and audit status of the task that stores one lane's events in one sink. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -43,6 +47,8 @@ struct Inner {
     applied: Vec<(ActionReply, (u64, u64))>,
     without_stream: u64,
     missing: u64,
+    /// Number of events that failed the check of their sender since this process started.
+    forged: BTreeMap<(String, ForgeryReason), u64>,
 }
 
 /// Receives the result of [`LaneAudit::apply`] once it is committed.
@@ -181,6 +187,19 @@ impl LaneMonitor {
                 "the lane has recovered from an earlier error"
             );
         }
+    }
+
+    pub fn count_forged(&self, Forgery { node, reason }: Forgery, events: u64) {
+        let (forged, mut key) = (&mut self.lock().forged, (node, reason));
+        if forged.len() >= FORGED_NAMES_MAX && !forged.contains_key(&key) {
+            key.0.clear();
+        }
+        *forged.entry(key).or_default() += events;
+    }
+
+    /// Returns the number of forged events by the gateway that they name, and by reason.
+    pub fn forged(&self) -> BTreeMap<(String, ForgeryReason), u64> {
+        self.lock().forged.clone()
     }
 
     /// Queues a report of the gateway `node` and wakes the lane writer.

@@ -18,11 +18,13 @@
 //! Architecture invariants:
 //! - Anyone who may write to a topic can send any bytes. So no entry may end a connection or be unpacked without a
 //!   limit, and an unreadable entry is acknowledged without being stored.
+//! - An entry that fails the check of its sender (`senders`) reaches neither the audit, a sink nor an observer.
 //! - The entries that a commit acknowledges are fixed when it starts, because the next commit is filled meanwhile.
 //! - A checkpoint's position counts only while the topic has an entry with that ID and fingerprint.
 
 pub(crate) mod checkpoint;
 mod contiguity;
+pub(crate) mod dead_letters;
 pub(crate) mod gap_reader;
 pub(crate) mod lane;
 pub mod lane_monitor;
@@ -31,5 +33,6 @@ pub(crate) mod metrics;
 pub(crate) mod ndjson;
 pub(crate) mod observer;
 pub(crate) mod partition_consumer;
+pub mod senders;
 pub mod sinks;
 pub(crate) mod standby;

@@ -29,10 +29,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::{Position, fingerprint};
 use super::contiguity::ContiguityTracker;
+use super::dead_letters::DeadLetters;
 use super::gap_reader::{self, GapReader};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
+use super::senders::{Forgery, Proof, Senders};
 use crate::topics::chunked::ChunkJoiner;
 use crate::topics::{
     Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
@@ -89,6 +91,9 @@ pub struct LaneContext {
     pub topic: String,
     pub monitor: LaneMonitor,
     pub metrics: LaneMetrics,
+    pub senders: Senders,
+    /// Set for only one sink, so that a forged event is copied once.
+    pub dead_letters: Option<DeadLetters>,
     /// Canceled when the process shuts down.
     pub stopping: CancellationToken,
     /// Canceled when the lane writer fails.
@@ -104,6 +109,8 @@ enum ConsumeError {
     #[error("cannot read topic {topic} up to entry {}:{}: the broker delivered that entry, but now reports that the \
          topic ends before it", to.ledger, to.entry)]
     TopicTooShort { topic: String, to: EntryId },
+    #[error("cannot read the keys with which the senders of events are checked: {0}")]
+    Keys(TopicError),
     #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
     /// The task that writes to the sink has failed. It logs the cause itself, so consumers exit silently.
@@ -163,6 +170,7 @@ struct PartitionConsumer {
     joiner: ChunkJoiner,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: LogThrottle,
+    forged: LogThrottle,
 }
 
 #[derive(Default)]
@@ -172,6 +180,10 @@ struct ChunkBuilder {
     /// The last Pulsar entry that yielded no messages, for example because it was unreadable. It must still be
     /// acknowledged.
     empty: Option<EntryId>,
+    /// The entries that failed the first check of their sender, each with its range in `messages`.
+    suspects: Vec<(Proof, Range<usize>)>,
+    /// A time at which all entries were already in the topic, if that is earlier than now.
+    stored_by: Option<Instant>,
 }
 
 impl PartitionConsumer {
@@ -191,6 +203,7 @@ impl PartitionConsumer {
             topic_replaced: false,
             joiner: ChunkJoiner::default(),
             unreadable: LogThrottle::default(),
+            forged: LogThrottle::default(),
         }
     }
 
@@ -288,6 +301,7 @@ impl PartitionConsumer {
     /// Continues after the last message that the lane writer has. If the topic no longer has that message, its
     /// IDs may have been reused, so the whole topic is read.
     async fn rewind(&mut self) -> Result<(), ConsumeError> {
+        self.lane.senders.wait_until_loaded().await.map_err(ConsumeError::Keys)?;
         if let Some(through) = self.through.filter(|_| self.is_storing())
             && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
         {
@@ -316,7 +330,10 @@ impl PartitionConsumer {
     }
 
     /// Sends a chunk to the lane writer. Keeps acknowledging while it waits, because the writer can be slow.
-    async fn send(&mut self, gathered: ChunkBuilder, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+    async fn send(&mut self, mut gathered: ChunkBuilder, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        if !gathered.suspects.is_empty() {
+            Box::pin(self.remove_forged(&mut gathered)).await?;
+        }
         let ChunkBuilder { messages, empty, .. } = gathered;
         if messages.is_empty() && empty.is_none() {
             return Ok(());
@@ -341,6 +358,45 @@ impl PartitionConsumer {
         }
     }
 
+    /// Checks the suspects again with current keys, and dead-letters those that still fail.
+    async fn remove_forged(&self, gathered: &mut ChunkBuilder) -> Result<(), ConsumeError> {
+        let senders = &self.lane.senders;
+        senders.catch_up(gathered.stored_by.unwrap_or_else(Instant::now)).await.map_err(ConsumeError::Keys)?;
+        let mut removed = 0;
+        for (proof, range) in std::mem::take(&mut gathered.suspects) {
+            let range = range.start - removed..range.end - removed;
+            let payloads = gathered.messages[range.clone()].iter().map(|message| &message.payload);
+            if let Err(forgery) = senders.check(&self.topic, &proof, payloads) {
+                removed += range.len();
+                gathered.empty = gathered.empty.max(Some(proof.position));
+                let messages = gathered.messages.drain(range).map(|message| message.payload).collect();
+                self.report_forged(proof.position, forgery, messages);
+            }
+        }
+        Ok(())
+    }
+
+    fn report_forged(&self, EntryId { ledger, entry }: EntryId, forgery: Forgery, messages: Vec<Payload>) {
+        let (Forgery { node, reason }, events) = (&forgery, messages.len() as u64);
+        if self.forged.should_log(&format!("{node} {}", reason.code())) {
+            let (topic, code, advice) = (&self.topic, reason.code(), reason.advice());
+            tracing::error!(
+                topic,
+                ledger,
+                entry,
+                node,
+                reason = code,
+                events,
+                "dead-lettered events, because {advice}"
+            );
+        }
+        if let Some(dead_letters) = &self.lane.dead_letters {
+            dead_letters.add(messages, *reason);
+        }
+        self.lane.metrics.forged.inc_by(events);
+        self.lane.monitor.count_forged(forgery, events);
+    }
+
     /// Fetches the Pulsar entries that the broker skipped before `ahead`. Sends them to the sink's writer, followed by
     /// `ahead`.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
@@ -354,16 +410,16 @@ impl PartitionConsumer {
         if !self.read_gap(from..to, consumer).await? {
             return Err(ConsumeError::TopicTooShort { topic: self.topic.clone(), to });
         }
-        self.send_entry((to, payload), consumer).await.map(drop)
+        self.send_entry((to, payload), Instant::now(), consumer).await.map(drop)
     }
 
     /// Sends the entries in `range` to the lane writer. Returns `false` if the topic ends within the range.
     async fn read_gap(&mut self, range: Range<EntryId>, consumer: &mut Consumer) -> Result<bool, ConsumeError> {
         let EntryId { ledger, entry } = range.start;
         let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, range).await?;
-        let mut count = 0;
+        let (mut count, opened) = (0, Instant::now());
         while let Some(entry) = gap.next().await? {
-            count += self.send_entry(entry, consumer).await?;
+            count += self.send_entry(entry, opened, consumer).await?;
         }
         if count > 0 {
             tracing::info!(
@@ -378,8 +434,13 @@ impl PartitionConsumer {
     }
 
     /// Sends the next entry of the topic to the lane writer, and returns its number of messages.
-    async fn send_entry(&mut self, (entry, payload): RawEntry, consumer: &mut Consumer) -> Result<usize, ConsumeError> {
-        let mut gathered = ChunkBuilder::default();
+    async fn send_entry(
+        &mut self,
+        (entry, payload): RawEntry,
+        stored_by: Instant,
+        consumer: &mut Consumer,
+    ) -> Result<usize, ConsumeError> {
+        let mut gathered = ChunkBuilder { stored_by: Some(stored_by), ..ChunkBuilder::default() };
         self.unpack_entry(entry, payload, &mut gathered);
         self.contiguity.advance(entry);
         let count = gathered.messages.len();
@@ -413,8 +474,12 @@ impl PartitionConsumer {
         if !self.is_storing() {
             self.joiner.forget_through(entry);
         }
-        let why = match payload.and_then(unpack::messages) {
-            Ok(messages) if !messages.is_empty() => {
+        let why = match payload.and_then(|payload| Ok((Proof::of(entry, &payload), unpack::messages(payload)?))) {
+            Ok((proof, messages)) if !messages.is_empty() => {
+                if self.lane.senders.check(&self.topic, &proof, messages.iter()).is_err() {
+                    let start = gathered.messages.len();
+                    gathered.suspects.push((proof, start..start + messages.len()));
+                }
                 gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
                 gathered.messages.extend(in_order(at, messages));
                 return;

@@ -27,6 +27,7 @@ pub async fn run(lane: LaneContext, observers: Observers) {
             let reads = LaneContext {
                 purpose: Purpose::LiveStream,
                 monitor: lane.monitor.detached(),
+                dead_letters: None,
                 stopping: finished.clone(),
                 ..lane.clone()
             };

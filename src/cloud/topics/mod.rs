@@ -5,6 +5,7 @@
 mod channel;
 pub(crate) mod chunked;
 mod consumer;
+mod cut;
 mod entry_id;
 mod fanout_writer;
 mod leader_election;
@@ -19,6 +20,7 @@ pub(crate) mod unpack;
 mod writer;
 
 pub use consumer::{Consumer, ConsumerDriver};
+pub use cut::Cut;
 pub use entry_id::EntryId;
 pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};
 pub use leader_election::{LeaderElection, LeaderLease};

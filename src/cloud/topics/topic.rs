@@ -70,6 +70,11 @@ impl Cluster {
         Ok(Self(wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) }))
     }
 
+    /// Returns the `host:port` of `pulsar.service`.
+    pub(super) fn address(&self) -> String {
+        self.0.service.0.authority()
+    }
+
     /// Returns the underlying cluster, for callers that look up topics and connect themselves.
     pub(super) fn brokers(&self) -> &wire::Cluster {
         &self.0

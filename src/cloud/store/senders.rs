@@ -1,0 +1,214 @@
+//! Checks that the events in a lane come from the gateway that they name.
+//!
+//! Every gateway may write to every partition of a lane, and Pulsar does not record who did. A joined gateway
+//! therefore tags its batches with a secret that only it and the cloud know. The control plane fills the table of
+//! secrets from the keys topic.
+//!
+//! Architecture invariant: an entry fails only after this process has read all keys that were stored before it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, watch};
+
+use crate::topics::{self, Cluster, Cut, EntryId, TopicError};
+use tidegate_config::{CloudConfig, node_id};
+use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::Payload;
+
+/// How long a consumer waits for the keys topic to be read before it reports a problem and tries again.
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+
+/// The secrets of all gateways that have ever joined, by name. Cheap to clone.
+#[derive(Clone)]
+pub struct Senders(Arc<Inner>);
+
+struct Inner {
+    cluster: Cluster,
+    keys_topic: String,
+    /// Whether gateways can join this cloud. If not, storing does not depend on the keys topic.
+    is_joinable: bool,
+    is_required: bool,
+    table: RwLock<HashMap<Box<str>, Sender>>,
+    /// The last entry of the keys topic that `table` reflects.
+    read_through: watch::Sender<Option<EntryId>>,
+    /// `table` has all keys that were stored before this time.
+    current_at: Mutex<Option<Instant>>,
+}
+
+/// Who may send events under one gateway's name.
+#[derive(Clone, Debug, Default)]
+pub struct Sender {
+    /// All keys that have had the name, oldest first.
+    pub keys: Vec<SenderKey>,
+    /// The end of the untagged batches of a gateway that was set up by hand before it joined.
+    pub untagged_until: Option<Cut>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SenderKey {
+    pub secret: SharedSecret,
+    /// When the key was revoked.
+    pub until: Option<Cut>,
+}
+
+/// What the check needs of an entry, taken before it is unpacked.
+pub struct Proof {
+    pub position: EntryId,
+    published_ms: u64,
+    /// `None` unless the entry is a batch that can be unpacked. A tag covers no attributes of any other entry.
+    tag: Option<String>,
+    payload: Bytes,
+    encoding: (i32, u32, i32),
+}
+
+/// An entry that failed the check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forgery {
+    /// The gateway that the entry names, or an empty string if it names no valid one.
+    pub node: String,
+    pub reason: ForgeryReason,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ForgeryReason {
+    Untagged,
+    WrongTag,
+    Revoked,
+    NotJoined,
+}
+
+impl ForgeryReason {
+    /// Returns the machine-readable reason.
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::Untagged => "untagged",
+            Self::WrongTag => "wrong-tag",
+            Self::Revoked => "revoked",
+            Self::NotJoined => "not-joined",
+        }
+    }
+
+    /// Returns the cause and the remedy.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Untagged | Self::WrongTag => {
+                "another client of the broker uses this gateway's name; look for a stolen or misnamed gateway"
+            }
+            Self::Revoked => "a revoked gateway can still write to the broker; check the permissions of its role",
+            Self::NotJoined => "the sender has not joined; let it join, or set join.required = false",
+        }
+    }
+}
+
+impl Proof {
+    pub fn of(position: EntryId, entry: &Payload) -> Self {
+        let metadata = &entry.metadata;
+        let count = metadata.num_messages_in_batch.filter(|_| !entry.is_opaque());
+        let tag = metadata.properties.iter().find(|property| count.is_some() && property.key == TAG_PROPERTY);
+        Self {
+            position,
+            published_ms: metadata.publish_time,
+            tag: tag.map(|property| property.value.clone()),
+            payload: entry.data.clone(),
+            encoding: (metadata.compression.unwrap_or(0), metadata.uncompressed_size(), count.unwrap_or(0)),
+        }
+    }
+
+    fn is_by(&self, key: &SenderKey) -> bool {
+        let (compression, uncompressed_size, num_messages_in_batch) = self.encoding;
+        let batch = BatchContent { payload: &self.payload, compression, uncompressed_size, num_messages_in_batch };
+        self.tag.as_ref().is_some_and(|tag| key.secret.verifies(&batch, tag))
+    }
+}
+
+impl Senders {
+    pub fn new(config: &CloudConfig) -> Result<Self, TopicError> {
+        Ok(Self(Arc::new(Inner {
+            cluster: Cluster::of(&config.pulsar)?,
+            keys_topic: names::keys_topic(&config.pulsar.tenant),
+            is_joinable: config.join.bundle_file.is_some(),
+            is_required: config.join.required,
+            table: RwLock::default(),
+            read_through: watch::Sender::new(None),
+            current_at: Mutex::new(None),
+        })))
+    }
+
+    pub fn set(&self, node: &str, sender: Sender) {
+        self.0.table.write().unwrap_or_else(PoisonError::into_inner).insert(node.into(), sender);
+    }
+
+    /// Records that the entry `position` of the keys topic has been applied.
+    pub fn set_read_through(&self, position: EntryId) {
+        self.0.read_through.send_replace(Some(position));
+    }
+
+    /// Waits until the table has been filled once. Before that, forged entries would pass.
+    pub async fn wait_until_loaded(&self) -> Result<(), TopicError> {
+        let is_needed = self.0.is_joinable && self.0.current_at.lock().await.is_none();
+        if is_needed { self.catch_up(Instant::now()).await } else { Ok(()) }
+    }
+
+    /// Waits until the table has all keys that were stored before `time`. Concurrent callers share one request.
+    pub async fn catch_up(&self, time: Instant) -> Result<(), TopicError> {
+        let Inner { cluster, keys_topic, read_through, .. } = &*self.0;
+        let mut current_at = self.0.current_at.lock().await;
+        if current_at.is_none_or(|current_at| current_at < time) {
+            let (started, end) = (Instant::now(), topics::newest(cluster, keys_topic).await?);
+            let mut position = read_through.subscribe();
+            let is_read = tokio::time::timeout(CATCH_UP_MAX, position.wait_for(|read| *read >= end)).await.is_ok();
+            if !is_read {
+                return Err(TopicError::Silent { topic: keys_topic.clone(), seconds: CATCH_UP_MAX.as_secs() });
+            }
+            *current_at = Some(started);
+        }
+        Ok(())
+    }
+
+    /// Checks the `messages` of one entry of `partition`. After a failure, call [`Self::catch_up`] and check again,
+    /// because the gateway may just have joined through another process.
+    pub fn check<'m>(
+        &self,
+        partition: &str,
+        proof: &Proof,
+        messages: impl Iterator<Item = &'m Payload>,
+    ) -> Result<(), Forgery> {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        if table.is_empty() && !self.0.is_required {
+            return Ok(());
+        }
+        let is_before = |cut: &Cut| cut.includes(&self.0.cluster, partition, proof.position, proof.published_ms);
+        let forgery = |node: &str, reason| Forgery { node: node_id(node).unwrap_or_default(), reason };
+        let mut nodes = messages.flat_map(nodes_of).peekable();
+        let first = nodes.peek().copied().unwrap_or_default();
+        let key = table.get(first).and_then(|sender| sender.keys.iter().rev().find(|key| proof.is_by(key)));
+        if key.is_some_and(|key| key.until.as_ref().is_some_and(|cut| !is_before(cut))) {
+            return Err(forgery(first, ForgeryReason::Revoked));
+        }
+        for node in nodes.filter(|node| key.is_none() || *node != first) {
+            match table.get(node) {
+                None if self.0.is_required => return Err(forgery(node, ForgeryReason::NotJoined)),
+                None => {}
+                Some(sender) if sender.untagged_until.as_ref().is_some_and(is_before) => {}
+                Some(_) if proof.tag.is_some() => return Err(forgery(node, ForgeryReason::WrongTag)),
+                Some(_) => return Err(forgery(node, ForgeryReason::Untagged)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the gateway of each stream that a message names. A message without one yields an empty name.
+fn nodes_of(message: &Payload) -> impl Iterator<Item = &str> {
+    let streams = message.metadata.properties.iter().filter(|property| property.key == names::STREAM);
+    let mut nodes = streams.map(|stream| stream.value.split('.').find(|part| !part.is_empty()).unwrap_or_default());
+    std::iter::once(nodes.next().unwrap_or_default()).chain(nodes)
+}
+
+#[cfg(test)]
+#[path = "senders_tests.rs"]
+mod tests;
