@@ -42,7 +42,7 @@ After the first installation on a gateway:
 Files                 edge                                     cloud
   configuration       /etc/tidegate/edge.toml                  /etc/tidegate/cloud.toml
   variables, secrets  /etc/tidegate/edge.env                   /etc/tidegate/cloud.env        NAME=VALUE, optional
-  keys, certificates  /etc/tidegate/tls                        the same
+  keys, certificates  /etc/tidegate/tls                        /etc/tidegate/cloud
   data                /var/lib/tidegate                        /var/lib/tidegate-cloud
   service             tidegate-edge                            tidegate-cloud
 
@@ -457,6 +457,7 @@ run() {
     fail "$name is installed but did not respond to $goal within $wait s. See: $(log_hint)"
   fi
   say "$name is running: http://$(http_address)$goal responds"
+  if [ "$role-$fresh" = cloud-1 ] && [ ! -e "$root/etc/tidegate/cloud" ]; then say "set it up with: sudo tidegate init --name HOST"; fi
   if [ $replaced = 1 ] && [ -n "$other_unit" ] && [ -e "$other_unit" ]; then
     say "tidegate-$other uses the same binary; restart it when convenient"
   fi
@@ -495,6 +496,9 @@ uninstall() {
     # If the directory is a mount point, it cannot be removed; emptying it is enough.
     rm -rf "$root${data:?}" 2>/dev/null || [ -z "$(ls -A "$root$data")" ] || fail "cannot remove all of $root$data"
     rm -f "$config" "$env_file"
+    if [ "$role" = cloud ]; then # what "tidegate init" created
+      for entry in cloud offline-keys operators.toml admin.token bundle.json; do rm -rf "$root/etc/tidegate/$entry"; done
+    fi
     if [ $last = 1 ]; then
       rm -rf "$root/etc/tidegate" "$root/var/log/tidegate"
       if [ -z "$root" ] && id "$user" >/dev/null 2>&1; then

@@ -32,6 +32,9 @@ pub struct CheckArgs {
     /// built-in defaults and TIDEGATE_* variables]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
+    /// The same as FILE, as in the other commands
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
     #[command(flatten)]
     mode: ModeArgs,
 }
@@ -39,7 +42,7 @@ pub struct CheckArgs {
 /// Runs `tidegate check`, which validates a configuration file, or the defaults without one. The environment
 /// variables of this process and of the service apply.
 pub fn run(args: &CheckArgs) -> ExitCode {
-    let report = check(args.file.as_deref(), args.mode.given(), &Env::of_process());
+    let report = check(args.config.as_deref().or(args.file.as_deref()), args.mode.given(), &Env::of_process());
     print(&report.out);
     print_error(&report.err);
     ExitCode::from(report.code())
@@ -101,7 +104,10 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             with_files(report, name, &config)
         }
         Ok(Some((LoadedConfig::Cloud(config), warnings))) => {
-            accept(name, &cloud_summary(&config), &config.effective(), &warnings)
+            let report = accept(name, &cloud_summary(&config), &config.effective(), &warnings);
+            #[cfg(feature = "cloud")]
+            let report = with_bundle(report, &config);
+            report
         }
         Ok(None) => Report {
             ok: false,
@@ -145,6 +151,13 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     }
     let err = format!("{err}{}\n{name}: {}\n", wrong.join("\n"), pluralize(wrong.len(), "error"));
     Report { ok: false, only_files: true, out: String::new(), err }
+}
+
+/// Adds warnings only, because a cloud with a wrong trust bundle still starts and stores events.
+#[cfg(feature = "cloud")]
+fn with_bundle(mut report: Report, config: &CloudConfig) -> Report {
+    report.err.extend(crate::shared::bundle::problems(config).iter().map(|text| format!("warning: {text}\n")));
+    report
 }
 
 fn reject(name: &str, errors: &ConfigErrors) -> Report {

@@ -7,12 +7,12 @@ use crate::shared::server::{self, load_and_start_logs};
 
 pub const AFTER: &str = "\
 First steps (config/cloud.toml explains every key):
-  tidegate provision --config cloud.toml      creates the topics in Pulsar
-  tidegate cloud --config cloud.toml &
-  tidegate tail --config cloud.toml           follows events as they arrive
-  tidegate nodes --config cloud.toml          lists the gateways
+  tidegate init --name cloud.example --dir server     creates keys and server/cloud.toml
+  tidegate cloud --config server/cloud.toml &
+  tidegate tail --config server/cloud.toml            follows events as they arrive
 
-With service = \"embedded\" in [pulsar], it runs and provisions its own broker, and needs no Pulsar.
+With service = \"embedded\" in [pulsar], it runs and provisions its own broker, and needs no Pulsar. For a
+Pulsar cluster in a cloud.toml of your own, run \"tidegate provision\" first.
 
 Every key of a [section] can also be set as an environment variable, such as TIDEGATE_HTTP_LISTEN.
 

@@ -16,11 +16,14 @@ const COLUMNS_MAX: usize = 100;
 
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Run", &["standalone", "edge", "cloud", "broker"]),
-    ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log", "support-bundle"]),
+    ("Run", &["standalone", "edge", "cloud"]),
+    ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log"]),
     ("Change", &["config", "model", "rollout", "command", "devices"]),
-    ("Set up", &["provision", "migrate", "access", "keys", "completions", "man"]),
+    ("Set up", &["init", "login", "operators", "keys"]),
 ];
+
+/// Commands that few people need. They are only named, so that the overview fits on one screen.
+const MORE: [&str; 7] = ["broker", "provision", "migrate", "access", "support-bundle", "completions", "man"];
 
 pub const AFTER_COMPLETIONS: &str = "\
 Install for all users (as root; takes effect in new shells):
@@ -75,7 +78,8 @@ fn overview(top: &clap::Command) -> String {
             out += &format!("{heading}:\n{}\n", rows.join("\n"));
         }
     }
-    out
+    let more: Vec<&str> = MORE.into_iter().filter(|name| top.find_subcommand(name).is_some()).collect();
+    format!("{out}More: {}\n", more.join(", "))
 }
 
 fn summary(command: &clap::Command) -> String {
@@ -145,7 +149,8 @@ mod tests {
         assert!(long.lines().all(|line| line.chars().count() <= 80), "{long}");
         for listed in command().get_subcommands() {
             let row = format!("  {} ", listed.get_name());
-            assert!(long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
+            let is_named = long.lines().last().unwrap().split([' ', ',']).any(|word| word == listed.get_name());
+            assert!(is_named || long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
         }
         assert_eq!(long.contains("\n  edge "), cfg!(feature = "edge"));
         assert_eq!(long.contains("\n  cloud "), cfg!(feature = "cloud"));
@@ -154,7 +159,7 @@ mod tests {
     #[test]
     fn every_cli_command_has_one_group_and_short_summary() {
         let top = command();
-        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).chain(MORE).collect();
         for command in top.get_subcommands() {
             let name = command.get_name();
             assert_eq!(grouped.iter().filter(|other| **other == name).count(), 1, "{name} must be in one group");
@@ -162,7 +167,7 @@ mod tests {
             assert!((1..=8).contains(&words), "the summary of {name} has {words} words");
         }
         for name in grouped {
-            let is_optional = ["standalone", "edge", "cloud", "broker", "migrate"].contains(&name);
+            let is_optional = ["standalone", "edge", "cloud", "broker", "migrate", "init", "operators"].contains(&name);
             assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
         }
     }

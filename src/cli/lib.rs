@@ -21,12 +21,17 @@ mod doctor;
 #[cfg(feature = "edge")]
 mod edge;
 mod help;
+#[cfg(feature = "cloud")]
+mod init;
 mod keys;
+mod login;
 #[cfg(feature = "cloud")]
 mod migrate;
 mod model;
 mod nodes;
 mod operator_log;
+#[cfg(feature = "cloud")]
+mod operators;
 mod outbox;
 pub mod provision;
 mod replay;
@@ -55,7 +60,7 @@ stores them on disk before it responds, and delivers each one to Pulsar once and
 broker failures. In the cloud (`tidegate cloud`), it stores the events, removes duplicates, and reports missing ones.";
 
 const AFTER: &str = "\
-To get started, run \"tidegate standalone\". For a real site, see \"tidegate edge --help\" and \"tidegate cloud --help\".
+To get started, run \"tidegate standalone\". For a real site, see \"tidegate init --help\".
 
 Exit codes: 0 success; 64 invalid command line or configuration; 70 internal error; 75 temporary failure (try again).";
 
@@ -86,6 +91,17 @@ enum Command {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = broker::AFTER)]
     Broker(ConfigArgs),
+    /// Set up a server for production
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = init::AFTER)]
+    Init(Box<init::InitArgs>),
+    /// Save an operator's address and token
+    #[command(after_long_help = login::AFTER)]
+    Login(login::LoginArgs),
+    /// Add or remove the people who manage gateways
+    #[cfg(feature = "cloud")]
+    #[command(subcommand)]
+    Operators(operators::OperatorsCommand),
     /// Validate a configuration file and list all errors
     Check(check::CheckArgs),
     /// Diagnose this gateway or cloud, and suggest fixes
@@ -169,6 +185,11 @@ pub fn main() -> ExitCode {
         Command::Cloud(args) => cloud::run(&args),
         #[cfg(feature = "cloud")]
         Command::Broker(args) => broker::run(&args),
+        #[cfg(feature = "cloud")]
+        Command::Init(args) => init::run(&args),
+        Command::Login(args) => login::run(&args),
+        #[cfg(feature = "cloud")]
+        Command::Operators(command) => operators::run(&command),
         Command::Check(args) => return check::run(&args),
         Command::Doctor(args) => return doctor::run(&args),
         Command::SupportBundle(args) => support_bundle::run(&args),
@@ -218,12 +239,15 @@ mod tests {
     /// Commands that contact a running process but also need its files, so they work only on its machine.
     const ON_THIS_MACHINE: [&str; 3] = ["doctor", "support-bundle", "model rollback"];
 
-    /// Commands that never contact a running edge or cloud. An entry also covers its subcommands.
+    /// Commands that do not look for a running edge or cloud. An entry also covers its subcommands.
     const STANDALONE: &[&str] = &[
         "standalone",
         "edge",
         "cloud",
         "broker",
+        "init",
+        "login",
+        "operators",
         "check",
         "provision",
         "migrate",

@@ -16,15 +16,13 @@ use serde::{Deserialize, Serialize};
 use crate::provision::{self, ProvisionArgs};
 use crate::shared::embedded;
 use crate::shared::error::CliError;
+use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
-use tidegate_cloud::migrate::{Copied, MigrateError, Migration};
+use tidegate_cloud::migrate::{Copied, Migration};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_config::{CloudConfig, cloud};
-use tidegate_pulsar::admin::Admin;
-use tidegate_pulsar::admin_error::ErrorClass;
-use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Address;
 
@@ -51,26 +49,11 @@ pub struct MigrateArgs {
     /// Service URL of the Pulsar cluster, pulsar:// or pulsar+ssl://
     #[arg(long, value_name = "URL", value_parser = service_url)]
     to: Address,
-    /// URL of its admin API [default: the same host, with http on port 8080 or https on port 8443]
-    #[arg(long, value_name = "URL")]
-    admin: Option<String>,
-    /// Name of the cluster [default: the only one that its admin API lists]
-    #[arg(long, value_name = "NAME")]
-    cluster: Option<String>,
-    /// File with a token that may create the tenant in the cluster
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<PathBuf>,
-    /// PEM file with the CA certificates of the cluster [default: the system's CAs]
-    #[arg(long, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
-    /// Cloud configuration file with pulsar.service = "embedded" [default: that of `tidegate standalone`]
+    #[command(flatten)]
+    cluster: PulsarArgs,
+    /// Cloud configuration file with pulsar.service = "embedded" [default: the standalone's or the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
-}
-
-fn service_url(url: &str) -> Result<Address, String> {
-    let remedy = "pass pulsar://host:6650 or pulsar+ssl://host:6651 with --to, and an http:// URL with --admin";
-    Address::parse(url).map_err(|e| format!("{}; {remedy}", e.to_string().split("; ").next().unwrap_or_default()))
 }
 
 /// The content of [`tidegate_broker::MIGRATED_FILE`].
@@ -93,7 +76,7 @@ pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
     let _service = act_as_service(&config.broker.dir)?;
     check_source(&config)?;
-    let target = args.target(&config.pulsar)?;
+    let target = args.cluster.section(&args.to, &config.pulsar)?;
     let dir = config.broker.dir.display();
     let (outcome, state) = match Record::read(&config.broker.dir)? {
         Some(Record { to, outcome: Some(outcome) }) if to == target.service => (outcome, "already complete"),
@@ -130,36 +113,6 @@ fn check_source(config: &CloudConfig) -> Result<(), CliError> {
         )));
     }
     Ok(())
-}
-
-impl MigrateArgs {
-    /// Returns the `[pulsar]` section for the target.
-    fn target(&self, source: &cloud::Pulsar) -> Result<cloud::Pulsar, CliError> {
-        let (scheme, port) = if self.to.tls { ("https", 8443) } else { ("http", 8080) };
-        let usual = || format!("{scheme}://{}", Address { port, ..self.to.clone() }.authority());
-        let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
-        let mut target = cloud::Pulsar {
-            service: self.to.to_string(),
-            admin: self.admin.clone().unwrap_or_else(usual),
-            clusters: self.cluster.iter().cloned().collect(),
-            token: None,
-            token_file: self.token_file.as_ref().map(absolute),
-            ca_file: self.ca_file.as_ref().map(absolute),
-            ..source.clone()
-        };
-        if target.clusters.is_empty() {
-            let admin = Admin::new(&target.admin, &Credentials::from(&target), target.ca_file.as_deref());
-            let listed = admin.and_then(|admin| admin.get("clusters")).map_err(MigrateError::from)?;
-            target.clusters = listed.unwrap_or_default();
-        }
-        match target.clusters.len() {
-            1 => Ok(target),
-            _ => Err(CliError::usage(format!(
-                "{} lists the clusters {:?}; name the target with --cluster",
-                target.admin, target.clusters
-            ))),
-        }
-    }
 }
 
 /// Runs the embedded broker for as long as `work` takes.
@@ -253,6 +206,9 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
             let _ = writeln!(of_gateway, "     {key} = \"…\"    # a file with {content} for the new cluster");
         }
     }
+    if config.join.bundle_file.is_some() {
+        return next_steps_with_bundle(config, &of_cloud);
+    }
     let grants: String = gateways.iter().flat_map(|node| ["     tidegate access grant ", node, "\n"]).collect();
     let is_standalone = config.broker.dir.with_file_name("edge.toml").exists();
     let own =
@@ -265,6 +221,20 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
          {of_gateway}{own}\
          5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
         if is_standalone { "standalone" } else { "cloud" },
+        config.broker.dir.display(),
+    )
+}
+
+/// Returns the instructions for a fleet whose gateways have joined. `of_cloud` has the new keys of `[pulsar]`.
+fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str) -> String {
+    format!(
+        "\n1. In cloud.toml, set these keys under [pulsar]:\n{of_cloud}\
+         2. If the cluster requires tokens, set token_key_file or token_command under [join].\n\
+         3. Run \"tidegate keys bundle\" with a root key, so that joined gateways learn the new address.\n\
+         4. Start \"tidegate cloud\" again. Joined gateways follow by themselves if they can reach its port {}.\n   \
+         Change [uplink] on any gateway that was set up by hand, and run \"tidegate access grant\" for it.\n\
+         5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
+        config.http.listen.port(),
         config.broker.dir.display(),
     )
 }
@@ -282,19 +252,5 @@ impl Record {
         let path = broker_dir.join(tidegate_broker::MIGRATED_FILE);
         let bytes = serde_json::to_vec(self).map_err(CliError::internal)?;
         files::replace(&path, &bytes).map_err(|e| CliError::cannot_write(&path, &e))
-    }
-}
-
-impl From<MigrateError> for CliError {
-    fn from(e: MigrateError) -> Self {
-        // The target is set by options, not by configuration keys.
-        let options = [("uplink.pulsar", "--to"), ("`admin`", "--admin"), ("pulsar.ca_file", "--ca-file")];
-        let text = options.iter().fold(e.to_string(), |text, (key, option)| text.replace(key, option));
-        match &e {
-            MigrateError::OtherData { .. } | MigrateError::TooLarge { .. } => Self::usage(text),
-            MigrateError::Topic(topic) if topic.is_forbidden() => Self::usage(text),
-            MigrateError::Admin(admin) if admin.class() != ErrorClass::Retry => Self::usage(text),
-            _ => Self::temporary(text),
-        }
     }
 }

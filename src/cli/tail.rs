@@ -11,9 +11,8 @@ use serde_json::value::RawValue;
 use ureq::Agent;
 
 use crate::shared::args::condition;
-use crate::shared::cloud_client::{CloudArgs, CloudEndpoint, error_text, unreachable_error};
+use crate::shared::cloud_client::{CloudArgs, error_text, unreachable_error};
 use crate::shared::error::CliError;
-use crate::shared::http_agent;
 use crate::shared::interrupt::{self, Outcome};
 use crate::shared::text::escape_control;
 use tidegate_common::sys::text::{escape, escape_lines};
@@ -101,12 +100,13 @@ enum Disconnect {
 
 impl StreamFollower {
     fn new(args: TailArgs) -> Result<Self, CliError> {
-        let CloudEndpoint { url: cloud, token, tls } = args.at.resolve()?;
+        let endpoint = args.at.resolve()?;
+        let cloud = endpoint.url.clone();
         let url = url_of(&cloud, &args);
         // Try without a token if the local one is unavailable. If the cloud requires it, its response says so.
-        let token = token.ok().flatten();
-        let agent = http_agent::builder(&url)
-            .tls_config(tls)
+        let token = endpoint.token.clone().ok().flatten();
+        let agent = endpoint
+            .agent()
             .timeout_connect(Some(RESPONSE_TIMEOUT))
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
             .timeout_per_read(Some(IDLE_TIMEOUT))

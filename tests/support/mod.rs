@@ -40,6 +40,7 @@ pub mod random;
 pub mod raw_producer;
 pub mod resource_usage;
 pub mod s3;
+pub mod server;
 pub mod setup;
 pub mod simulated_gateway;
 pub mod site;

@@ -7,6 +7,7 @@ use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::files::{secret_key, write_output};
 use crate::shared::rollout::request::print_cloud_warnings;
+use crate::shared::server_files::ROOT_KEYS;
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::overlay::VERSION_MAX;
@@ -64,9 +65,10 @@ pub struct Args {
     /// ID of a key to revoke; can be repeated
     #[arg(long, value_name = "KEY ID")]
     revoke: Vec<String>,
-    /// File with the secret root key that signs the keyring
+    /// File with the secret root key that signs the keyring [default: the first one from `tidegate init`, while it is
+    /// on this machine]
     #[arg(short, long, value_name = "FILE")]
-    key: PathBuf,
+    key: Option<PathBuf>,
     /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -84,7 +86,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         read.collect::<Result<_, _>>().map_err(|e| CliError::usage(format!("{option}: {e}")))
     };
     let revoked = args.revoke.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>();
-    let key = secret_key(&args.key)?;
+    let file = args.key.clone().map_or_else(|| args.at.offline_key(ROOT_KEYS[0]), |file| Ok(Some(file)))?;
+    let key = secret_key(&file.ok_or_else(|| CliError::usage("no root key is on this machine; pass one with --key"))?)?;
     let keyring = Keyring {
         version: args.version,
         epoch: args.epoch,

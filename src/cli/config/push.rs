@@ -7,6 +7,7 @@ use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
 use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, print_cloud_warnings};
+use crate::shared::server_files::ARTIFACT_KEY;
 use tidegate_config::ConfigErrors;
 use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -16,7 +17,7 @@ The document is validated and signed on this machine. The cloud validates it aga
 A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if Pulsar is still
 reachable, and otherwise reverts on its own.
 
-  tidegate config push press.toml --sign anna.key --node press-7 --wait
+  tidegate config push press.toml --node press-7 --wait
   tidegate config push press.toml --sign anna.key --group plant-7 --reason \"larger batches\"
   tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --require-approval
   tidegate config push press.signed --all         already signed with \"tidegate config sign\"
@@ -40,7 +41,8 @@ expired; 130 interrupted by Ctrl-C (the rollout continues).";
 pub struct Args {
     /// Document to push, as plain TOML or signed
     file: PathBuf,
-    /// File with the secret key to sign the document with
+    /// File with the secret key to sign the document with [default: the one from `tidegate init`, while it is on this
+    /// machine]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
     /// Version of the document [default: the one in the document, or else the next one]
@@ -71,7 +73,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     request.run(&cloud, "/v1/rollouts", &[("document", stored["sha256"].clone())])
 }
 
-/// Returns the signed document as JSON, signing it first if `--sign` is given.
+/// Returns the signed document as JSON, signing it first if it is plain text or `--sign` is given.
 fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
     let mut version = args.version;
     let is_text = matches!(super::DocumentFile::read(&args.file)?, super::DocumentFile::Text(_));
@@ -79,13 +81,13 @@ fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
         let envelope = sign::envelope(&args.file, version, args.expires.as_deref())?;
         return Ok(envelope.encode());
     }
-    let Some(key) = &args.sign else {
+    let Some(key) = args.sign.clone().or(args.at.offline_key(ARTIFACT_KEY)?) else {
         let name = args.file.display();
         return Err(CliError::usage(format!(
             "{name} is not signed; pass a key with --sign FILE (`tidegate keys signing` creates one)"
         )));
     };
-    let key = secret_key(key)?;
+    let key = secret_key(&key)?;
     if is_text && version.is_none() {
         let (name, text) = (args.file.display().to_string(), super::DocumentFile::document(&args.file)?);
         let refused = |errors: ConfigErrors| super::check::invalid_document(&name, &errors);

@@ -46,7 +46,9 @@ pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
     let now_s = clock.unix_ms() / 1000;
     let path = file.display();
     let renew = match key {
-        "tls.certificate_file" => "replace the certificate (see `tidegate keys server --help`); no restart is needed",
+        "tls.certificate_file" | "broker.certificate_file" => {
+            "replace the certificate (see `tidegate keys server --help`); no restart is needed"
+        }
         "uplink.certificate_file" => "replace the certificate; no restart is needed",
         _ => "replace it with the new CA certificate; no restart is needed",
     };

@@ -11,9 +11,10 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, gateway, limits};
+use super::{certificates, clock, gateway, limits, server_keys};
+use crate::shared::embedded;
+use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
-use crate::shared::{embedded, local_process};
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
@@ -41,13 +42,14 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None };
         checks.push(Check::blocking("disk", move || disk::check(&store)));
     }
-    let (listen, token) = (config.http.listen, local_process::cloud_token(&config));
-    let dir = config.models.dir.clone();
+    let (listen, api, dir) = (config.http.listen, LocalCloud::of(&config), config.models.dir.clone());
     checks.push(Check::blocking("process", move || {
-        let status = token.as_deref().and_then(|token| local_process::get_as(Some(token), listen, "/v1/status").ok());
+        let status = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
         let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        [vec![process(listen, token.as_deref())], limits::check(&status, &dir)].concat()
+        [vec![process(listen, &api)], limits::check(&status, &dir)].concat()
     }));
+    let (settings, file) = (config.clone(), target.file.clone());
+    checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
     let (settings, here) = (config.pulsar.clone(), clock.clone());
     checks.push(Check::blocking("clock", move || {
@@ -76,8 +78,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
 }
 
 /// Queries the readiness of the running process, or checks that its address is free if it is not running.
-fn process(listen: SocketAddr, token: Option<&str>) -> Finding {
-    let page = local_process::get_as(token, listen, "/readyz").unwrap_or_default();
+fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
+    let page = api.get("/readyz").unwrap_or_default();
     let answer: Value = serde_json::from_str(&page).unwrap_or_default();
     if answer["status"] == "ready" {
         return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
@@ -160,6 +162,9 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
         ConfiguredFile::of("control.controller_key", control.controller_key.as_ref(), true),
         ConfiguredFile::of("control.policy", control.policy.as_ref(), false),
         ConfiguredFile::of("control.operators_file", control.operators_file.as_ref(), true),
+        ConfiguredFile::of("join.bundle_file", config.join.bundle_file.as_ref(), false),
+        ConfiguredFile::of("join.secret_file", config.join.secret_file.as_ref(), true),
+        ConfiguredFile::of("join.token_key_file", config.join.token_key_file.as_ref(), true),
     ];
     let tables = config.sinks.iter().filter_map(|sink| match sink {
         Sink::Postgres(table) => ConfiguredFile::of("sink.password_file", table.password_file.as_ref(), true),

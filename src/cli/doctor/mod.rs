@@ -19,6 +19,8 @@ mod limits;
 mod link;
 mod machine;
 mod permissions;
+#[cfg(feature = "cloud")]
+mod server_keys;
 
 use std::process::ExitCode;
 

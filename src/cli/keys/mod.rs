@@ -1,5 +1,7 @@
 //! `tidegate keys`: creates a private CA, gateway and device certificates, signing keys and outbox encryption keys.
 
+#[cfg(feature = "cloud")]
+mod bundle;
 mod list;
 mod signing;
 
@@ -10,32 +12,14 @@ use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use chrono::{DateTime, Datelike as _, Duration, Utc};
 use clap::{Args, Subcommand};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType, date_time_ymd,
-};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose};
 
+use crate::shared::authority::{CertificateAuthority, CertificateFiles, DAYS_DEFAULT, DAYS_MAX, now, server_params};
 use crate::shared::error::CliError;
-use tidegate_common::security::certificates::Expiry;
-use tidegate_common::sys::clock::{Clock, MIN_PLAUSIBLE_MS};
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::clock::Clock;
 use tidegate_mqtt::permissions::is_valid_name;
 use tidegate_storage::outbox::add_key;
-use tidegate_storage::service_user;
-
-/// Validity of the private CA, chosen to outlast the machines that trust it.
-const CA_DAYS: i64 = 20 * 365;
-
-/// Default validity of a certificate. Apple's TLS stack rejects certificates from a private CA that are valid for
-/// longer.
-const DAYS_DEFAULT: i64 = 825;
-
-/// Maximum validity of a certificate: ten years, for devices that cannot be serviced.
-const DAYS_MAX: i64 = 3650;
 
 const AFTER_SERVER: &str = "\
 Creates these files in DIR:
@@ -82,6 +66,10 @@ pub enum KeysCommand {
     /// Create or rotate the key that encrypts events on this gateway's disk
     #[command(after_long_help = AFTER_OUTBOX)]
     Outbox(OutboxArgs),
+    /// Sign a new trust bundle for joined gateways, or replace the server's CA
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = bundle::AFTER)]
+    Bundle(bundle::Args),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -138,6 +126,8 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
         KeysCommand::Device(args) => device(args, &clock)?,
         KeysCommand::Signing(args) => signing::run(args)?.trim_end().to_owned(),
         KeysCommand::Outbox(args) => outbox_key(&args.file)?,
+        #[cfg(feature = "cloud")]
+        KeysCommand::Bundle(args) => bundle::run(args, &clock)?,
         KeysCommand::List(args) => list::list(&args.dir, clock.unix_ms() / 1000)?,
     };
     // Ignore a closed pipe; the files are already written.
@@ -146,21 +136,21 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
 }
 
 fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
-    let Some(host) = args.name.first().cloned().or_else(|| args.ip.first().map(ToString::to_string)) else {
+    let hosts: Vec<String> = args.name.iter().cloned().chain(args.ip.iter().map(ToString::to_string)).collect();
+    let Some(host) = hosts.first() else {
         return Err(CliError::usage(
             "the certificate must contain the name or address that devices connect to; pass at least one --name or \
              --ip",
         ));
     };
-    let now = now(clock)?;
-    let mut params = CertificateParams::new(args.name.clone())
-        .map_err(|e| CliError::usage(format!("invalid --name {}: {e}; use DNS host names", args.name.join(" "))))?;
-    params.subject_alt_names.extend(args.ip.iter().map(|ip| SanType::IpAddress(*ip)));
-    params.distinguished_name.push(DnType::CommonName, &host);
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let authority = CertificateAuthority::load_or_create(&args.place, now)?;
-    let until = authority.sign("server", params, &args.place, now)?;
-    Ok(next_steps(&args.place.dir, &host, &until))
+    let (now, params, CertificateArgs { dir, days, force }) = (now(clock)?, server_params(&hosts)?, &args.place);
+    let authority = match CertificateAuthority::load(dir) {
+        Ok(Some(found)) => found,
+        Err(e) if !force => return Err(e),
+        _ => CertificateAuthority::create(dir, now)?,
+    };
+    let until = authority.sign(&CertificateFiles::named(dir, "server"), params, *days, *force, now)?;
+    Ok(next_steps(dir, host, &until))
 }
 
 fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
@@ -184,7 +174,8 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, &args.name);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let until = authority.sign(&args.name, params, &args.place, now)?;
+    let files = CertificateFiles::named(&args.place.dir, &args.name);
+    let until = authority.sign(&files, params, args.place.days, args.place.force, now)?;
     let (dir, name) = (absolute(&args.place.dir), &args.name);
     Ok(format!(
         "Created {dir}/{name}.pem and {dir}/{name}.key, valid until {until}.
@@ -262,162 +253,4 @@ fn outbox_key(file: &Path) -> Result<String, CliError> {
 
 fn absolute(dir: &Path) -> String {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string()
-}
-
-fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
-    let now = DateTime::from_timestamp_millis(clock.unix_ms()).unwrap_or_default();
-    // A clock that was never set would issue certificates that have already expired.
-    if now.timestamp() < MIN_PLAUSIBLE_MS / 1000 {
-        return Err(CliError::temporary(format!(
-            "the system clock reads {now}, so the certificate would be invalid; set the clock first"
-        )));
-    }
-    Ok(now)
-}
-
-/// Makes the certificate valid for `days` days from now. Validity starts yesterday, to tolerate clocks that are behind.
-fn set_validity(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
-    let day = |at: DateTime<Utc>| {
-        // Month and day numbers always fit in a `u8`.
-        let small = |n: u32| u8::try_from(n).unwrap_or(1);
-        date_time_ymd(at.year(), small(at.month()), small(at.day()))
-    };
-    params.not_before = day(now - Duration::days(1));
-    params.not_after = day(now + Duration::days(days));
-}
-
-/// The private certificate authority stored in a key directory (`ca.pem` and `ca.key`).
-struct CertificateAuthority {
-    certificate: CertificateDer<'static>,
-    issuer: Issuer<'static, KeyPair>,
-    expiry: Expiry,
-}
-
-impl CertificateAuthority {
-    fn load_or_create(options: &CertificateArgs, now: DateTime<Utc>) -> Result<Self, CliError> {
-        match Self::load(&options.dir) {
-            Ok(Some(found)) => return Ok(found),
-            Err(e) if !options.force => return Err(e),
-            _ => {}
-        }
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        // Use a random name: two CAs with the same name confuse clients that trust both.
-        params.distinguished_name.push(DnType::CommonName, format!("Tidegate authority {}", &random::hex16()[..8]));
-        set_validity(&mut params, now, CA_DAYS);
-        let key = KeyPair::generate().map_err(CliError::internal)?;
-        let made = params.self_signed(&key).map_err(CliError::internal)?;
-        let _link_owner = service_user::act_as_link_owner(&options.dir).map_err(CliError::usage)?;
-        files::create_dir_durable(&options.dir).map_err(|e| CliError::cannot_write(&options.dir, &e))?;
-        // Write the key first: a certificate without its key is useless and would block the next run.
-        write(&options.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
-        write(&options.dir.join("ca.pem"), &made.pem(), 0o644)?;
-        let missing = || CliError::internal("cannot find the CA files that were just created");
-        Self::load(&options.dir)?.ok_or_else(missing)
-    }
-
-    /// Loads the CA from `dir`. Returns `None` if there is no `ca.pem`.
-    fn load(dir: &Path) -> Result<Option<Self>, CliError> {
-        let (certificate_file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
-        let (certificate, key) = match (read(&certificate_file)?, read(&key_file)?) {
-            (None, _) => return Ok(None),
-            (Some(_), None) => {
-                let (key, pem) = (key_file.display(), certificate_file.display());
-                return Err(CliError::usage(format!(
-                    "{key} is missing, so the CA {pem} cannot sign; restore it, or create a new CA with --force"
-                )));
-            }
-            (Some(certificate), Some(key)) => (certificate, key),
-        };
-        let bad = |path: &Path, e: &dyn std::fmt::Display| {
-            CliError::usage(format!("{}: {e}; create a new CA with --force", path.display()))
-        };
-        let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| bad(&certificate_file, &e))?;
-        let key = KeyPair::from_pem(&key).map_err(|e| bad(&key_file, &e))?;
-        if public_key(&der).is_none_or(|public| public != key.public_key_raw()) {
-            return Err(bad(
-                &key_file,
-                &format!("the key does not match the certificate {}", certificate_file.display()),
-            ));
-        }
-        let expiry = Expiry::of(&certificate_file, std::slice::from_ref(&der));
-        let expiry = expiry.ok_or_else(|| bad(&certificate_file, &"cannot parse the certificate"))?;
-        let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|e| bad(&certificate_file, &e))?;
-        Ok(Some(Self { certificate: der, issuer, expiry }))
-    }
-
-    /// Creates or renews `{name}.pem` and returns its expiry date as text.
-    ///
-    /// An existing key is kept, so that a new certificate is never paired with an old key, even briefly.
-    fn sign(
-        &self,
-        name: &str,
-        mut params: CertificateParams,
-        options: &CertificateArgs,
-        now: DateTime<Utc>,
-    ) -> Result<String, CliError> {
-        if let Some(problem) = self.expiry.validity_error(now.timestamp()) {
-            return Err(CliError::usage(format!(
-                "{problem} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
-            )));
-        }
-        let (certificate_file, key_file) =
-            (options.dir.join(format!("{name}.pem")), options.dir.join(format!("{name}.key")));
-        let ours = match (read(&certificate_file)?, read(&key_file)?) {
-            (Some(certificate), Some(key)) => self.issued_key(&certificate, &key),
-            (None, None) => None,
-            _ => None,
-        };
-        if ours.is_none()
-            && !options.force
-            && let Some(file) = [&certificate_file, &key_file].into_iter().find(|file| file.exists())
-        {
-            let file = file.display();
-            return Err(CliError::usage(format!(
-                "{file} already exists and was not issued by this CA; move it away, or overwrite it with --force"
-            )));
-        }
-        // A certificate must not outlive its CA.
-        let days = options.days.min(self.expiry.days_left(now.timestamp()));
-        set_validity(&mut params, now, days);
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.use_authority_key_identifier_extension = true;
-        let kept = ours.is_some();
-        let key = ours.map_or_else(KeyPair::generate, Ok).map_err(CliError::internal)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(CliError::internal)?;
-        if !kept {
-            write(&key_file, &key.serialize_pem(), 0o600)?;
-        }
-        write(&certificate_file, &certificate.pem(), 0o644)?;
-        Ok(format!("{} ({days} days)", (now + Duration::days(days)).format("%Y-%m-%d")))
-    }
-
-    /// Returns the key if it matches the certificate and this CA signed the certificate.
-    fn issued_key(&self, certificate: &str, key: &str) -> Option<KeyPair> {
-        let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
-        let key = KeyPair::from_pem(key).ok()?;
-        let (_, leaf) = x509_parser::parse_x509_certificate(&der).ok()?;
-        let (_, authority) = x509_parser::parse_x509_certificate(&self.certificate).ok()?;
-        let signed = leaf.verify_signature(Some(authority.public_key())).is_ok();
-        (signed && public_key(&der)? == key.public_key_raw()).then_some(key)
-    }
-}
-
-fn public_key(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    Some(certificate.public_key().subject_public_key.data.to_vec())
-}
-
-fn read(path: &Path) -> Result<Option<String>, CliError> {
-    match service_user::open(path).and_then(io::read_to_string) {
-        Ok(text) => Ok(Some(text)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(CliError::cannot_read(path, &e)),
-    }
-}
-
-fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
-    let _link_owner = service_user::act_as_link_owner(path).map_err(|e| CliError::cannot_write(path, &e))?;
-    files::replace_private(path, pem.as_bytes(), mode).map_err(|e| CliError::cannot_write(path, &e))
 }

@@ -1,19 +1,11 @@
 //! `tidegate keys signing`: writes a new secret key to a file that only its owner can read, and prints the public key.
 
-use std::fs::OpenOptions;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use ring::rand::{SecureRandom as _, SystemRandom};
-use zeroize::Zeroizing;
 
 use crate::shared::error::CliError;
-use tidegate_common::sys::files;
-use tidegate_fleet::artifact::SecretKey;
-use tidegate_fleet::artifact::keys::SEED_BYTES;
-use tidegate_storage::service_user;
+use crate::shared::files::create_secret_key;
 
 pub(super) const AFTER: &str = "\
 Each key has one of three roles:
@@ -49,12 +41,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let mut seed = Zeroizing::new([0_u8; SEED_BYTES]);
-    SystemRandom::new()
-        .fill(seed.as_mut())
-        .map_err(|_| CliError::temporary("the system's random number generator is unavailable; try again"))?;
-    let key = SecretKey::from_seed(&seed).map_err(CliError::internal)?;
-    write_new(args, SecretKey::pem_of_seed(&seed).as_bytes())?;
+    let key = create_secret_key(&args.file)?;
     let public = key.public();
     let (setting, signs) = match args.role {
         Role::Artifact => ("artifact_keys", "documents"),
@@ -67,27 +54,4 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         args.file.display(),
         public.id(),
     ))
-}
-
-fn write_new(args: &Args, pem: &[u8]) -> Result<(), CliError> {
-    let name = args.file.display();
-    let _link_owner =
-        service_user::act_as_link_owner(&args.file).map_err(|e| CliError::cannot_write(&args.file, &e))?;
-    let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.file).map_err(|e| match e.kind() {
-            std::io::ErrorKind::AlreadyExists => CliError::usage(format!(
-                "{name} already exists, and keys are never overwritten; choose another file name"
-            )),
-            std::io::ErrorKind::NotFound => {
-                CliError::usage(format!("the directory of {name} does not exist; create it first"))
-            }
-            _ => CliError::temporary(format!("cannot write {name}: {e}")),
-        })?;
-    // If root creates the key in the service's directory, the service must still be able to read it.
-    let given = files::give_to_owner_of_dir(&file, &args.file);
-    given.and_then(|()| file.write_all(pem)).and_then(|()| file.sync_all()).map_err(|e| {
-        // A partial file would block the next attempt.
-        let _ = std::fs::remove_file(&args.file);
-        CliError::temporary(format!("cannot write {name}: {e}"))
-    })
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
+use crate::shared::authority::CA_DAYS;
 
 fn clock() -> Clock {
     Clock::set_to(1_800_000_000_000).0

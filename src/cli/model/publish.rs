@@ -12,6 +12,7 @@ use super::{parse_name, self_test};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::files::read;
+use crate::shared::server_files::ARTIFACT_KEY;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 
@@ -47,8 +48,9 @@ pub struct Args {
     /// Version of the model; must be higher than all earlier versions [default: the next one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), conflicts_with = "manifest")]
     version: Option<u64>,
-    /// File with the secret key to sign the manifest with
-    #[arg(long, value_name = "FILE", required_unless_present = "manifest", conflicts_with = "manifest")]
+    /// File with the secret key to sign the manifest with [default: the one from `tidegate init`, while it is on this
+    /// machine]
+    #[arg(long, value_name = "FILE", conflicts_with = "manifest")]
     sign: Option<PathBuf>,
     /// Signed manifest from `tidegate model manifest`, instead of --sign
     #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta", "self_test"])]
@@ -126,11 +128,11 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         return Ok(json.to_string());
     }
-    let Some(key) = &args.sign else {
+    let Some(key) = args.sign.clone().or(args.at.offline_key(ARTIFACT_KEY)?) else {
         return Err(CliError::usage(format!("no signing key for {shown}; pass one with --sign FILE")));
     };
     let version = args.version.unwrap_or(highest + 1);
-    Ok(sign_manifest((&args.name, version), &args.file, &args.about, key)?.encode())
+    Ok(sign_manifest((&args.name, version), &args.file, &args.about, &key)?.encode())
 }
 
 /// A reader that periodically prints upload progress to stderr.

@@ -1,20 +1,24 @@
 //! Client for the cloud's HTTP API.
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+use ureq::config::ConfigBuilder;
 use ureq::http::request::Builder;
 use ureq::http::{Request, Response};
-use ureq::tls::{ClientCert, PemItem, TlsConfig, parse_pem};
+use ureq::tls::{ClientCert, PemItem, TlsConfig, TlsConfigBuilder, parse_pem};
+use ureq::typestate::AgentScope;
 use ureq::{Agent, SendBody};
 
 use super::args::http_url;
 use super::error::{CliError, EXIT_TEMPORARY};
-use super::{endpoint, files, http_agent};
+use super::login::Login;
+use super::target::Target;
+use super::{endpoint, files, http_agent, server_files, standalone_files};
 use tidegate_common::security::tls;
 use tidegate_config::Mode;
 
@@ -41,10 +45,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Options that select the cloud's address and the operator's credentials.
 #[derive(Args, Clone, Debug)]
 pub struct CloudArgs {
-    /// URL of the cloud's API [default: from the configuration]
+    /// URL of the cloud's API [default: from the configuration, or from `tidegate login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
-    /// Cloud configuration file that provides the address and the local token [default: the installed one]
+    /// Cloud configuration file that provides the address, the token and the CA [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -65,13 +69,25 @@ pub struct CloudCredentials {
     ca_file: Option<PathBuf>,
 }
 
+pub fn read_token(path: &Path) -> Result<String, CliError> {
+    let bytes = files::read(path, TOKEN_BYTES_MAX)?;
+    let text = std::str::from_utf8(&bytes).unwrap_or_default().trim();
+    if text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic()) {
+        let path = path.display();
+        return Err(CliError::usage(format!(
+            "{path} does not contain a token; a token is one word of printable ASCII characters"
+        )));
+    }
+    Ok(text.to_owned())
+}
+
 /// Formats a request error, and suggests `https://` after a protocol error.
 ///
 /// A TLS port answers plain HTTP with a TLS alert, which the HTTP parser reports only as a protocol error.
 pub fn error_text(error: &ureq::Error, url: &str) -> String {
     match error {
         ureq::Error::Protocol(_) if url.starts_with("http://") => {
-            format!("{error} (if the server uses TLS, use an https:// URL)")
+            format!("{error} (if the server uses TLS, use an https:// URL, sudo or `tidegate login`)")
         }
         _ => error.to_string(),
     }
@@ -97,7 +113,22 @@ pub struct CloudEndpoint {
     pub url: String,
     /// The bearer token for API requests, if any. `Err` explains why the local token file could not be read.
     pub token: Result<Option<String>, String>,
-    pub tls: TlsConfig,
+    tls: TlsConfig,
+    /// Whether `url` is that of the configured process on this machine.
+    is_local: bool,
+}
+
+impl CloudEndpoint {
+    pub fn agent(&self) -> ConfigBuilder<AgentScope> {
+        let agent = http_agent::builder(&self.url).tls_config(self.tls.clone());
+        if self.is_local { agent.proxy(None) } else { agent }
+    }
+
+    fn client(self) -> CloudClient {
+        let agent = self.agent().timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
+        CloudClient { agent: agent.into(), url: self.url, token: self.token, author }
+    }
 }
 
 impl CloudArgs {
@@ -109,22 +140,41 @@ impl CloudArgs {
         Self { cloud, config, shown }
     }
 
-    /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration.
+    /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration and
+    /// the saved login.
     pub fn resolve(&self) -> Result<CloudEndpoint, CliError> {
+        if let Some(login) = self.login()? {
+            return self.shown.endpoint_of(login.refreshed());
+        }
         let config = self.config.as_deref();
         let url = endpoint::url(self.cloud.as_deref(), config, Mode::Cloud)?;
-        let token = match self.shown.token()? {
-            None if self.shown.certificate_file.is_none() => endpoint::token(&url, config, Mode::Cloud),
-            given => Ok(given),
-        };
-        Ok(CloudEndpoint { url, token, tls: self.shown.tls()? })
+        let local = self.cloud.is_none().then(|| endpoint::local_cloud(config)).flatten();
+        let token =
+            self.shown.token_or(|| match local.as_ref().filter(|own| own.control.operators_file.is_some()) {
+                Some(own) => server_files::admin_token(own),
+                None => endpoint::token(&url, config, Mode::Cloud),
+            })?;
+        let tls = self.shown.tls(local.as_ref().map(server_files::local_trust))?;
+        Ok(CloudEndpoint { url, token, tls, is_local: local.is_some() })
     }
 
     pub fn client(&self) -> Result<CloudClient, CliError> {
-        let CloudEndpoint { url, token, tls } = self.resolve()?;
-        let agent = http_agent::builder(&url).timeout_global(Some(RESPONSE_TIMEOUT)).tls_config(tls).build();
-        let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
-        Ok(CloudClient { agent: agent.into(), url, token, author })
+        Ok(self.resolve()?.client())
+    }
+
+    /// Returns the signing key `name` that `tidegate init` or a standalone created, if it is still on this machine.
+    pub fn offline_key(&self, name: &str) -> Result<Option<PathBuf>, CliError> {
+        if self.login()?.is_some() || self.cloud.is_some() && self.config.is_none() {
+            return Ok(None);
+        }
+        let config = Target::resolve(self.config.as_deref(), Some(Mode::Cloud)).file;
+        Ok(config.and_then(|config| server_files::offline_key(&config, name)))
+    }
+
+    /// Returns the saved login, unless an option or a standalone in this directory names the cloud.
+    fn login(&self) -> Result<Option<Login>, CliError> {
+        let is_named = self.cloud.is_some() || self.config.is_some() || standalone_files::find(Mode::Cloud).is_some();
+        if is_named { Ok(None) } else { Login::load() }
     }
 }
 
@@ -142,24 +192,33 @@ impl CloudCredentials {
     /// Returns the token from `--token-file` or `TIDEGATE_CLOUD_TOKEN`, if either is set.
     pub fn token(&self) -> Result<Option<String>, CliError> {
         Ok(match &self.token_file {
-            Some(path) => {
-                let bytes = files::read(path, TOKEN_BYTES_MAX)?;
-                let text = std::str::from_utf8(&bytes).unwrap_or_default().trim().to_owned();
-                if text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic()) {
-                    let path = path.display();
-                    return Err(CliError::usage(format!(
-                        "{path} does not contain a token; a token is one word of printable ASCII characters"
-                    )));
-                }
-                Some(text)
-            }
+            Some(path) => Some(read_token(path)?),
             None => std::env::var("TIDEGATE_CLOUD_TOKEN").ok().filter(|token| !token.is_empty()),
         })
     }
 
-    pub fn tls(&self) -> Result<TlsConfig, CliError> {
-        let roots = tls::web_roots(self.ca_file.as_deref()).map_err(CliError::usage)?;
-        let mut config = TlsConfig::builder().root_certs(roots);
+    /// Returns the given token, or else that of `default` unless a certificate takes its place.
+    fn token_or(
+        &self,
+        default: impl FnOnce() -> Result<Option<String>, String>,
+    ) -> Result<Result<Option<String>, String>, CliError> {
+        Ok(match self.token()? {
+            None if self.certificate_file.is_none() => default(),
+            given => Ok(given),
+        })
+    }
+
+    fn endpoint_of(&self, login: Login) -> Result<CloudEndpoint, CliError> {
+        let (tls, token) = (self.tls(login.trust())?, self.token_or(|| Ok(Some(login.token)))?);
+        Ok(CloudEndpoint { url: login.url, token, tls, is_local: false })
+    }
+
+    /// Verifies the cloud with `--ca-file`, or else as `default` says, or else with the system's CAs.
+    fn tls(&self, default: Option<TlsConfigBuilder>) -> Result<TlsConfig, CliError> {
+        let mut config = match default.filter(|_| self.ca_file.is_none()) {
+            Some(default) => default,
+            None => TlsConfig::builder().root_certs(tls::web_roots(self.ca_file.as_deref()).map_err(CliError::usage)?),
+        };
         if let Some(path) = &self.certificate_file {
             let wrong = |why: &str| CliError::usage(format!("{}: {why}", path.display()));
             let (mut chain, mut key) = (Vec::new(), None);
@@ -180,6 +239,12 @@ impl CloudCredentials {
 }
 
 impl CloudClient {
+    /// Creates a client that uses nothing but `login`.
+    pub fn of_login(login: Login) -> Result<Self, CliError> {
+        let tls = CloudCredentials::default().tls(login.trust())?;
+        Ok(CloudEndpoint { url: login.url, token: Ok(Some(login.token)), tls, is_local: false }.client())
+    }
+
     pub fn get(&self, path: &str) -> Result<Value, CliError> {
         self.call("GET", path, "")
     }
@@ -323,7 +388,9 @@ impl CloudClient {
         let detail = json["detail"].as_str().unwrap_or("the server is not a Tidegate cloud");
         let message = match (status, &self.token) {
             (401, Err(why)) => format!("the cloud requires a token (401): {why}"),
-            (401, Ok(_)) => format!("the cloud responded with 401: {detail}; pass your token with --token-file"),
+            (401, Ok(_)) => {
+                format!("the cloud responded with 401: {detail}; pass your token with --token-file or `tidegate login`")
+            }
             _ => format!("the cloud responded with {status}: {detail}"),
         };
         match status {

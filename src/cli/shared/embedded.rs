@@ -1,18 +1,24 @@
 //! Gives commands access to the embedded broker, for a `cloud.toml` with `pulsar.service = "embedded"`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::error::CliError;
 use super::service::{load_error, service_env};
-use super::standalone_files;
 use super::terminal::print_warnings;
+use super::{installed, standalone_files};
 use tidegate_config::secret::Secret;
 use tidegate_config::{CloudConfig, Mode};
 
+/// Returns `given`, or else the `cloud.toml` of a standalone in this directory, or else the installed one.
+pub fn cloud_config_file(given: Option<&Path>) -> Option<PathBuf> {
+    let installed = || Some(installed::find(Path::new("/"), Some(Mode::Cloud))?.0);
+    standalone_files::given_or_found(given, Mode::Cloud).or_else(installed)
+}
+
 /// Loads the cloud configuration for a command that connects to the broker, be it Pulsar or the embedded one.
 pub fn load_cloud_config(given: Option<&Path>) -> Result<CloudConfig, CliError> {
-    let file = standalone_files::given_or_found(given, Mode::Cloud);
+    let file = cloud_config_file(given);
     let mut env = service_env(file.as_deref());
     if let Some(file) = &file {
         env = standalone_files::env_for(file, env);

@@ -1,6 +1,6 @@
 //! Finds the address and the local token of the gateway or cloud process on this machine, from its configuration.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use ureq::http::Uri;
@@ -53,6 +53,19 @@ impl LocalProcess {
 
 pub fn cloud_scheme(config: &CloudConfig) -> &'static str {
     if config.tls.certificate_file.is_some() { "https" } else { "http" }
+}
+
+/// Returns whether `listen` is an address of this machine. A configuration may have been copied from another one.
+pub fn is_own_address(listen: SocketAddr) -> bool {
+    UdpSocket::bind((listen.ip(), 0)).is_ok()
+}
+
+/// Loads the `config` file, or else the installed one, if it configures a cloud process on this machine.
+pub fn local_cloud(config: Option<&Path>) -> Option<CloudConfig> {
+    match Target::resolve(config, Some(Mode::Cloud)).load().ok()?.0 {
+        LoadedConfig::Cloud(config) if is_own_address(config.http.listen) => Some(*config),
+        _ => None,
+    }
 }
 
 /// Returns the API URL to connect to. Tries `given` first, then the `config` file, then the installed configuration.

@@ -1,13 +1,17 @@
-//! Reads the files that a command's options name, and writes its output file.
+//! Reads the files that a command's options name, and writes its output files.
 
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use zeroize::Zeroizing;
 
 use super::error::CliError;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, random};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
+use tidegate_storage::service_user;
 
 pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let mut bytes = Zeroizing::new(Vec::new());
@@ -21,6 +25,41 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliErro
 pub fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
     let pem = read(path, SECRET_KEY_FILE_BYTES_MAX)?;
     SecretKey::from_pem(&pem).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
+}
+
+/// Creates a signing key in a new file, which belongs to the owner of its directory.
+pub fn create_secret_key(path: &Path) -> Result<SecretKey, CliError> {
+    let seed = Zeroizing::new(random::bytes());
+    write_new(path, SecretKey::pem_of_seed(&seed).as_bytes())?;
+    SecretKey::from_seed(&seed).map_err(CliError::internal)
+}
+
+fn write_new(path: &Path, pem: &[u8]) -> Result<(), CliError> {
+    let name = path.display();
+    let _link_owner = service_user::act_as_link_owner(path).map_err(|e| CliError::cannot_write(path, &e))?;
+    let mut file =
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(|e| match e.kind() {
+            std::io::ErrorKind::AlreadyExists => CliError::usage(format!(
+                "{name} already exists, and keys are never overwritten; choose another file name"
+            )),
+            std::io::ErrorKind::NotFound => {
+                CliError::usage(format!("the directory of {name} does not exist; create it first"))
+            }
+            _ => CliError::temporary(format!("cannot write {name}: {e}")),
+        })?;
+    // If root creates the key in the service's directory, the service must still be able to read it.
+    let given = files::give_to_owner_of_dir(&file, path);
+    given.and_then(|()| file.write_all(pem)).and_then(|()| file.sync_all()).map_err(|e| {
+        // A partial file would block the next attempt.
+        let _ = std::fs::remove_file(path);
+        CliError::temporary(format!("cannot write {name}: {e}"))
+    })
+}
+
+/// Atomically replaces a file. A new file gets `mode` and the owner of its directory; an existing one keeps both.
+pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
+    let _link_owner = service_user::act_as_link_owner(path).map_err(|e| CliError::cannot_write(path, &e))?;
+    files::replace_private(path, bytes, mode).map_err(|e| CliError::cannot_write(path, &e))
 }
 
 /// Writes `json` to the file `out`, or to stdout if `out` is `None`. Returns the text for the caller to print.

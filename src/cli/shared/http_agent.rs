@@ -24,11 +24,16 @@ fn base() -> ConfigBuilder<AgentScope> {
     Agent::config_builder().http_status_as_error(false).max_redirects(0)
 }
 
+/// Configures a client for this machine, which bypasses proxies.
+pub fn direct(timeout: Duration) -> ConfigBuilder<AgentScope> {
+    base().proxy(None).timeout_global(Some(timeout))
+}
+
 /// Configures a client that bypasses proxies and accepts any certificate. Send no secret to another machine with it.
 pub fn unverified(timeout: Duration) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .disable_verification(true)
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .build();
-    base().tls_config(tls).proxy(None).timeout_global(Some(timeout))
+    direct(timeout).tls_config(tls)
 }

@@ -1,12 +1,14 @@
 //! Fetches status pages from the gateway or cloud process that runs on this machine.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use ureq::Agent;
+
 use super::cloud_client::CloudCredentials;
-use super::http_agent;
+use super::{endpoint, http_agent, server_files};
 use tidegate_common::security::local_token;
-use tidegate_config::CloudConfig;
+use tidegate_config::{CloudConfig, local_url};
 use tidegate_storage::service_user;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -14,40 +16,55 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response. The metrics of thousands of devices take several MiB.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// Returns the body of `path` at `listen`, regardless of the status code, or a message that says why the request
-/// failed.
+/// Returns the body of `path` at the gateway's `listen`, regardless of the status code, or a message that says why the
+/// request failed.
 pub fn get(listen: SocketAddr, path: &str) -> Result<String, String> {
-    get_as(None, listen, path)
+    read(&http_agent::direct(RESPONSE_TIMEOUT).build().new_agent(), &format!("http://{listen}{path}"), None)
 }
 
-/// Like [`get`], with a bearer token. The token is sent only to an address of this machine.
-pub fn get_as(token: Option<&str>, listen: SocketAddr, path: &str) -> Result<String, String> {
-    let token = token.filter(|_| UdpSocket::bind((listen.ip(), 0)).is_ok());
-    let url = format!("http://{listen}{path}");
-    // A cloud process that has a certificate accepts only HTTPS.
-    let read = read(&url, token).or_else(|e| read(&format!("https://{listen}{path}"), token).map_err(|_| e));
-    read.map_err(|e| format!("{url} does not respond ({e})"))
+/// The API of the cloud process on this machine.
+pub struct LocalCloud {
+    url: String,
+    agent: Agent,
+    pub token: Option<String>,
 }
 
-/// Returns the token for the cloud process with this configuration: its local token if it has no operators file,
-/// otherwise the one that `TIDEGATE_CLOUD_TOKEN_FILE` or `TIDEGATE_CLOUD_TOKEN` gives.
-pub fn cloud_token(config: &CloudConfig) -> Option<String> {
+impl LocalCloud {
+    /// Has no token unless `http.listen` is an address of this machine.
+    pub fn of(config: &CloudConfig) -> Self {
+        let tls = server_files::local_trust(config).build();
+        Self {
+            url: local_url(endpoint::cloud_scheme(config), config.http.listen),
+            agent: http_agent::direct(RESPONSE_TIMEOUT).tls_config(tls).build().new_agent(),
+            token: cloud_token(config).filter(|_| endpoint::is_own_address(config.http.listen)),
+        }
+    }
+
+    /// Like [`get`].
+    pub fn get(&self, path: &str) -> Result<String, String> {
+        read(&self.agent, &format!("{}{path}", self.url), self.token.as_deref())
+    }
+}
+
+/// Returns the local token if there is no operators file. Otherwise returns the token that `TIDEGATE_CLOUD_TOKEN_FILE`
+/// or `TIDEGATE_CLOUD_TOKEN` gives, or else that of the first administrator.
+fn cloud_token(config: &CloudConfig) -> Option<String> {
     if config.control.operators_file.is_none() {
         let _service = service_user::act_as_owner(&config.models.dir).ok()?;
         return local_token::read(&config.models.dir).ok()?;
     }
-    // The caller has named this file, and the service's user may be unable to read it.
+    // The service's user may be unable to read these files.
     let _root = service_user::act_as_root();
-    CloudCredentials::from_env().token().inspect_err(|e| eprintln!("tidegate: {}", e.message)).ok()?
+    let given = CloudCredentials::from_env().token().inspect_err(|e| eprintln!("tidegate: {}", e.message)).ok()?;
+    given.or_else(|| server_files::admin_token(config).ok()?)
 }
 
-fn read(url: &str, token: Option<&str>) -> Result<String, ureq::Error> {
-    // Skip verification: the certificate is issued for the public name, while this is a local address.
-    let agent = http_agent::unverified(RESPONSE_TIMEOUT).build().new_agent();
+fn read(agent: &Agent, url: &str, token: Option<&str>) -> Result<String, String> {
     let mut request = agent.get(url);
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    let body = request.call()?.into_body();
-    body.into_with_config().limit(PAGE_BYTES_MAX).lossy_utf8(true).read_to_string()
+    let body = request.call().map(|response| response.into_body().into_with_config());
+    let text = body.and_then(|body| body.limit(PAGE_BYTES_MAX).lossy_utf8(true).read_to_string());
+    text.map_err(|e| format!("{url} does not respond ({e})"))
 }

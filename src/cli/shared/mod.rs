@@ -1,6 +1,9 @@
 //! What commands share: clients, options, errors and output. Nothing here imports a command.
 
 pub mod args;
+pub mod authority;
+#[cfg(feature = "cloud")]
+pub mod bundle;
 pub mod cloud_client;
 pub mod data_dir;
 pub mod effective_config;
@@ -14,10 +17,18 @@ pub mod identity_files;
 pub mod installed;
 pub mod interrupt;
 pub mod local_process;
+pub mod login;
 pub mod node_state;
+#[cfg(feature = "cloud")]
+pub mod operators;
+#[cfg(feature = "cloud")]
+pub mod pulsar_args;
 pub mod rollout;
 #[cfg(feature = "cloud")]
 pub mod server;
+#[cfg(feature = "cloud")]
+pub mod server_certificate;
+pub mod server_files;
 pub mod service;
 pub mod standalone_files;
 pub mod table;

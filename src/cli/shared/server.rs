@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::args::ConfigArgs;
 use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
+use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
 use tidegate_broker::{RunningBroker, SharedPort};
 use tidegate_cloud::api;
@@ -38,8 +39,11 @@ pub struct Server {
 impl Server {
     /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
     pub async fn start(config: &CloudConfig, mut listener: api::Listener) -> Result<Self, AppError> {
+        let renewal = Renewal::at_start(config);
         let broker = if config.is_embedded { Some(start_broker(config, listener.share()).await?) } else { None };
-        Ok(Self { cloud: RunningCloud::start(config, listener)?, broker })
+        let cloud = RunningCloud::start(config, listener)?;
+        renewal.watch(&cloud.tasks).map_err(unavailable)?;
+        Ok(Self { cloud, broker })
     }
 
     /// Returns the task groups whose failure must stop the process.

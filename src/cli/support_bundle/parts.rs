@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::redact::Redactor;
 use super::{Bundle, BundleFile};
+use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
 use crate::shared::{effective_config, local_process};
 use crate::{doctor, outbox};
@@ -36,8 +37,8 @@ struct ProcessInfo {
     /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
     listen: SocketAddr,
-    /// Bearer token for the status and the metrics.
-    token: Option<String>,
+    /// The API of a cloud process, which needs a token for the status and the metrics.
+    cloud: Option<LocalCloud>,
     data: Vec<PathBuf>,
     configuration: String,
     outbox: Option<String>,
@@ -67,15 +68,17 @@ pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
                 Ok(LockHolder::Process(pid)) => pid,
                 _ => None,
             });
-            let page =
-                |path| local_process::get_as(known.token.as_deref(), known.listen, path).unwrap_or_else(|e| e + "\n");
+            let page = |path| {
+                let page = known.cloud.as_ref().map_or_else(|| local_process::get(known.listen, path), |c| c.get(path));
+                page.unwrap_or_else(|e| e + "\n")
+            };
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
             parts.push(part("status.json", "status of the running process", page("/v1/status")));
             parts.push(part("metrics.txt", "metrics of the running process", page("/metrics")));
             parts.extend(known.outbox.map(|text| part("outbox.txt", "backlog of each lane", text)));
             parts.push(part("data.txt", "sizes of the data directories", sizes(&known.data)));
             parts.push(part("limits.txt", "resource limits and free space", limits(pid, &known.data)));
-            secrets.extend(known.secrets.into_iter().chain(known.token));
+            secrets.extend(known.secrets.into_iter().chain(known.cloud.and_then(|cloud| cloud.token)));
             known.role
         }
         Err(errors) => {
@@ -114,7 +117,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
     ProcessInfo {
         role: "edge",
         listen: local.http.listen,
-        token: None,
+        cloud: None,
         data: vec![local.node.data_dir.clone()],
         configuration: text,
         outbox: Some(outbox::render_status(local)),
@@ -140,7 +143,7 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
     ProcessInfo {
         role: "cloud",
         listen: config.http.listen,
-        token: local_process::cloud_token(config),
+        cloud: Some(LocalCloud::of(config)),
         data,
         configuration: config.effective().join("\n") + "\n",
         outbox: None,

@@ -61,7 +61,7 @@ mod models;
 #[cfg(test)]
 mod openapi;
 mod operator_log;
-mod operators;
+pub mod operators;
 mod replays;
 mod response;
 mod routes;

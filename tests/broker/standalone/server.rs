@@ -1,5 +1,5 @@
-//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows
-//! docs/how-to/standalone.md.
+//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows "Set it up by
+//! hand" in docs/how-to/cloud.md.
 
 use std::fs;
 use std::path::Path;

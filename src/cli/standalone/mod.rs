@@ -2,6 +2,8 @@
 //!
 //! The parts read an ordinary `edge.toml` and `cloud.toml`, so the same files can later run as separate processes.
 
+mod signing_keys;
+
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -24,11 +26,13 @@ use tidegate_edge::app::PreparedGateway;
 
 pub const AFTER: &str = "\
 It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTTP), 1883 (MQTT), 6650 (broker) and 8900
-(console). The first start creates ./tidegate-data, with an edge.toml and a cloud.toml that you can edit.
+(console). The first start creates ./tidegate-data, with signing keys and with an edge.toml and a cloud.toml that you can
+edit.
 
 Run the other commands from the same directory:
   tidegate tail                       follows events as they arrive
   tidegate audit                      checks that no event is missing
+  tidegate config push FILE --all     changes the running gateway's configuration
   tidegate doctor                     finds problems and suggests fixes
   tidegate access token admin         prints a token for your own Pulsar client
 
@@ -101,7 +105,14 @@ impl Setup {
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
         let env = Env::of_process().for_standalone_cloud();
-        let (mut cloud, mut warnings) = CloudConfig::load(Some(&cloud_file), &env).map_err(config_error)?;
+        let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
+        let (mut cloud, mut warnings) = load_cloud()?;
+        match signing_keys::add_if_missing((&edge, &edge_file), (&cloud, &cloud_file)) {
+            Ok(true) => (cloud, warnings) = load_cloud()?,
+            Ok(false) => {}
+            // Events flow without these keys.
+            Err(e) => eprintln!("tidegate: warning: nothing can be pushed without signing keys: {e}"),
+        }
         create_missing_secret(&cloud, &cloud_file)?;
         embedded::authorize(&mut cloud)?;
         if let Some(lane) = edge.lanes.iter().find(|lane| cloud.lanes.iter().all(|known| known.name != lane.name)) {

@@ -1,0 +1,51 @@
+//! Checks a server's certificates and trust bundle, and which signing keys are still on it.
+
+use std::path::Path;
+
+use super::certificates;
+use super::finding::Finding;
+use crate::shared::bundle;
+use crate::shared::server_certificate::ServerCertificate;
+use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS, offline_key};
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::CloudConfig;
+use tidegate_storage::service_user;
+
+const NAME: &str = "keys";
+
+pub fn check(config: &CloudConfig, config_file: Option<&Path>) -> Vec<Finding> {
+    let of_certificate = |own: &ServerCertificate| {
+        let is_api = config.tls.certificate_file.as_ref() == Some(&own.0.certificate);
+        let key = if is_api { "tls.certificate_file" } else { "broker.certificate_file" };
+        certificates::certificate(key, &own.0.certificate, &Clock::system())
+    };
+    let mut findings: Vec<Finding> = ServerCertificate::all_of(config).iter().flat_map(of_certificate).collect();
+    if config.join.bundle_file.is_none() {
+        return findings;
+    }
+    let problems = bundle::problems(config);
+    let why = "joined gateways may be unable to renew their credentials, deliver events or accept pushes";
+    findings.extend(problems.iter().map(|problem| Finding::from_error(NAME, problem, why, "").downgrade()));
+    if problems.is_empty() {
+        findings.push(Finding::ok(NAME, "the trust bundle matches the configuration and the certificate"));
+    }
+    findings.extend(config_file.and_then(offline_keys));
+    findings
+}
+
+fn offline_keys(config_file: &Path) -> Option<Finding> {
+    // The service's user cannot look into that directory.
+    let _root = service_user::act_as_root();
+    let is_here = |name: &&str| offline_key(config_file, name).is_some();
+    let here: Vec<&str> = ROOT_KEYS.into_iter().chain([ARTIFACT_KEY]).filter(is_here).collect();
+    let why = match here[..] {
+        [] => return None,
+        [ARTIFACT_KEY] => "whoever takes over this server can push any configuration or model to every gateway",
+        _ => {
+            "whoever takes over this server can push any configuration or model to every gateway and redirect its data, \
+             and with both root keys can keep the fleet until you visit each gateway"
+        }
+    };
+    let what = format!("{} still has {}", config_file.with_file_name(OFFLINE_DIR).display(), here.join(", "));
+    Some(Finding::warning(NAME, what, why, "move the keys to another machine, and pass them with --sign or --key"))
+}

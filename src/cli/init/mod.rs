@@ -1,0 +1,295 @@
+//! `tidegate init`: sets up a server for production, with its keys, its trust bundle and its `cloud.toml`.
+
+mod cloud_toml;
+mod staging;
+
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use clap::{ArgGroup, Args};
+
+use self::staging::{Place, Staging};
+use crate::provision::{self, ProvisionArgs};
+use crate::shared::authority::{self, CertificateAuthority, CertificateFiles, DAYS_DEFAULT, server_params};
+use crate::shared::bundle::{self, Changes, SignedBundle};
+use crate::shared::error::CliError;
+use crate::shared::files::{create_secret_key, read, replace};
+use crate::shared::operators;
+use crate::shared::pulsar_args::{PulsarArgs, service_url};
+use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS};
+use crate::shared::terminal::print;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
+use tidegate_config::{CloudConfig, Env, cloud};
+use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::join::SharedSecret;
+use tidegate_pulsar::wire::Address;
+
+pub const AFTER: &str = "\
+Creates a CA, a certificate, the signing keys, the secrets, a first administrator and cloud.toml. Everything uses TLS and
+tokens, and only gateways that have joined may deliver. No key is ever overwritten.
+
+  sudo tidegate init --name cloud.example               the installed service, which it starts
+  sudo tidegate init --name cloud.example --port 443
+  tidegate init --name 192.0.2.7 --dir server           any directory, for any user
+
+The embedded broker is the default. To use a Pulsar cluster, which this command provisions:
+
+  sudo tidegate init --name cloud.example --pulsar pulsar+ssl://pulsar.example:6651 \\
+      --ca-file pulsar-ca.pem --token-file superuser.token --token-key-file secret.key
+
+The cluster needs TLS, token authentication and authorization. The server signs the gateways' tokens with the cluster's
+token key, which can also make superuser tokens. To keep that key elsewhere, use --token-command.
+
+Exit codes: 0 success; 64 the options or the directory must be fixed first; 75 temporary failure.";
+
+const CONFIG_FILE: &str = "cloud.toml";
+const OPERATORS_FILE: &str = "operators.toml";
+const BUNDLE_FILE: &str = "bundle.json";
+
+/// The directory with the keys of the running process, which renews its certificate there. A gateway on the same
+/// machine has its own in `tls`.
+const SERVICE_DIR: &str = "cloud";
+
+const SERVICE: &str = "tidegate-cloud";
+
+const BROKER_PORT: u16 = 6651;
+const API_PORT: u16 = 8900;
+
+/// Maximum size of a token, key or CA file that is copied.
+const COPY_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("issuer").args(["token_key_file", "token_command"]).requires("token_file"))]
+#[command(group = ArgGroup::new("of_cluster").multiple(true).requires("pulsar")
+    .args(["admin", "cluster", "token_file", "ca_file"]))]
+pub struct InitArgs {
+    /// Host name or IP address under which gateways and operators reach this server
+    #[arg(long, value_name = "HOST", value_parser = host)]
+    name: String,
+    /// Directory for the configuration, the keys and the data [default: those of the installed service]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Port on which gateways join and deliver [default: 6651; with --pulsar they join on the API's port, which this
+    /// sets]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// Port of the operators' API and the console
+    #[arg(long, value_name = "PORT", default_value_t = API_PORT, value_parser = clap::value_parser!(u16).range(1..))]
+    api_port: u16,
+    /// Port of the embedded broker for programs on this machine
+    #[arg(long, value_name = "PORT", default_value_t = 6650, value_parser = clap::value_parser!(u16).range(1..))]
+    local_port: u16,
+    /// Tenant that holds Tidegate's topics
+    #[arg(long, value_name = "NAME", default_value = "tidegate")]
+    tenant: String,
+    /// Service URL of a Pulsar cluster to use instead of the embedded broker; gateways must reach it too
+    #[arg(long, value_name = "URL", value_parser = service_url, help_heading = "Pulsar")]
+    pulsar: Option<Address>,
+    /// File with the cluster's tokenSecretKey or private key, with which the server signs the gateways' tokens
+    #[arg(long, value_name = "FILE", help_heading = "Pulsar")]
+    token_key_file: Option<PathBuf>,
+    /// Program that prints a token when it gets a role and a lifetime in seconds, instead of --token-key-file
+    #[arg(long, value_name = "PROGRAM", help_heading = "Pulsar")]
+    token_command: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Pulsar")]
+    of_pulsar: PulsarArgs,
+}
+
+fn host(text: &str) -> Result<String, String> {
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => Ok(ip.to_string()),
+        Err(_)
+            if split_address(&format!("{text}:1")).is_some() && rustls_pki_types::DnsName::try_from(text).is_ok() =>
+        {
+            Ok(text.to_ascii_lowercase())
+        }
+        Err(_) => Err("expected a host name or an IP address, without a scheme or port".to_owned()),
+    }
+}
+
+impl InitArgs {
+    fn is_ipv6(&self) -> bool {
+        self.name.contains(':')
+    }
+
+    fn address(&self, port: u16) -> String {
+        if self.is_ipv6() { format!("[{}]:{port}", self.name) } else { format!("{}:{port}", self.name) }
+    }
+
+    fn listen(&self, port: u16) -> SocketAddr {
+        if self.is_ipv6() { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
+    }
+
+    fn api_port(&self) -> u16 {
+        self.port.filter(|_| self.pulsar.is_some()).unwrap_or(self.api_port)
+    }
+
+    /// Returns the embedded broker's TLS port, or `None` with a Pulsar cluster.
+    fn broker_port(&self) -> Option<u16> {
+        self.pulsar.is_none().then(|| self.port.unwrap_or(BROKER_PORT))
+    }
+}
+
+pub fn run(args: &InitArgs) -> Result<(), CliError> {
+    let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
+    let login = create(args, &place, &Clock::system())?;
+    let is_started = place.is_installed() && Path::new("/run/systemd/system").is_dir();
+    print(&summary(args, &place, &login, is_started));
+    if is_started { start_service() } else { Ok(()) }
+}
+
+/// Creates all files or none, and returns the first administrator's login token.
+fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliError> {
+    let now = authority::now(clock)?;
+    let staging = Staging::start(place)?;
+    check_ports(args, place)?;
+    let (dir, own) = (staging.dir(), staging.dir().join(SERVICE_DIR));
+    let pulsar = args.pulsar.as_ref().map(|service| copy_pulsar_files(args, service, &own)).transpose()?;
+    // Commands on the server verify the certificate at the loopback address.
+    let mut hosts = vec![args.name.clone(), if args.is_ipv6() { "::1" } else { "127.0.0.1" }.to_owned()];
+    hosts.dedup();
+    let certificate = CertificateFiles::named(&own, "server");
+    CertificateAuthority::create(&own, now)?.sign(&certificate, server_params(&hosts)?, DAYS_DEFAULT, false, now)?;
+    for secret in ["join.secret"].into_iter().chain(pulsar.is_none().then_some("broker.secret")) {
+        replace(&own.join(secret), &random::bytes::<32>(), 0o600)?;
+    }
+    create_secret_key(&own.join("controller.key"))?;
+    let offline = |name| create_secret_key(&dir.join(OFFLINE_DIR).join(name));
+    let (root, spare, artifact) = (offline(ROOT_KEYS[0])?, offline(ROOT_KEYS[1])?, offline(ARTIFACT_KEY)?);
+
+    // The configuration loads only if these files exist.
+    for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
+        replace(&dir.join(file), b"", mode)?;
+    }
+    let text = cloud_toml::text(args, place, pulsar.as_ref(), [root.public(), spare.public()], artifact.public());
+    replace(&dir.join(CONFIG_FILE), text.as_bytes(), 0o640)?;
+    let (config, _) = CloudConfig::load(Some(&dir.join(CONFIG_FILE)), &Env::empty()).map_err(CliError::usage)?;
+
+    // Gateways also know the API's port, which still serves them after a move to Pulsar.
+    let addresses = args.broker_port().into_iter().chain([args.api_port()]).map(|port| args.address(port)).collect();
+    let first = bundle::next(&config, None, &Changes { addresses, ..Changes::default() })?;
+    let signed = SignedBundle { bundle: first, signer: root.public().clone() };
+    bundle::save(&config, &signed.bundle, &[root])?;
+    let login = operators::login_token(&signed, args.api_port(), SharedSecret::new(random::bytes()))
+        .ok_or_else(|| CliError::internal("the new trust bundle has no address"))?;
+    let heading = "# The operators of this server. \"tidegate operators\" adds and removes them.\n";
+    let listed = operators::add(heading, "admin", "admin", &login).map_err(CliError::internal)?;
+    replace(&dir.join(OPERATORS_FILE), listed.as_bytes(), 0o640)?;
+    replace(&dir.join(ADMIN_TOKEN), format!("{login}\n").as_bytes(), 0o600)?;
+
+    if pulsar.is_some() {
+        provision_pulsar(&config)?;
+    }
+    staging.commit()?;
+    Ok(login)
+}
+
+/// Fails if two ports are the same, or if the service could not start because one is taken.
+fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
+    let mut ports = vec![(args.api_port(), "--api-port")];
+    ports.extend(args.broker_port().into_iter().flat_map(|port| [(port, "--port"), (args.local_port, "--local-port")]));
+    for (index, (port, option)) in ports.iter().enumerate() {
+        // The service may be running with the example, on the default port of the API.
+        let is_taken = place.is_installed()
+            && *port != API_PORT
+            && TcpListener::bind(args.listen(*port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
+        if is_taken || ports[..index].iter().any(|(other, _)| other == port) {
+            return Err(CliError::usage(format!("port {port} is already in use; choose another with {option}")));
+        }
+    }
+    Ok(())
+}
+
+/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` with the original paths.
+fn copy_pulsar_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud::Pulsar, CliError> {
+    let source = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
+    let pulsar = args.of_pulsar.section(service, &source)?;
+    if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
+        return Err(CliError::usage(
+            "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
+             makes tokens with --token-command",
+        ));
+    }
+    if let Some(program) = args.token_command.as_ref().filter(|program| !program.is_absolute() || !program.is_file()) {
+        return Err(CliError::usage(format!("--token-command {}: pass a program's absolute path", program.display())));
+    }
+    for (file, name) in [
+        (&pulsar.token_file, cloud_toml::PULSAR_TOKEN),
+        (&pulsar.ca_file, cloud_toml::PULSAR_CA),
+        (&args.token_key_file, cloud_toml::PULSAR_KEY),
+    ] {
+        let Some(file) = file else { continue };
+        replace(&to.join(name), &read(file, COPY_BYTES_MAX)?, 0o600)?;
+    }
+    Ok(pulsar)
+}
+
+/// Provisions the cluster, and prints only the warnings.
+fn provision_pulsar(config: &CloudConfig) -> Result<(), CliError> {
+    eprintln!("provisioning {} …", config.pulsar.admin);
+    let mut out = Vec::new();
+    let done = provision::run(&ProvisionArgs { config: None, dry_run: false, wait: 0 }, config, &mut out);
+    let out = String::from_utf8_lossy(&out);
+    out.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| eprintln!("tidegate: {line}"));
+    done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
+}
+
+fn start_service() -> Result<(), CliError> {
+    for action in ["enable", "restart"] {
+        if !Command::new("systemctl").args(["--quiet", action, SERVICE]).status().is_ok_and(|status| status.success()) {
+            return Err(CliError::temporary(format!(
+                "the server is set up, but `systemctl {action} {SERVICE}` failed; see `journalctl -u {SERVICE} -n 50`, \
+                 and repeat that command"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn summary(args: &InitArgs, place: &Place, login: &str, is_started: bool) -> String {
+    let (config, offline) = (place.dir.join(CONFIG_FILE), place.dir.join(OFFLINE_DIR));
+    let (config, offline, api) = (config.display(), offline.display(), args.address(args.api_port()));
+    let (sudo, option) =
+        if place.is_installed() { ("sudo ", String::new()) } else { ("", format!(" --config {config}")) };
+    let start = match (is_started, place.is_installed()) {
+        (true, _) => String::new(),
+        (false, true) => {
+            format!("  tidegate cloud --config {config}    # as the user tidegate; restart it if it runs\n")
+        }
+        (false, false) => format!("  tidegate cloud{option}\n"),
+    };
+    let gateways = args.address(args.broker_port().unwrap_or(args.api_port()));
+    format!(
+        "Created {config} and its keys.\n\
+         Gateways connect to {gateways}. The console is at https://{api}/.\n{}\n\
+         Next:\n{start}  {sudo}tidegate join-token create{option}\n\n\
+         To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
+         tidegate login {login}\n\n\
+         Move {offline} off this server, and keep two copies. Whoever has its root keys and artifact key\n\
+         controls every gateway. Until then, pushes from this server need no --sign.\n",
+        args.pulsar.as_ref().map(|service| pulsar_notes(args, service)).unwrap_or_default()
+    )
+}
+
+fn pulsar_notes(args: &InitArgs, service: &Address) -> String {
+    let mut notes = format!("\nPulsar is provisioned. Its administrator must:\n- let gateways reach {service}\n");
+    if !service.tls {
+        notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
+    }
+    notes += match args.token_key_file.is_some() || args.token_command.is_some() {
+        true => "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n",
+        false => "- turn on token authentication and authorization: anyone can now read and delete the topics\n",
+    };
+    notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
+    if args.token_key_file.is_some() {
+        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key elsewhere,\n\
+                  set join.token_command instead of join.token_key_file, and delete the copy.\n";
+    }
+    notes
+}

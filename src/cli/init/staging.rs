@@ -1,0 +1,133 @@
+//! Prepares a server's files in a hidden directory, and moves them into place together.
+//!
+//! `cloud.toml` is prepared last and moved last. As long as it is in the hidden directory, every other entry that is
+//! missing there has been moved, and can be taken back: after an error, or by the next run after a power cut.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use super::{BUNDLE_FILE, CONFIG_FILE, OPERATORS_FILE, SERVICE_DIR, cloud_toml};
+use crate::shared::error::CliError;
+use crate::shared::server_files::{ADMIN_TOKEN, OFFLINE_DIR};
+use tidegate_common::sys::files;
+
+pub const STAGING_DIR: &str = ".init";
+
+/// Everything but `cloud.toml`.
+const ENTRIES: [&str; 5] = [OFFLINE_DIR, SERVICE_DIR, OPERATORS_FILE, ADMIN_TOKEN, BUNDLE_FILE];
+
+/// The directory of a server's configuration.
+pub struct Place {
+    pub dir: PathBuf,
+    /// The user and group of the installed service. Elsewhere, everything belongs to the user who runs the command.
+    service: Option<(u32, u32)>,
+}
+
+impl Place {
+    /// Returns `given`, or else the directory of the service that is installed below `root`.
+    pub fn of(given: Option<&Path>, root: &Path) -> Result<Self, CliError> {
+        let installed = root.join("etc/tidegate");
+        if let Some(dir) = given.filter(|dir| std::path::absolute(dir).is_ok_and(|dir| dir != installed)) {
+            return Ok(Self { dir: dir.to_owned(), service: None });
+        }
+        // The installer and the package give this directory to the service's user.
+        match fs::symlink_metadata(installed.join("tls")) {
+            Ok(tls) => Ok(Self { dir: installed, service: Some((tls.uid(), tls.gid())) }),
+            Err(e) if e.kind() == io::ErrorKind::NotFound && given.is_some() => {
+                Ok(Self { dir: installed, service: None })
+            }
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Err(CliError::usage(
+                "the service is not installed; run `install.sh --role cloud` first, or pass a directory with --dir",
+            )),
+            Err(e) => Err(CliError::usage(format!(
+                "cannot use {}: {e}; run this command with sudo, or pass another directory with --dir",
+                installed.display()
+            ))),
+        }
+    }
+
+    pub fn is_installed(&self) -> bool {
+        self.service.is_some()
+    }
+}
+
+/// Removes everything that was prepared when it is dropped without a commit.
+pub struct Staging<'p> {
+    place: &'p Place,
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl<'p> Staging<'p> {
+    /// Creates the hidden directory with its subdirectories. Fails if the commit would overwrite anything.
+    pub fn start(place: &'p Place) -> Result<Self, CliError> {
+        let failed = |e: io::Error| CliError::cannot_write(&place.dir, &e);
+        let lock = files::create_data_dir(&place.dir).and_then(|()| files::lock_dir(&place.dir)).map_err(failed)?;
+        let staging = Self { place, dir: place.dir.join(STAGING_DIR), _lock: lock };
+        staging.discard().map_err(failed)?;
+        let is_example = |file: &Path| fs::read_to_string(file).is_ok_and(|text| cloud_toml::is_example(&text));
+        let mut paths = [CONFIG_FILE].into_iter().chain(ENTRIES).map(|name| place.dir.join(name));
+        if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok() && !is_example(path)) {
+            return Err(CliError::usage(format!(
+                "{} already exists, and nothing is overwritten; keep using that server, or pass another directory with \
+                 --dir",
+                path.display()
+            )));
+        }
+        staging.create_dirs().map_err(failed)?;
+        Ok(staging)
+    }
+
+    /// New files get the owner of their directory.
+    fn create_dirs(&self) -> io::Result<()> {
+        let (user, group) = self.place.service.unzip();
+        let (own, offline) = (self.dir.join(SERVICE_DIR), self.dir.join(OFFLINE_DIR));
+        [&self.dir, &own, &offline].into_iter().try_for_each(|dir| DirBuilder::new().mode(0o700).create(dir))?;
+        fs::set_permissions(&own, Permissions::from_mode(0o750))?;
+        chown(&own, user, group)?;
+        chown(&self.dir, None, group)
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn commit(self) -> Result<(), CliError> {
+        let (from, to) = (&self.dir, &self.place.dir);
+        let commit = || {
+            if !self.place.is_installed() {
+                files::create_data_dir(&to.join("data"))?;
+            }
+            [OFFLINE_DIR, SERVICE_DIR].into_iter().try_for_each(|name| files::sync_dir(&from.join(name)))?;
+            ENTRIES.into_iter().try_for_each(|name| fs::rename(from.join(name), to.join(name)))?;
+            files::sync_dir(to)?;
+            fs::rename(from.join(CONFIG_FILE), to.join(CONFIG_FILE))?;
+            files::sync_dir(to)
+        };
+        commit().map_err(|e| CliError::cannot_write(to, &e))
+    }
+
+    fn discard(&self) -> io::Result<()> {
+        // Another user could otherwise make this command take back, and delete, the keys of a finished server.
+        let is_own = |found: fs::Metadata| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
+        if !self.dir.symlink_metadata().is_ok_and(is_own) {
+            return Ok(());
+        }
+        if self.dir.join(CONFIG_FILE).exists() {
+            let pairs = ENTRIES.into_iter().map(|name| (self.place.dir.join(name), self.dir.join(name)));
+            let mut moved = pairs.filter(|(moved, staged)| moved.exists() && !staged.exists());
+            moved.try_for_each(|(moved, staged)| fs::rename(moved, staged))?;
+            fs::remove_file(self.dir.join(CONFIG_FILE))?;
+        }
+        fs::remove_dir_all(&self.dir)
+    }
+}
+
+impl Drop for Staging<'_> {
+    fn drop(&mut self) {
+        // The next run tries again.
+        let _ = self.discard();
+    }
+}

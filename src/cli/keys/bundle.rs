@@ -1,0 +1,179 @@
+//! `tidegate keys bundle`: signs a new trust bundle, and changes the server's certificate and CA with it.
+
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::shared::args::ConfigArgs;
+use crate::shared::bundle::{self, Changes, SignedBundle};
+use crate::shared::error::CliError;
+use crate::shared::files::secret_key;
+use crate::shared::local_process::LocalCloud;
+use crate::shared::pulsar_args::service_url;
+use crate::shared::server_certificate::ServerCertificate;
+use crate::shared::server_files::{self, ROOT_KEYS};
+use crate::shared::service::act_as_service;
+use crate::shared::{authority, embedded};
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::CloudConfig;
+use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::artifact::{PublicKey, SecretKey, TrustBundle};
+use tidegate_pulsar::wire::Address;
+
+pub(super) const AFTER: &str = "\
+The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust. This
+command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes. Run it on
+the server. No restart is needed.
+
+  tidegate keys bundle --key root-1.key                 after a change of cloud.toml
+  tidegate keys bundle --key root-1.key --new-ca
+  tidegate keys bundle --address new.example:6651 --address new.example:8900
+
+A gateway gets the bundle when it renews its credentials: at each start, after a third of join.token_lifetime, and when it
+cannot use the broker. Keep an old address reachable until all gateways have done so.
+
+A join or login token names one root key, and works only while that key signs the bundle. Keep using the same key.";
+
+/// How long a running cloud may take to load a new certificate. It checks its files every two seconds.
+const RELOAD_MAX: Duration = Duration::from_secs(10);
+
+const RELOAD_POLL: Duration = Duration::from_millis(100);
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct Args {
+    /// File with a secret root key; can be repeated [default: the first one from `tidegate init`, while it is here]
+    #[arg(short, long, value_name = "FILE")]
+    key: Vec<PathBuf>,
+    /// Replace the server's CA, certificate and key
+    #[arg(long, conflicts_with = "ca_file")]
+    new_ca: bool,
+    /// Address at which gateways reach this server; can be repeated. New hosts are added to the certificate. With the
+    /// embedded broker, gateways also deliver there, unless the port is that of http.listen
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    address: Vec<String>,
+    /// Service URL to which gateways deliver; can be repeated. Also removes earlier standby clusters
+    #[arg(long, value_name = "URL", value_parser = service_url)]
+    pulsar: Vec<Address>,
+    /// Cluster for failover, as in uplink.standby; can be repeated
+    #[arg(long, value_name = "'NAME URL'", value_parser = standby)]
+    standby: Vec<String>,
+    /// PEM file with the CA certificates of a server certificate that Tidegate did not issue
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+fn address(text: &str) -> Result<String, String> {
+    split_address(text).map(|_| text.to_owned()).ok_or_else(|| "expected HOST:PORT".to_owned())
+}
+
+fn standby(text: &str) -> Result<String, String> {
+    let (name, url) = text.split_once(' ').ok_or("expected a cluster's name, a space and its service URL")?;
+    Ok(format!("{name} {}", service_url(url)?))
+}
+
+pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
+    let config = embedded::load_cloud_config(args.config.config.as_deref())?;
+    let (previous, keys, now) = (bundle::load(&config)?, root_keys(args)?, authority::now(clock)?);
+    let certificates = ServerCertificate::all_of(&config);
+    for own in &certificates {
+        act_as_service(own.dir()).and_then(|_service| own.finish_new_ca())?;
+    }
+    let changes = Changes {
+        addresses: args.address.clone(),
+        cas: args.ca_file.as_deref().map(server_files::read_cas).transpose()?.unwrap_or_default(),
+        pulsar: args.pulsar.iter().map(Address::to_string).collect(),
+        standby: args.standby.clone(),
+    };
+    let old = previous.as_ref().map(|signed| &signed.bundle);
+    let mut new = bundle::next(&config, old, &changes)?;
+    // With the time as its version, a bundle is also newer than those that a restored backup has lost.
+    new.version = new.version.max(now.timestamp().unsigned_abs());
+    // Find every mistake before a file changes.
+    bundle::sign(&config, &new, &keys)?;
+    if args.new_ca {
+        let [own] = &certificates[..] else {
+            return Err(CliError::usage("--new-ca needs one certificate for [tls] and [broker]; name the same files"));
+        };
+        new = replace_ca(&config, own, &new, &keys, clock)?;
+    } else {
+        for own in certificates.iter().filter(|own| own.can_be_renewed()) {
+            let hosts = hosts_of(own, &new);
+            if hosts != own.hosts() {
+                act_as_service(own.dir()).and_then(|_service| own.reissue(&hosts, now))?;
+            }
+        }
+    }
+    bundle::save(&config, &new, &keys)?;
+    bundle::problems(&config).iter().for_each(|problem| eprintln!("tidegate: warning: {problem}"));
+    if let Some(SignedBundle { signer, .. }) = previous.filter(|old| keys.iter().all(|key| *key.public() != old.signer))
+    {
+        eprintln!(
+            "tidegate: warning: the root key {} no longer signs the bundle, so no gateway can join and no operator can \
+             log in with an earlier token; create new tokens, or sign with that key too",
+            signer.id()
+        );
+    }
+    Ok(describe(&new))
+}
+
+fn root_keys(args: &Args) -> Result<Vec<SecretKey>, CliError> {
+    if !args.key.is_empty() {
+        return args.key.iter().map(|file| secret_key(file)).collect();
+    }
+    let config = embedded::cloud_config_file(args.config.config.as_deref());
+    let file = config.and_then(|config| server_files::offline_key(&config, ROOT_KEYS[0]));
+    Ok(vec![secret_key(
+        &file.ok_or_else(|| CliError::usage("no root key is on this server; pass one with --key FILE"))?,
+    )?])
+}
+
+/// Returns the hosts in the certificate, followed by those that only `bundle` has.
+fn hosts_of(own: &ServerCertificate, bundle: &TrustBundle) -> Vec<String> {
+    let mut hosts = own.hosts();
+    for (host, _) in bundle.addresses.iter().filter_map(|address| split_address(address)) {
+        if !hosts.iter().any(|known| known == host) {
+            hosts.push(host.to_owned());
+        }
+    }
+    hosts
+}
+
+/// Puts a new CA into use, and returns the bundle that no longer trusts the old one.
+///
+/// Meanwhile the saved bundle lists both. So gateways can verify the server wherever this is interrupted.
+fn replace_ca(
+    config: &CloudConfig,
+    own: &ServerCertificate,
+    bundle: &TrustBundle,
+    keys: &[SecretKey],
+    clock: &Clock,
+) -> Result<TrustBundle, CliError> {
+    let (hosts, now) = (hosts_of(own, bundle), authority::now(clock)?);
+    let new = act_as_service(own.dir()).and_then(|_service| own.prepare_new_ca(&hosts, now))?;
+    let cas = [new].into_iter().chain(bundle.cas.clone()).collect();
+    let both = bundle::next(config, Some(bundle), &Changes { cas, ..Changes::default() })?;
+    bundle::save(config, &both, keys)?;
+    act_as_service(own.dir()).and_then(|_service| own.commit_new_ca())?;
+    let (cloud, started) = (LocalCloud::of(config), Instant::now());
+    let is_running = || TcpStream::connect_timeout(&config.http.listen, RELOAD_POLL).is_ok();
+    while cloud.get("/healthz").is_err() && is_running() && started.elapsed() < RELOAD_MAX {
+        std::thread::sleep(RELOAD_POLL);
+    }
+    bundle::next(config, Some(&both), &Changes::default())
+}
+
+fn describe(bundle: &TrustBundle) -> String {
+    let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect::<Vec<_>>();
+    let rows = [
+        ("addresses", bundle.addresses.clone()),
+        ("CAs", bundle.cas.iter().map(|ca| ca.fingerprint().into()).collect()),
+        ("broker", [&bundle.broker.pulsar[..], &bundle.broker.standby].concat()),
+        ("root keys", ids(&bundle.root_keys)),
+        ("artifact keys", ids(&bundle.artifact_keys)),
+        ("controller keys", ids(&bundle.controller_keys)),
+    ];
+    let rows = rows.map(|(label, values)| format!("\n  {label:16} {}", values.join(", "))).concat();
+    format!("Signed trust bundle {}. Gateways get it when they next renew their credentials.{rows}", bundle.version)
+}

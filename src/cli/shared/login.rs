@@ -1,0 +1,118 @@
+//! The address, token and CAs that `tidegate login` saves for an operator.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use ureq::tls::{TlsConfig, TlsConfigBuilder};
+
+use super::error::CliError;
+use super::files::replace;
+use super::{http_agent, server_files};
+use tidegate_common::sys::files;
+use tidegate_fleet::artifact::{CaCertificate, Envelope, PayloadKind, PublicKey, TrustBundle, TrustStore};
+use tidegate_fleet::join::{Greeting, MESSAGE_BYTES_MAX, PATH};
+
+const FORMAT: u32 = 1;
+
+/// Maximum size of the saved file, enough for the CAs of a whole operating system.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Timeout for fetching the trust bundle. Every command waits this long for a server that does not respond.
+const BUNDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Login {
+    format: u32,
+    pub url: String,
+    pub token: String,
+    /// If this is empty, the system's CAs verify the cloud.
+    cas: Vec<CaCertificate>,
+    /// The keys that may sign a newer trust bundle. Empty if the operator named the CAs.
+    root_keys: Vec<PublicKey>,
+    bundle_version: u64,
+}
+
+impl Login {
+    pub fn with_cas(url: String, token: String, cas: Vec<CaCertificate>) -> Self {
+        Self { format: FORMAT, url, token, cas, root_keys: Vec::new(), bundle_version: 0 }
+    }
+
+    /// `bundle` must be verified.
+    pub fn with_bundle(url: String, token: String, bundle: TrustBundle) -> Self {
+        Self { root_keys: bundle.root_keys, bundle_version: bundle.version, ..Self::with_cas(url, token, bundle.cas) }
+    }
+
+    /// Returns `None` if this user has not logged in.
+    pub fn load() -> Result<Option<Self>, CliError> {
+        let Some(file) = path() else { return Ok(None) };
+        let bytes = match files::read_prefix(&file, FILE_BYTES_MAX) {
+            Ok(bytes) => bytes,
+            // A system user's home directory may be missing, or be that of the user who ran sudo.
+            Err(_) if !file.exists() => return Ok(None),
+            Err(e) => return Err(CliError::cannot_read(&file, &e)),
+        };
+        let login = serde_json::from_slice::<Self>(&bytes).ok().filter(|login| login.format == FORMAT);
+        login.map(Some).ok_or_else(|| {
+            CliError::usage(format!(
+                "{} is not a valid login; run `tidegate login` again, or delete it",
+                file.display()
+            ))
+        })
+    }
+
+    /// Replaces the saved login, and returns its path.
+    pub fn save(&self) -> Result<PathBuf, CliError> {
+        let file = path().ok_or_else(|| CliError::usage("there is no home directory; set HOME or XDG_CONFIG_HOME"))?;
+        let dir = file.parent().ok_or(io::ErrorKind::NotFound.into());
+        dir.and_then(files::create_data_dir).map_err(|e| CliError::cannot_write(&file, &e))?;
+        replace(&file, &serde_json::to_vec_pretty(self).map_err(CliError::internal)?, 0o600)?;
+        Ok(file)
+    }
+
+    /// Returns how to verify the cloud, or `None` for the system's CAs.
+    pub fn trust(&self) -> Option<TlsConfigBuilder> {
+        (!self.cas.is_empty()).then(|| server_files::trusting(&self.cas))
+    }
+
+    /// Takes over the CAs of a newer trust bundle, if the cloud has one that a known root key has signed.
+    pub fn refreshed(self) -> Self {
+        let Some(bundle) = self.newer_bundle() else { return self };
+        let newer = Self { cas: bundle.cas, bundle_version: bundle.version, ..self };
+        if let Err(e) = newer.save() {
+            eprintln!("tidegate: warning: {e}");
+        }
+        newer
+    }
+
+    /// Ignores errors, because the command's own request reports them.
+    fn newer_bundle(&self) -> Option<TrustBundle> {
+        if self.root_keys.is_empty() {
+            return None;
+        }
+        let envelope = fetch_bundle(&self.url, self.bundle_version).ok()??;
+        let verify = |root| TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle).ok();
+        let bundle = TrustBundle::of(&self.root_keys.iter().find_map(verify)?).ok()?;
+        (bundle.version > self.bundle_version).then_some(bundle)
+    }
+}
+
+/// Fetches the trust bundle from `url`, unless its version is at most `known`. The server is not verified, so the
+/// caller must verify the bundle.
+pub fn fetch_bundle(url: &str, known: u64) -> Result<Option<Envelope>, String> {
+    let tls = TlsConfig::builder().disable_verification(true).build();
+    let agent = http_agent::builder(url).tls_config(tls).timeout_global(Some(BUNDLE_TIMEOUT)).build().new_agent();
+    let response = agent.get(format!("{url}{PATH}?bundle={known}")).call().map_err(|e| e.to_string())?;
+    let status = response.status();
+    let body = response.into_body().into_with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();
+    let greeting: Greeting = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
+        .map_err(|_| format!("it responded with {status} and no trust bundle"))?;
+    greeting.bundle.map(|text| Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())).transpose()
+}
+
+/// Returns the login's path according to the XDG Base Directory Specification, which ignores relative paths.
+fn path() -> Option<PathBuf> {
+    let dir = |variable| std::env::var_os(variable).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    Some(dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")))?.join("tidegate/login.json"))
+}

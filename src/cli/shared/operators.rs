@@ -1,0 +1,75 @@
+//! Creates operators' tokens, and edits the text of the operators file. [pure]
+
+use super::bundle::{SignedBundle, port_of};
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::join::{Fingerprint, JoinToken, SharedSecret, TokenKind};
+
+/// Returns a token for `tidegate login` at the API on `api_port`. The whole text is the operator's bearer token.
+pub fn login_token(
+    SignedBundle { bundle, signer }: &SignedBundle,
+    api_port: u16,
+    secret: SharedSecret,
+) -> Option<String> {
+    let of_api = bundle.addresses.iter().find(|address| port_of(address) == Some(api_port));
+    let address = match (of_api, bundle.addresses.first()?) {
+        (Some(address), _) => address.clone(),
+        // The embedded broker's port serves only joining.
+        (None, first) if bundle.broker.pulsar.contains(&format!("pulsar+ssl://{first}")) => {
+            format!("{}:{api_port}", first.rsplit_once(':')?.0)
+        }
+        (None, first) => first.clone(),
+    };
+    let (ca, root) = (bundle.cas.first()?.fingerprint(), Fingerprint::of_key(signer));
+    Some(JoinToken { kind: TokenKind::Operator, address, ca, root, secret, node: None }.reveal())
+}
+
+/// Returns `text` with one more operator.
+pub fn add(text: &str, name: &str, role: &str, token: &str) -> Result<String, String> {
+    if lists(text, name)? {
+        return Err(format!("the operator {name} already exists; choose another name, or remove that one first"));
+    }
+    let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    let hash = Sha256Digest::of(token.as_bytes());
+    let new = format!("{text}{end}{name:?} = {{ role = {role:?}, token = \"{hash}\" }}\n");
+    if lists(&new, name) == Ok(true) { Ok(new) } else { Err(unsupported_format()) }
+}
+
+/// Returns `text` without the line of an operator.
+pub fn remove(text: &str, name: &str) -> Result<String, String> {
+    if !lists(text, name)? {
+        return Err(format!("there is no operator {name}; check the spelling"));
+    }
+    let new: String = text.split_inclusive('\n').filter(|line| lists(line, name) != Ok(true)).collect();
+    let mut wanted: toml::Table = text.parse().unwrap_or_default();
+    wanted.remove(name);
+    if new.parse::<toml::Table>().is_ok_and(|new| new == wanted) { Ok(new) } else { Err(unsupported_format()) }
+}
+
+fn lists(text: &str, name: &str) -> Result<bool, String> {
+    let table = text.parse::<toml::Table>().map_err(|e| format!("{}; fix the file first", e.message()))?;
+    Ok(table.contains_key(name))
+}
+
+fn unsupported_format() -> String {
+    "it does not have one line per operator; edit it by hand".to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_file_edits_change_only_the_named_operator() {
+        let before = "# the team\nanna = \"00\" # away";
+        let added = add(before, "ben@plant.example", "viewer", "t").unwrap();
+        let hash = Sha256Digest::of(b"t").to_string();
+        assert_eq!(added.parse::<toml::Table>().unwrap()["ben@plant.example"]["token"].as_str(), Some(&*hash));
+        assert_eq!(remove(&added, "ben@plant.example").unwrap(), format!("{before}\n"));
+        assert!(add(&added, "anna", "admin", "t").unwrap_err().contains("already exists"));
+        assert!(remove(&added, "ben").unwrap_err().contains("no operator ben"));
+        let tables = "[anna]\nrole = \"viewer\"\n";
+        for edited in [add(tables, "ben", "admin", "t"), remove(tables, "anna")] {
+            assert!(edited.unwrap_err().contains("by hand"));
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Renews the cloud's certificates, and replaces their CA. Both need `ca.pem` and `ca.key` beside the certificate.
+//!
+//! The listeners notice the new files by themselves. A new CA changes four files, so they are prepared in a directory
+//! of their own. Its rename commits the change, and the cloud finishes an interrupted one before it reads them.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use chrono::{DateTime, Utc};
+use x509_parser::extensions::GeneralName;
+
+use super::authority::{
+    self, CA_FILE, CA_KEY_FILE, CertificateAuthority, CertificateFiles, DAYS_DEFAULT, DAYS_MAX, server_params,
+};
+use super::error::CliError;
+use super::server_files::{first_certificate, issuer_of};
+use tidegate_common::security::certificates::Expiry;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
+use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+use tidegate_fleet::artifact::CaCertificate;
+
+const PREPARED_DIR: &str = "next-ca.new";
+const COMMITTED_DIR: &str = "next-ca";
+
+/// Interval at which unchanged certificates are checked, and a failed renewal is retried.
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
+
+/// Minimum validity of a renewed certificate. Validity counts in whole days, so a shorter one could be due at once.
+const DAYS_MIN: i64 = 3;
+
+const DAY_S: i64 = 86_400;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerCertificate(pub CertificateFiles);
+
+impl ServerCertificate {
+    /// Returns the certificates of the API and the embedded broker. Usually they share one.
+    pub fn all_of(config: &CloudConfig) -> Vec<Self> {
+        let of = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
+            Some(Self(CertificateFiles { certificate: certificate.clone()?, key: key.clone()? }))
+        };
+        let broker = of(&config.broker.certificate_file, &config.broker.key_file).filter(|_| config.is_embedded);
+        let mut all: Vec<Self> = of(&config.tls.certificate_file, &config.tls.key_file).into_iter().collect();
+        all.extend(broker);
+        all.dedup();
+        all
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.0.certificate.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    }
+
+    pub fn can_be_renewed(&self) -> bool {
+        self.dir().join(CA_KEY_FILE).exists() && issuer_of(&self.0.certificate).is_some()
+    }
+
+    /// Returns the host names and IP addresses in the certificate.
+    pub fn hosts(&self) -> Vec<String> {
+        let host = |name: &GeneralName<'_>| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                Some(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+            }
+            _ => None,
+        };
+        let hosts = first_certificate(&self.0.certificate).and_then(|der| {
+            let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+            Some(parsed.subject_alternative_name().ok()??.value.general_names.iter().filter_map(host).collect())
+        });
+        hosts.unwrap_or_default()
+    }
+
+    /// Issues the certificate again, for `hosts` and with the same key.
+    pub fn reissue(&self, hosts: &[String], now: DateTime<Utc>) -> Result<(), CliError> {
+        let _lock = self.lock()?;
+        self.sign(hosts, DAYS_DEFAULT, now).map(drop)
+    }
+
+    /// Renews the certificate for as long as before, once two thirds of that time are over. Returns its new expiry.
+    fn renew_if_due(&self, clock: &Clock) -> Result<Option<String>, CliError> {
+        if !self.dir().join(CA_KEY_FILE).exists() {
+            return Ok(None);
+        }
+        let _lock = self.lock()?;
+        self.finish_new_ca()?;
+        let expiry = |file: &Path| Expiry::of(file, &[first_certificate(file)?]);
+        let both = expiry(&self.0.certificate).zip(expiry(&self.dir().join(CA_FILE)));
+        let Some((own, authority)) = both.filter(|_| self.can_be_renewed()) else { return Ok(None) };
+        let now = authority::now(clock)?;
+        let (lifetime_s, left_s) = (own.not_after_s - own.not_before_s, own.not_after_s - now.timestamp());
+        // A certificate cannot outlive its CA. One from the future was issued while the clock was wrong.
+        let can_extend = authority.not_after_s - own.not_after_s > DAY_S;
+        let is_due = left_s < lifetime_s / 3 && can_extend || left_s > lifetime_s;
+        // Validity starts a day early.
+        let days = (lifetime_s / DAY_S - 1).clamp(DAYS_MIN, DAYS_MAX);
+        is_due.then(|| self.sign(&self.hosts(), days, now)).transpose()
+    }
+
+    fn sign(&self, hosts: &[String], days: i64, now: DateTime<Utc>) -> Result<String, CliError> {
+        let missing = || CliError::usage(format!("{} has no {CA_FILE}; restore it", self.dir().display()));
+        let authority = CertificateAuthority::load(self.dir())?.ok_or_else(missing)?;
+        authority.sign(&self.0, server_params(hosts)?, days, false, now)
+    }
+
+    /// Creates a CA, and a certificate with a new key. Nothing uses them until [`Self::commit_new_ca`].
+    pub fn prepare_new_ca(&self, hosts: &[String], now: DateTime<Utc>) -> Result<CaCertificate, CliError> {
+        let dir = self.dir().join(PREPARED_DIR);
+        let prepared = CertificateFiles::named(&dir, "server");
+        CertificateAuthority::create(&dir, now)?.sign(&prepared, server_params(hosts)?, DAYS_DEFAULT, true, now)?;
+        issuer_of(&prepared.certificate).ok_or_else(|| CliError::internal("cannot read the CA that was just created"))
+    }
+
+    pub fn commit_new_ca(&self) -> Result<(), CliError> {
+        let _lock = self.lock()?;
+        self.finish_new_ca()?;
+        let dir = self.dir();
+        let committed = fs::rename(dir.join(PREPARED_DIR), dir.join(COMMITTED_DIR)).and_then(|()| files::sync_dir(dir));
+        committed.map_err(|e| CliError::cannot_write(dir, &e))?;
+        self.finish_new_ca()
+    }
+
+    /// Moves the files of a committed CA into place, if there are any.
+    pub fn finish_new_ca(&self) -> Result<(), CliError> {
+        let (dir, from) = (self.dir(), self.dir().join(COMMITTED_DIR));
+        let finish = || -> io::Result<()> {
+            let new = CertificateFiles::named(&from, "server");
+            let of_ca = [CA_KEY_FILE, CA_FILE].map(|name| (from.join(name), dir.join(name)));
+            let own = [(new.key, self.0.key.clone()), (new.certificate, self.0.certificate.clone())];
+            of_ca
+                .into_iter()
+                .chain(own)
+                .filter(|(new, _)| new.exists())
+                .try_for_each(|(new, to)| fs::rename(new, to))?;
+            files::sync_dir(dir)?;
+            fs::remove_dir(&from)
+        };
+        if from.exists() { finish().map_err(|e| CliError::cannot_write(dir, &e)) } else { Ok(()) }
+    }
+
+    /// Keeps the cloud and a command from changing the files at the same time.
+    fn lock(&self) -> Result<File, CliError> {
+        files::lock_dir(self.dir()).map_err(|e| CliError::cannot_read(self.dir(), &e))
+    }
+}
+
+/// Renews the certificates of a cloud process. A failure is only logged, because it has months to be fixed.
+pub struct Renewal {
+    certificates: Vec<ServerCertificate>,
+    files: FileWatcher,
+    checked: Instant,
+}
+
+impl Renewal {
+    /// Renews what is due. Call this before the listeners load their certificates. It blocks.
+    pub fn at_start(config: &CloudConfig) -> Self {
+        let certificates = ServerCertificate::all_of(config);
+        let files = FileWatcher::new(certificates.iter().map(|own| own.0.certificate.clone()));
+        let mut renewal = Self { certificates, files, checked: Instant::now() };
+        renewal.check();
+        renewal
+    }
+
+    /// Keeps checking until `tasks` stops: every hour, when a certificate changes, and on SIGHUP.
+    pub fn watch(mut self, tasks: &Tasks) -> io::Result<()> {
+        if self.certificates.is_empty() {
+            return Ok(());
+        }
+        file_watch::start(tasks, "certificate renewal", move |trigger| {
+            if self.files.changed() || trigger == ReloadTrigger::Requested || self.checked.elapsed() >= CHECK_EVERY {
+                self.check();
+            }
+        })
+    }
+
+    fn check(&mut self) {
+        self.checked = Instant::now();
+        for certificate in &self.certificates {
+            let file = certificate.0.certificate.display();
+            match certificate.renew_if_due(&Clock::system()) {
+                Ok(None) => {}
+                Ok(Some(until)) => tracing::info!(%file, until, "renewed the server's certificate"),
+                Err(e) => tracing::warn!(%file, reason = e.message, "cannot renew the server's certificate"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START_MS: i64 = 1_800_000_000_000;
+
+    fn on_day(day: i64) -> Clock {
+        Clock::set_to(START_MS + day * DAY_S * 1000).0
+    }
+
+    fn hosts() -> [String; 3] {
+        ["cloud.example", "192.0.2.1", "::1"].map(String::from)
+    }
+
+    fn issued(dir: &Path, days: i64) -> ServerCertificate {
+        let (own, now) =
+            (ServerCertificate(CertificateFiles::named(dir, "server")), authority::now(&on_day(0)).unwrap());
+        CertificateAuthority::create(dir, now).unwrap();
+        own.sign(&hosts(), days, now).unwrap();
+        own
+    }
+
+    #[test]
+    fn server_certificate_is_renewed_in_its_last_third_and_after_years() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = issued(dir.path(), 90);
+        let key = fs::read(&own.0.key).unwrap();
+        let renewed = |day| own.renew_if_due(&on_day(day)).unwrap();
+        assert_eq!(renewed(55), None);
+        assert!(renewed(65).unwrap().ends_with("(90 days)"));
+        assert_eq!(renewed(66), None);
+        assert!(renewed(3000).is_some(), "after years without power");
+        assert!(renewed(100).is_some(), "after the clock was corrected");
+        assert_eq!((own.hosts(), fs::read(&own.0.key).unwrap()), (hosts().to_vec(), key));
+        assert!(renewed(authority::CA_DAYS - 10).is_some());
+        assert_eq!(renewed(authority::CA_DAYS - 2), None, "the CA's own end is near");
+    }
+
+    #[test]
+    fn server_certificate_of_another_ca_or_without_ca_key_is_left_alone() {
+        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (own, foreign) = (issued(dir.path(), 90), issued(other.path(), 90));
+        fs::copy(&foreign.0.certificate, &own.0.certificate).unwrap();
+        fs::remove_file(other.path().join(CA_KEY_FILE)).unwrap();
+        for certificate in [own, foreign] {
+            assert_eq!(certificate.renew_if_due(&on_day(89)).unwrap(), None);
+        }
+    }
+
+    #[test]
+    fn interrupted_ca_replacement_is_finished_at_the_next_start() {
+        let names = [CA_KEY_FILE, CA_FILE, "server.key", "server.pem"];
+        for moved in 0..=names.len() {
+            let dir = tempfile::tempdir().unwrap();
+            let (own, at) = (issued(dir.path(), 90), |name: &str| dir.path().join(name));
+            let old_key = fs::read(&own.0.key).unwrap();
+            let new = own.prepare_new_ca(&hosts(), authority::now(&on_day(0)).unwrap()).unwrap();
+            own.renew_if_due(&on_day(1)).unwrap();
+            assert_ne!(issuer_of(&own.0.certificate).unwrap(), new, "not committed");
+            fs::rename(at(PREPARED_DIR), at(COMMITTED_DIR)).unwrap();
+            names[..moved].iter().for_each(|name| fs::rename(at(COMMITTED_DIR).join(name), at(name)).unwrap());
+            own.renew_if_due(&on_day(1)).unwrap();
+            assert_eq!(issuer_of(&own.0.certificate), Some(new));
+            assert_ne!(fs::read(&own.0.key).unwrap(), old_key);
+            assert!(own.renew_if_due(&on_day(800)).unwrap().is_some(), "all four files match");
+        }
+    }
+}
