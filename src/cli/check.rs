@@ -104,10 +104,7 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             with_files(report, name, &config)
         }
         Ok(Some((LoadedConfig::Cloud(config), warnings))) => {
-            let report = accept(name, &cloud_summary(&config), &config.effective(), &warnings);
-            #[cfg(feature = "cloud")]
-            let report = with_bundle(report, &config);
-            report
+            with_bundle(accept(name, &cloud_summary(&config), &config.effective(), &warnings), &config)
         }
         Ok(None) => Report {
             ok: false,
@@ -157,6 +154,11 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
 #[cfg(feature = "cloud")]
 fn with_bundle(mut report: Report, config: &CloudConfig) -> Report {
     report.err.extend(crate::shared::bundle::problems(config).iter().map(|text| format!("warning: {text}\n")));
+    report
+}
+
+#[cfg(not(feature = "cloud"))]
+fn with_bundle(report: Report, _: &CloudConfig) -> Report {
     report
 }
 

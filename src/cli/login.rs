@@ -21,8 +21,8 @@ nothing else has to be copied. The login also follows a replaced CA.
   tidegate login - < anna.token        keeps the token out of the process list
   tidegate login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file anna.token
 
-The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or run
-in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.
+The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or
+run in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.
 
 Exit codes: 0 logged in; 64 the token or the server was rejected; 75 the cloud is unreachable.";
 

@@ -42,8 +42,8 @@ fn offline_keys(config_file: &Path) -> Option<Finding> {
         [] => return None,
         [ARTIFACT_KEY] => "whoever takes over this server can push any configuration or model to every gateway",
         _ => {
-            "whoever takes over this server can push any configuration or model to every gateway and redirect its data, \
-             and with both root keys can keep the fleet until you visit each gateway"
+            "whoever takes over this server can push any configuration or model to every gateway and redirect its \
+             data, and with both root keys can keep the fleet until you visit each gateway"
         }
     };
     let what = format!("{} still has {}", config_file.with_file_name(OFFLINE_DIR).display(), here.join(", "));

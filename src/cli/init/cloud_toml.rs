@@ -61,8 +61,8 @@ pub fn text(
     };
     format!(
         "# Written by \"tidegate init\". Tidegate's config/cloud.toml explains every key.\n\
-         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate check\" says whether gateways need a new\n\
-         # trust bundle.\n\n\
+         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate check\" says whether gateways\n\
+         # need a new trust bundle.\n\n\
          [pulsar]\ntenant = {tenant}\n{broker}\n\
          [http]\nlisten = \"{api}\"\nanonymous_view = false\n\n\
          [tls]\n{certificate}\n\

@@ -31,8 +31,8 @@ use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::wire::Address;
 
 pub const AFTER: &str = "\
-Creates a CA, a certificate, the signing keys, the secrets, a first administrator and cloud.toml. Everything uses TLS and
-tokens, and only gateways that have joined may deliver. No key is ever overwritten.
+Creates a CA, a certificate, the signing keys, the secrets, a first administrator and cloud.toml. Everything uses TLS
+and tokens, and only gateways that have joined may deliver. No key is ever overwritten.
 
   sudo tidegate init --name cloud.example               the installed service, which it starts
   sudo tidegate init --name cloud.example --port 443
@@ -288,8 +288,8 @@ fn pulsar_notes(args: &InitArgs, service: &Address) -> String {
     };
     notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
     if args.token_key_file.is_some() {
-        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key elsewhere,\n\
-                  set join.token_command instead of join.token_key_file, and delete the copy.\n";
+        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key\n\
+                  elsewhere, set join.token_command instead of join.token_key_file, and delete the copy.\n";
     }
     notes
 }

@@ -21,16 +21,16 @@ use tidegate_fleet::artifact::{PublicKey, SecretKey, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
-The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust. This
-command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes. Run it on
-the server. No restart is needed.
+The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
+This command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes.
+Run it on the server. No restart is needed.
 
   tidegate keys bundle --key root-1.key                 after a change of cloud.toml
   tidegate keys bundle --key root-1.key --new-ca
   tidegate keys bundle --address new.example:6651 --address new.example:8900
 
-A gateway gets the bundle when it renews its credentials: at each start, after a third of join.token_lifetime, and when it
-cannot use the broker. Keep an old address reachable until all gateways have done so.
+A gateway gets the bundle when it renews its credentials: at each start, after a third of join.token_lifetime, and
+when it cannot use the broker. Keep an old address reachable until all gateways have done so.
 
 A join or login token names one root key, and works only while that key signs the bundle. Keep using the same key.";
 

@@ -26,8 +26,8 @@ use tidegate_edge::app::PreparedGateway;
 
 pub const AFTER: &str = "\
 It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTTP), 1883 (MQTT), 6650 (broker) and 8900
-(console). The first start creates ./tidegate-data, with signing keys and with an edge.toml and a cloud.toml that you can
-edit.
+(console). The first start creates ./tidegate-data, with signing keys and with an edge.toml and a cloud.toml that you
+can edit.
 
 Run the other commands from the same directory:
   tidegate tail                       follows events as they arrive
