@@ -283,7 +283,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway reports are being dropped ({{ $labels.reason }})"
-          description: A gateway's disk was replaced (run tidegate nodes NODE --reset-key), or someone is impersonating a gateway. See docs/reference/security.md.
+          description: A gateway's disk was replaced (run tidegate nodes replace NODE), or someone is impersonating a gateway. See docs/reference/security.md.
       - alert: TidegateInboxesWaiting
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_inboxes_waiting) > 0
         for: 15m

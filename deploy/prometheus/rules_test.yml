@@ -482,7 +482,7 @@ tests:
           - exp_labels: {severity: warning, reason: forged}
             exp_annotations:
               summary: Gateway reports are being dropped (forged)
-              description: A gateway's disk was replaced (run tidegate nodes NODE --reset-key), or someone is impersonating a gateway. See docs/reference/security.md.
+              description: A gateway's disk was replaced (run tidegate nodes replace NODE), or someone is impersonating a gateway. See docs/reference/security.md.
       - alertname: TidegateInboxesWaiting
         eval_time: 30m
         exp_alerts:

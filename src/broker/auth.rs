@@ -3,18 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use pulsar::message::proto::ServerError;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::refusal::Refusal;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::files;
 use tidegate_config::cloud;
-
-/// HS256 needs a key of at least the hash's size (RFC 7518 §3.2).
-const SECRET_BYTES_MIN: usize = 32;
-const SECRET_BYTES_MAX: u64 = 8 << 10;
+use tidegate_pulsar::token::SigningKey;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
@@ -26,16 +22,14 @@ pub enum TokenError {
         path.display()
     )]
     Secret { path: PathBuf, reason: String },
-    #[error("cannot sign the token: {0}")]
+    #[error("{0}")]
     Signing(String),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Claims {
     sub: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     exp: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<u64>,
 }
 
@@ -47,20 +41,12 @@ pub fn token(
     clock: &Clock,
 ) -> Result<String, TokenError> {
     let secret = read_secret(settings.secret_file.as_deref().ok_or(TokenError::NoSecret)?)?;
-    let exp = lifetime.map(|lifetime| (clock.unix_ms_or_zero() / 1000).saturating_add(lifetime.as_secs()));
-    let claims = Claims { sub: role.to_owned(), exp, nbf: None };
-    jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(&secret))
-        .map_err(|e| TokenError::Signing(e.to_string()))
+    let expires = lifetime.map(|lifetime| Duration::from_millis(clock.unix_ms_or_zero()).saturating_add(lifetime));
+    SigningKey::of_secret(&secret).sign(role, expires).map_err(TokenError::Signing)
 }
 
-/// Reads the key. All bytes of the file count, as with Pulsar's `tokenSecretKey=file://…`.
 fn read_secret(path: &Path) -> Result<Vec<u8>, TokenError> {
-    let failed = |reason: String| TokenError::Secret { path: path.to_owned(), reason };
-    match files::read_at_most(path, SECRET_BYTES_MAX).map_err(|e| failed(e.to_string()))? {
-        Some(secret) if secret.len() >= SECRET_BYTES_MIN => Ok(secret),
-        Some(secret) => Err(failed(format!("it has only {} bytes", secret.len()))),
-        None => Err(failed("it has more than 8 KiB".to_owned())),
-    }
+    tidegate_pulsar::token::read_secret(path).map_err(|reason| TokenError::Secret { path: path.to_owned(), reason })
 }
 
 /// An authenticated client.

@@ -23,6 +23,7 @@ mod edge;
 mod help;
 #[cfg(feature = "cloud")]
 mod init;
+mod join_token;
 mod keys;
 mod login;
 #[cfg(feature = "cloud")]
@@ -117,7 +118,10 @@ enum Command {
     /// Show, pause, resume, approve or abort rollouts
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
-    /// List the gateways and what each one runs
+    /// Create the tokens with which gateways join
+    #[command(subcommand)]
+    JoinToken(join_token::JoinTokenCommand),
+    /// List, approve, revoke or replace gateways
     #[command(after_long_help = nodes::AFTER)]
     Nodes(nodes::NodesArgs),
     /// Check that no acknowledged event is missing
@@ -196,6 +200,7 @@ pub fn main() -> ExitCode {
         Command::Config(command) => config::run(&command),
         Command::Model(command) => model::run(&command),
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
+        Command::JoinToken(command) => join_token::run(&command).map(|out| print(&out)),
         Command::Nodes(args) => nodes::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
         Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),

@@ -1,36 +1,40 @@
-//! `tidegate nodes`: lists the gateways with the state that they last reported to the cloud.
+//! `tidegate nodes`: lists the gateways with the state that they last reported, and decides which machine has which
+//! name.
 
-use clap::Args;
-use serde_json::Value;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
 
+use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
-use crate::shared::node_state::state;
+use crate::shared::node_state::{groups, labels, state};
 use crate::shared::table::table;
-use crate::shared::text::{ago, document_label};
+use crate::shared::text::{ago, document_label, text};
+use tidegate_config::node_id;
 
 pub const AFTER: &str = "\
-  tidegate nodes
   tidegate nodes --group plant-7
   tidegate nodes press-7 --json
-  tidegate nodes press-7 --reset-key
+  tidegate nodes set press-7 --group plant-7 --label line=2
+  tidegate nodes revoke press-7
+  tidegate nodes replace press-7
 
 STATE is \"ok\" when the gateway runs its assigned document and models. \"local\" means the local configuration without a
 pushed document.
 
-Exit codes: 0 success; 64 unknown gateway; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
 
 #[derive(Args, Clone, Debug)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct NodesArgs {
+    #[command(subcommand)]
+    command: Option<NodesCommand>,
     /// Show only this gateway
     #[arg(conflicts_with = "group")]
     node: Option<String>,
-    /// Show only the gateways in this group (node.groups)
+    /// Show only the gateways in this group
     #[arg(long)]
     group: Option<String>,
-    /// Forget the gateway's public key and trust the next one that it uses, for example after a disk replacement
-    #[arg(long, requires = "node")]
-    reset_key: bool,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -38,12 +42,115 @@ pub struct NodesArgs {
     at: CloudArgs,
 }
 
-pub fn run(args: &NodesArgs) -> Result<String, CliError> {
-    let cloud = args.at.client()?;
-    if let (Some(node), true) = (&args.node, args.reset_key) {
-        cloud.delete(&format!("/v1/nodes/{}/key", encode(node)))?;
-        return Ok(format!("reset the key of {node}; the next key that signs its reports will be trusted\n"));
+#[derive(Subcommand, Clone, Debug)]
+enum NodesCommand {
+    /// Let a waiting gateway in, or decide about a clone
+    Approve {
+        #[command(flatten)]
+        target: Target,
+        /// Hardware ID of one of its machines; without --as, it becomes the only one, as after a board swap
+        #[arg(long, value_name = "ID")]
+        machine: Option<String>,
+        /// Give that machine this name and a key of its own
+        #[arg(long = "as", value_name = "NAME", value_parser = node_id)]
+        new_name: Option<String>,
+    },
+    /// Lock a gateway out at once, and keep its name blocked
+    Revoke(Target),
+    /// Lock a gateway out, and print a join token that gives its name, groups, document and models to another
+    Replace {
+        #[command(flatten)]
+        target: Target,
+        /// A gateway that has joined already and takes the name, instead of a token
+        #[arg(long, value_name = "NAME", value_parser = node_id)]
+        with: Option<String>,
+    },
+    /// Lock a gateway out, delete its topics, and free its name
+    Remove(Target),
+    /// Replace a gateway's groups, or change its labels
+    #[command(group(clap::ArgGroup::new("change").required(true).multiple(true).args(["group", "label", "no_groups"])))]
+    Set {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        profile: ProfileArgs,
+        /// Take the gateway out of all groups
+        #[arg(long, conflicts_with = "group")]
+        no_groups: bool,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+struct Target {
+    /// Name of the gateway
+    #[arg(value_parser = node_id)]
+    node: String,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+impl Target {
+    /// Sends a request about this gateway, and prints the cloud's warnings.
+    fn post(&self, action: &str, request: &Value) -> Result<Value, CliError> {
+        self.at.client()?.post(&format!("/v1/nodes/{}/{action}", self.node), &request.to_string()).inspect(warn)
     }
+}
+
+pub fn run(args: &NodesArgs) -> Result<String, CliError> {
+    args.command.as_ref().map_or_else(|| list(args), change)
+}
+
+fn change(command: &NodesCommand) -> Result<String, CliError> {
+    let done = match command {
+        NodesCommand::Approve { target, machine, new_name } => {
+            target.post("approve", &json!({ "machine": machine, "as": new_name }))?;
+            match (machine, new_name) {
+                (_, Some(name)) => {
+                    format!("the machine becomes {name} at its next contact, within an hour if it is online")
+                }
+                (Some(machine), None) => format!("{machine} is now the only machine of {}", target.node),
+                (None, None) => format!("approved {}; it delivers within an hour if it is online", target.node),
+            }
+        }
+        NodesCommand::Revoke(target) => {
+            target.post("revoke", &json!({}))?;
+            format!("revoked {0}; \"tidegate nodes replace {0}\" gives its name to another machine", target.node)
+        }
+        NodesCommand::Replace { target, with } => {
+            let (answer, node) = (target.post("replace", &json!({ "with": with }))?, &target.node);
+            match (with, answer["token"].as_str()) {
+                (Some(other), _) => format!("revoked the key of {node}; {other} takes the name at its next contact"),
+                (None, Some(token)) => {
+                    eprintln!("revoked the key of {node}; run this once on its replacement: sudo tidegate join TOKEN");
+                    token.to_owned()
+                }
+                (None, None) => format!(
+                    "revoked the key of {node}, and the next one that reports is trusted; if the broker enforces \
+                     permissions, run \"tidegate access grant {node}\", after a theft with a new --role"
+                ),
+            }
+        }
+        NodesCommand::Remove(Target { node, at }) => {
+            warn(&at.client()?.delete(&format!("/v1/nodes/{node}"))?);
+            format!("removed {node}")
+        }
+        NodesCommand::Set { target, profile, no_groups } => {
+            let groups = (*no_groups || !profile.group.is_empty()).then_some(&profile.group);
+            target.post("set", &json!({ "groups": groups, "labels": profile.labels() }))?;
+            format!("changed {}", target.node)
+        }
+    };
+    Ok(done + "\n")
+}
+
+fn warn(answer: &Value) {
+    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("tidegate: warning: {warning}");
+    }
+}
+
+fn list(args: &NodesArgs) -> Result<String, CliError> {
+    let cloud = args.at.client()?;
     let nodes = match &args.node {
         Some(node) => vec![cloud.get(&format!("/v1/nodes/{}", encode(node)))?],
         None => {
@@ -55,18 +162,30 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
         return Ok(nodes.iter().map(|node| format!("{node}\n")).collect());
     }
     if nodes.is_empty() {
-        return Ok(
-            "no gateway has reported yet; check that their [uplink] points to this cloud's Pulsar cluster\n".to_owned()
-        );
+        return Ok("no gateway has reported yet; add one with \"tidegate join-token create\"\n".to_owned());
     }
-    let row = |node: &Value| {
-        let word = |key: &str| node[key].as_str().unwrap_or("-").to_owned();
-        let groups = node["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let groups: Vec<&str> = groups.iter().filter_map(Value::as_str).collect();
-        let is_to_run = if node["assignment"].is_null() { "-".to_owned() } else { document_label(&node["assignment"]) };
-        let runs = if node["committed"].is_null() { "-".to_owned() } else { document_label(&node["committed"]) };
-        vec![word("node"), groups.join(","), word("software"), ago(&node["last_seen_at"]), runs, is_to_run, state(node)]
-    };
-    let head = ["NODE", "GROUPS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
-    Ok(table(&head, &nodes.iter().map(row).collect::<Vec<_>>()))
+    let head = ["NODE", "GROUPS", "LABELS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
+    Ok(table(&head, &nodes.iter().flat_map(rows).collect::<Vec<_>>()))
+}
+
+/// Returns the gateway's row, and one row per machine if it has clones.
+fn rows(node: &Value) -> Vec<Vec<String>> {
+    let (name, software) = (text(node, "node"), node["software"].as_str().unwrap_or("-").to_owned());
+    let document = |key: &str| if node[key].is_null() { "-".to_owned() } else { document_label(&node[key]) };
+    let last_seen = ago(&node["last_seen_at"]);
+    let (runs, is_to_run) = (document("committed"), document("assignment"));
+    let mut rows =
+        vec![vec![name.clone(), groups(node), labels(node), software, last_seen, runs, is_to_run, state(node)]];
+    let machines = node["machines"].as_array().filter(|machines| machines.len() > 1);
+    for (index, machine) in machines.into_iter().flatten().enumerate() {
+        let (hardware, since) = (text(machine, "hardware"), ago(&machine["first_seen_at"]));
+        let state = match machine["new_name"].as_str() {
+            Some(new_name) => format!("{hardware} becomes {new_name} at its next contact"),
+            None if index == 0 => format!("{hardware} is the original, first seen {since}"),
+            None => format!("clone, first seen {since}: tidegate nodes approve {name} --machine {hardware} --as NEW"),
+        };
+        let empty = std::iter::repeat_n(String::new(), 6);
+        rows.push(std::iter::once(format!("  machine {}", index + 1)).chain(empty).chain([state]).collect());
+    }
+    rows
 }

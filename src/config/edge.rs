@@ -108,8 +108,6 @@ section! {
             key(NODE_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.
         data_dir: PathBuf = "./tidegate-data".into(), key(FilePath);
-        /// Groups that this gateway belongs to. Pushed configuration can target a group instead of individual gateways.
-        groups: Vec<String> = Vec::new(), key(List(NODE_ID, 64)).example("[\"plant-7\"]");
     }
 }
 

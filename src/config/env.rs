@@ -9,7 +9,7 @@ use tidegate_common::net::proxy::{NO_PROXY_VARIABLES, PROXY_VARIABLES};
 use tidegate_common::sys::machine;
 
 /// Prefix of all Tidegate environment variables.
-pub const PREFIX: &str = "TIDEGATE_";
+pub const PREFIX: &str = tidegate_common::sys::command::ENV_PREFIX;
 
 /// Variables used by the CLI, the build and scripts, which do not correspond to configuration keys.
 const NOT_CONFIGURATION: [&str; 11] = [

@@ -227,7 +227,6 @@ fn said() -> impl Strategy<Value = String> {
         "node.id = \"evil\"",
         "node = []",
         "node.data_dir = \"/evil\"",
-        "node.groups = []",
         "http.listen = \"1.2.3.4:5\"",
         "http.tls_listen = \"off\"",
         "\"http\".'listen' = \"1.2.3.4:5\"",

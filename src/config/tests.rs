@@ -262,7 +262,6 @@ const DESIGN_EDGE: &str = r#"
 [node]
 id = "press-7"            # default: host name
 data_dir = "/var/lib/tidegate"
-groups = ["plant-7"]
 
 [http]
 listen = "127.0.0.1:8800"
@@ -322,7 +321,6 @@ fn typical_gateway_and_cloud_configs_load_with_no_warnings() {
         [
             "node.id = \"press-7\"",
             "node.data_dir = \"/var/lib/tidegate\"",
-            "node.groups = [\"plant-7\"]",
             "lane alarms: takes *.alarm",
             "lane telemetry: takes what no other lane matches",
             "uplink.pulsar = [\"pulsar://127.0.0.1:6650\"]",

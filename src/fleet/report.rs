@@ -48,9 +48,6 @@ pub struct GatewayReport {
     pub at_ms: Option<u64>,
     /// The tidegate version that the node runs.
     pub software: String,
-    /// The groups listed in the node's `node.groups` setting.
-    #[serde(default)]
-    pub groups: Vec<String>,
     /// The last known good configuration: the most recent one that passed its trial run.
     pub committed: RunningConfig,
     /// A new configuration that is running provisionally, until it is committed or reverted.
@@ -417,7 +414,6 @@ mod tests {
             process: String::new(),
             at_ms: None,
             software: "0.1.0".into(),
-            groups: vec!["plant-7".into()],
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: Some(RunningConfig { epoch: 2, number: 9, sha256: Some(Sha256Digest::of(b"x")) }),
             accepted: Some(AssignmentNumber::new(2, 9)),
@@ -445,7 +441,6 @@ mod tests {
             process: String::new(),
             at_ms: None,
             software: "0.1.0\n".into(),
-            groups: Vec::new(),
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
@@ -478,14 +473,12 @@ mod tests {
     fn of(what: ReportBody) -> GatewayReport {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
         let (node, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
-        let groups = Vec::new();
         GatewayReport {
             node,
             incarnation,
             process: String::new(),
             at_ms: None,
             software,
-            groups,
             committed,
             trial: None,
             accepted: None,

@@ -7,4 +7,5 @@ pub mod credentials;
 pub mod murmur;
 pub mod names;
 pub mod provision;
+pub mod token;
 pub mod wire;

@@ -154,7 +154,13 @@ async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
         ("POST", "/v1/audit/accept", vec![401, 403, 403]),
         ("POST", "/v1/audit/close", vec![401, 403, 403]),
         ("DELETE", "/v1/nodes/press-7", vec![401, 403, 403]),
-        ("DELETE", "/v1/nodes/press-7/key", vec![401, 403, 403]),
+        ("POST", "/v1/nodes/press-7/approve", vec![401, 403, 403]),
+        ("POST", "/v1/nodes/press-7/revoke", vec![401, 403, 403]),
+        ("POST", "/v1/nodes/press-7/replace", vec![401, 403, 403]),
+        ("POST", "/v1/nodes/press-7/set", vec![401, 403]),
+        ("GET", "/v1/join-tokens", vec![401, 403, 403]),
+        ("POST", "/v1/join-tokens", vec![401, 403, 403]),
+        ("DELETE", "/v1/join-tokens/00", vec![401, 403, 403]),
     ] {
         for (role, status) in ["nobody", "viewer", "operator", "admin"].into_iter().zip(statuses) {
             let token = if role == "nobody" { String::new() } else { format!("authorization: Bearer {role}\r\n") };
@@ -173,7 +179,8 @@ async fn local_cloud_api_changes_require_the_local_token() {
     };
     let description: Value = serde_json::from_str(&ask(running.address, "GET", "/openapi.json").2).unwrap();
     let mut changes = 0;
-    for (path, operations) in description["paths"].as_object().unwrap() {
+    // A gateway signs its request to join.
+    for (path, operations) in description["paths"].as_object().unwrap().iter().filter(|(path, _)| *path != "/v1/join") {
         let path = path.replace("{action}", "pause").replace(['{', '}'], "");
         for method in operations.as_object().unwrap().keys().filter(|method| *method != "get") {
             let method = method.to_uppercase();

@@ -99,7 +99,7 @@ impl Server {
         let description: Value = serde_json::from_str(&self.local("GET /openapi.json", "", "").1).unwrap();
         let paths = description["paths"].as_object().unwrap().iter();
         let paths = paths.filter(|(path, methods)| {
-            !methods["get"].is_null() && !["/healthz", "/readyz", "/openapi.json"].contains(&path.as_str())
+            !methods["get"].is_null() && !["/healthz", "/readyz", "/openapi.json", "/v1/join"].contains(&path.as_str())
         });
         let paths: Vec<_> = paths.map(|(path, _)| path.replace(['{', '}'], "")).collect();
         assert!(["/metrics", "/v1/stream", "/v1/audit"].iter().all(|path| paths.iter().any(|known| known == path)));

@@ -47,7 +47,6 @@ pub fn report(node: &str, seq: u64) -> GatewayReport {
         process: String::new(),
         at_ms: None,
         software: "test".to_owned(),
-        groups: Vec::new(),
         committed: RunningConfig { epoch: 0, number: seq, sha256: Some(Sha256Digest::of(b"document")) },
         trial: None,
         accepted: None,

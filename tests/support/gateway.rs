@@ -186,10 +186,6 @@ impl GatewayBuilder {
         Self { name: name.to_owned(), ..self }
     }
 
-    pub fn group(self, group: &str) -> Self {
-        Self { node_keys: format!("groups = [{group:?}]\n"), ..self }
-    }
-
     /// Sets keys of `[http]`.
     pub fn http(self, keys: &str) -> Self {
         Self { http_keys: keys.to_owned(), ..self }

@@ -270,7 +270,7 @@ impl Reconfigurable for Devices {
             let record = tokio::task::spawn_blocking(move || record(&pushed)).await.unwrap();
             let (committed, trial): (RunningConfig, Option<RunningConfig>) = status::running(&record);
             let what = ReportBody::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new() };
-            let (node, groups, incarnation) = (node.id, node.groups, INCARNATION.to_owned());
+            let (node, incarnation) = (node.id, INCARNATION.to_owned());
             let software = "simulated".to_owned();
             // The config agent's own reports carry the accepted number.
             let report = GatewayReport {
@@ -279,7 +279,6 @@ impl Reconfigurable for Devices {
                 process: String::new(),
                 at_ms: None,
                 software,
-                groups,
                 committed,
                 trial,
                 accepted: None,

@@ -85,11 +85,12 @@ impl Site {
         let artifact_keys: Vec<_> = [ARTIFACT].into_iter().chain(revoked).map(public).collect();
         let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().id().to_string()).collect();
         let toml = format!(
-            "[pulsar]\nservice = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
+            "[pulsar]\nservice = {:?}\nadmin = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n{sink}\n\n\
              [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = {artifact_keys:?}\n\
              revoked = {revoked:?}\n{control}\n\n[models]\ndir = {:?}\n{models}\n",
             self.broker.service_url(),
+            self.broker.admin_url(),
             self.tenant,
             dir.join("events"),
             self.path("controller.key"),
@@ -108,7 +109,21 @@ impl Site {
     /// [`Site::with_fake_cloud`].
     pub fn add_gateway(&mut self, name: &str, trial_timeout: &str, downlink: &str) {
         let downlink = Keys::usual().trusted(trial_timeout) + downlink;
-        self.gateways.push(self.new_gateway(name).group("plant-7").sections(&downlink).start());
+        if !self.clouds.is_empty() {
+            self.group_setter()(name, "plant-7");
+        }
+        self.gateways.push(self.new_gateway(name).sections(&downlink).start());
+    }
+
+    /// Returns a function that puts a gateway into a group through the first cloud process, once that is ready.
+    pub fn group_setter(&self) -> impl Fn(&str, &str) + Send + Sync + use<> {
+        self.wait_ready(0);
+        let (url, bearer) = (self.clouds[0].url(), self.clouds[0].bearer());
+        move |node, group| {
+            let (url, body) = (format!("{url}/v1/nodes/{node}/set"), format!("{{\"groups\":[{group:?}]}}"));
+            let (status, answer) = operator_request("POST", &url, &bearer, "application/json", body.as_bytes());
+            assert_eq!(status, 200, "{answer:#}");
+        }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

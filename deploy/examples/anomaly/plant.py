@@ -145,6 +145,8 @@ class Plant:
         for process in self.processes:
             process.wait_ready()
         wait("the gateways to come online", READY_SECONDS, lambda: self.present() == len(GATEWAYS), self.cloud)
+        for name in GATEWAYS:
+            self.tidegate("nodes", "set", name, "--group", GROUP, "--cloud", self.cloud.url)
 
     def _process(self, mode: str, name: str, config: str, port: int) -> Process:
         process = Process(self.program, mode, self.directory / name, config, port)
@@ -249,7 +251,6 @@ def edge_config(name: str, service: str, data: Path, artifact: str, controller: 
     pointers = json.dumps([f"/{field}" for field in fields])
     return f"""[node]
 id = "{name}"
-groups = ["{GROUP}"]
 data_dir = {json.dumps(str(data))}
 
 [mqtt]

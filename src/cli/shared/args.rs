@@ -1,10 +1,11 @@
 //! Options that several commands have.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
 
-use tidegate_config::Mode;
+use tidegate_config::{Mode, node_id};
 
 #[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
@@ -31,6 +32,27 @@ impl ModeArgs {
             _ => None,
         }
     }
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ProfileArgs {
+    /// Group of the gateway, which documents and models can target; can be repeated
+    #[arg(long, value_parser = node_id)]
+    pub group: Vec<String>,
+    /// Label of the gateway, or NAME= to delete one; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = label)]
+    label: Vec<(String, String)>,
+}
+
+impl ProfileArgs {
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        self.label.iter().cloned().collect()
+    }
+}
+
+fn label(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Parses a `--where` condition of the form `$.PATH=VALUE`.

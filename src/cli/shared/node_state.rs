@@ -2,18 +2,53 @@
 
 use serde_json::Value;
 
+/// Returns the groups of a gateway or join token, for a table.
+pub fn groups(owner: &Value) -> String {
+    owner["groups"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the labels of a gateway or join token, for a table.
+pub fn labels(owner: &Value) -> String {
+    let labels = owner["labels"].as_object().into_iter().flatten();
+    labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect::<Vec<_>>().join(",")
+}
+
 /// Summarizes a gateway's state for the STATE column.
 pub fn state(node: &Value) -> String {
     let assigned = &node["assignment"];
     let (number, decided) = (assigned["number"].as_u64(), &node["decided"]);
+    let (name, standing) = (node["node"].as_str().unwrap_or_default(), node["standing"].as_str());
+    let machines = node["machines"].as_array().map(Vec::as_slice).unwrap_or_default();
+    if let [only] = machines
+        && let Some(new_name) = only["new_name"].as_str()
+    {
+        return format!("becomes {new_name} at its next contact");
+    }
+    match standing {
+        Some("pending") => return format!("waits for approval: tidegate nodes approve {name}"),
+        Some("revoked") => return "revoked".to_owned(),
+        Some("reserved") if node["last_seen_at"].is_null() => return "reserved for a new machine".to_owned(),
+        _ => {}
+    }
     let mut parts = Vec::new();
     if let Some(key) = node["key_conflict"]["key"].as_str() {
-        parts.push(format!("untrusted key {key} also signs its reports (use --reset-key if its disk was replaced)"));
+        parts.push(format!(
+            "untrusted key {key} also signs its reports (after a disk swap: tidegate nodes replace {name})"
+        ));
     }
-    if node["duplicate_identity"] == true {
-        parts.push("duplicate identity: two machines use this name (give one of them another node.id)".to_owned());
+    if machines.len() > 1 {
+        parts.push(format!("{} machines use this name", machines.len()));
+    } else if node["duplicate_identity"] == true {
+        let remedy = if standing == Some("joined") {
+            "they lack distinct hardware IDs; set node.hardware_id"
+        } else {
+            "give one of them another node.id"
+        };
+        parts.push(format!("duplicate identity: two machines use this name ({remedy})"));
     }
-    if node["present"] != true {
+    if standing == Some("joined") && node["last_seen_at"].is_null() {
+        parts.push("joined, but silent".to_owned());
+    } else if node["present"] != true {
         parts.push(if node["stopped"] == true { "stopped".to_owned() } else { "offline".to_owned() });
     }
     if !assigned.is_null() && decided["number"].as_u64() == number && decided["outcome"] != "committed" {

@@ -13,6 +13,7 @@ use super::{AuthorizedRequest, no_handler};
 use crate::fleet::commands::CommandRequest;
 use crate::fleet::node_filter::{NodeFilter, NodeStateFilter};
 use crate::fleet::operator_requests::{RenumberRequest, RequestError, RolloutActionRequest, RolloutRequest};
+use crate::fleet::rollout::NodeId;
 use crate::fleet::state::is_node;
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -112,16 +113,34 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
-        ("DELETE", ["nodes", node]) => {
-            control.remove_node(valid_node_name(node)?, by).await?;
-            Ok(json(StatusCode::OK, &json!({ "node": node })))
-        }
-        ("DELETE", ["nodes", node, "key"]) => {
-            control.release(valid_node_name(node)?, by, false).await?;
-            Ok(json(StatusCode::OK, &json!({ "node": node })))
+        (_, ["nodes", node, action @ ..]) => {
+            let node = NodeId::from(valid_node_name(node)?);
+            Box::pin(change_node(control, &node, action, body, by)).await
         }
         _ => Err(no_handler(request)),
     }
+}
+
+async fn change_node(
+    control: &Control,
+    node: &NodeId,
+    action: &[&str],
+    body: &[u8],
+    by: &str,
+) -> Result<Response, Problem> {
+    let changed = match action {
+        ["approve"] => control.approve(node, &parse_json(body)?, by).await?,
+        ["revoke"] => control.revoke_node(node, by).await?,
+        ["replace"] => control.replace(node, &parse_json(body)?, by).await?,
+        ["set"] => control.set_node(node, parse_json(body)?, by).await?,
+        [] => control.remove_node(node, by).await?,
+        _ => return Err(Problem::not_found("unknown action")),
+    };
+    // These requests hold only names, and their responses may hold a token.
+    let mut given: serde_json::Map<_, _> = serde_json::from_slice(body).unwrap_or_default();
+    given.retain(|_, value| !value.is_null());
+    let about = if given.is_empty() { String::new() } else { serde_json::Value::from(given).to_string() };
+    Ok(json_with_summary(StatusCode::OK, &changed, about))
 }
 
 /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.

@@ -1,8 +1,8 @@
-//! Serves the cloud's HTTP API for operators.
+//! Serves the cloud's HTTP API for operators, and for gateways that join.
 //!
 //! ```text
 //! request ─► console? ─► routes ─► access_control ─► body ─┬─► audit, stream, history; here: status, …
-//!                                                          ├─► fleet: gateways and configuration
+//!                                                          ├─► fleet: gateways and configuration; join
 //!         response ◄─ operator_log (changes only) ◄────────┼─► models
 //!                                                          └─► replays
 //! ```
@@ -57,6 +57,7 @@ mod audit;
 mod body;
 mod fleet;
 mod history;
+mod join;
 mod models;
 #[cfg(test)]
 mod openapi;
@@ -292,7 +293,7 @@ async fn respond<B: Buf + Send + 'static>(
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         let authorized = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
         let answer = dispatch(&shared, &request, route, &authorized, body).await;
-        if route.method != "GET" {
+        if route.method != "GET" && route.role != operators::Role::Guest {
             shared.operator_log.write(&request, &by, &answer).await;
         }
         answer
@@ -337,6 +338,9 @@ async fn dispatch<B: Buf>(
         ["models", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
         ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
         ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
+        ["join" | "join-tokens", ..] => {
+            Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
+        }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await

@@ -15,6 +15,9 @@ use super::{Status, operator_log};
 use crate::fleet::commands::CommandRequest;
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
+use crate::fleet::node_requests::{
+    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenView,
+};
 use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::{DocumentView, HistoryView, NodeView, RolloutView};
 use crate::history::store::ReadingsView;
@@ -22,6 +25,7 @@ use crate::replay::{ReplayRequest, ReplayView};
 use tidegate_common::openapi::{self, AddSchema, content, reference};
 use tidegate_common::{schema_types, untyped_bodies};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// The API operations in the OpenAPI document, as (route, summary, request schema, responses).
 ///
@@ -69,13 +73,36 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 NodePage"),
     ("GET /v1/nodes/{node}", "Returns a gateway's reported state and assignment", "", "200 Node"),
-    ("DELETE /v1/nodes/{node}", "Removes a decommissioned gateway", "", "200 NodeName"),
+    ("DELETE /v1/nodes/{node}", "Locks a gateway out, deletes its topics and frees its name", "", "200 NodeChange"),
     (
-        "DELETE /v1/nodes/{node}/key",
-        "Resets a gateway's pinned key, for example after a disk replacement",
-        "",
-        "200 NodeName",
+        "POST /v1/nodes/{node}/approve",
+        "Lets a pending gateway in, or decides about a clone",
+        "ApproveRequest",
+        "200 NodeChange",
     ),
+    ("POST /v1/nodes/{node}/revoke", "Locks a gateway out, and keeps its name blocked", "", "200 NodeChange"),
+    (
+        "POST /v1/nodes/{node}/replace",
+        "Locks a gateway out, and reserves its name for another",
+        "ReplaceRequest",
+        "200 NodeChange",
+    ),
+    ("POST /v1/nodes/{node}/set", "Changes a gateway's groups and labels", "SetRequest", "200 NodeChange"),
+    (
+        "GET /v1/join",
+        "Returns a challenge, and the trust bundle if it is newer than the given version",
+        "",
+        "200 Greeting, 404",
+    ),
+    (
+        "POST /v1/join",
+        "Registers a gateway's key, or renews its credentials",
+        "Envelope",
+        "200 JoinReply, 202 JoinReply, 403 JoinReply, 409 JoinReply, 429, 503",
+    ),
+    ("GET /v1/join-tokens", "Lists the join tokens, newest first", "", "200 JoinTokenList"),
+    ("POST /v1/join-tokens", "Creates a join token", "JoinTokenRequest", "201 JoinToken"),
+    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 JoinToken"),
     (
         "POST /v1/nodes/{node}/devices/{device}/commands",
         "Sends a command to a device",
@@ -147,7 +174,7 @@ untyped_bodies! {
     AuditActionResult { streams: u64, events: u64 }
     RenumberResult { log: u64 }
     NodePage { items: Vec<NodeView>, next: Option<String> }
-    NodeName { node: String }
+    JoinTokenList { items: Vec<TokenView> }
     SentCommand { id: String, #[schemars(extend("format" = "date-time"))] expires: String }
     DocumentPage { items: Vec<DocumentView>, next: Option<String>, version_max: u64 }
     Envelope { #[serde(rename = "payloadType")] payload_type: String, payload: String, signatures: Vec<Signature> }
@@ -168,12 +195,13 @@ untyped_bodies! {
 fn schemas() -> Map<String, Value> {
     let requests: &[AddSchema] = schema_types! {
         ActionRequest, RenumberRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
-        ModelRolloutRequest, ReplayRequest,
+        ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
     };
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, ReadingsView, Operator, operator_log::View,
-        HistoryView, RenumberResult, NodePage, NodeName, SentCommand, DocumentPage, Envelope, StoredDocument,
+        HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
+        Greeting, JoinReply, JoinTokenList,
     };
     openapi::schemas(requests, responses)
 }
@@ -206,7 +234,9 @@ fn parameters(route: &Route) -> Vec<Value> {
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
         "points" => json!({ "name": name, "in": "query", "schema": { "type": "boolean" } }),
-        "partition" | "offset" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } }),
+        "partition" | "offset" | "bundle" => {
+            json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } })
+        }
         name => json!({ "name": name, "in": "query", "schema": { "type": "string" } }),
     });
     in_path.chain(in_query).collect()

@@ -8,6 +8,7 @@ use super::operators::Role::{self, Admin, Guest, Operator, Viewer};
 use super::response::{PATHS, Problem};
 use crate::fleet::operator_requests::ACTIONS;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
+use tidegate_fleet::join;
 
 /// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.
 const NODE_LIST_BYTES_MAX: usize = 8 << 20;
@@ -15,6 +16,9 @@ const NODE_LIST_BYTES_MAX: usize = 8 << 20;
 /// Maximum body size, in bytes, of a request such as pausing or aborting a rollout. The body holds only a reason and a
 /// few group names.
 const ACTION_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum body size of a request to join, in bytes. It fits a receipt with the most groups and labels.
+const JOIN_BYTES_MAX: usize = 32 << 10;
 
 /// Route that returns the operator who owns the presented credentials.
 pub const OPERATOR: &str = "/v1/operator";
@@ -79,10 +83,19 @@ pub static ROUTES: &[Route] = &[
     view("/v1/operator-log", &["limit"]),
     view("/v1/history", &["node", "limit"]),
     change(Admin, "POST", "/v1/log/raise", BodyKind::Json(ACTION_BYTES_MAX)),
+    // A gateway's request proves itself, with a signature.
+    Route { role: Guest, ..view(join::PATH, &["bundle"]) },
+    change(Guest, "POST", join::PATH, BodyKind::Json(JOIN_BYTES_MAX)),
+    Route { role: Admin, ..view("/v1/join-tokens", &[]) },
+    change(Admin, "POST", "/v1/join-tokens", BodyKind::Json(ACTION_BYTES_MAX)),
+    change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing),
     view("/v1/nodes", &["group", "name", "state", "after", "limit"]),
     view("/v1/nodes/{node}", &[]),
     change(Admin, "DELETE", "/v1/nodes/{node}", BodyKind::Nothing),
-    change(Admin, "DELETE", "/v1/nodes/{node}/key", BodyKind::Nothing),
+    change(Admin, "POST", "/v1/nodes/{node}/approve", BodyKind::Json(ACTION_BYTES_MAX)),
+    change(Admin, "POST", "/v1/nodes/{node}/revoke", BodyKind::Nothing),
+    change(Admin, "POST", "/v1/nodes/{node}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
+    post("/v1/nodes/{node}/set", ACTION_BYTES_MAX),
     post("/v1/nodes/{node}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
     view("/v1/documents", &["after", "limit"]),
     // A document may contain credentials.
@@ -171,8 +184,8 @@ mod tests {
     fn cloud_router_matches_the_whole_request_path() {
         let parts = |all: &[&str]| all.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>();
         assert_eq!(found(Method::HEAD, "/healthz"), Ok(("/healthz", parts(&["healthz"]))));
-        let key = found(Method::DELETE, "/v1/nodes/press%207/key");
-        assert_eq!(key, Ok(("/v1/nodes/{node}/key", parts(&["nodes", "press 7", "key"]))));
+        let key = found(Method::POST, "/v1/nodes/press%207/revoke");
+        assert_eq!(key, Ok(("/v1/nodes/{node}/revoke", parts(&["nodes", "press 7", "revoke"]))));
         let act = |action: &str| found(Method::POST, &format!("/v1/rollouts/r1/{action}")).map(|(path, _)| path);
         assert_eq!((act("pause"), act("dance")), (Ok("/v1/rollouts/{rollout}/{action}"), Err(404)));
         for (method, path, status) in [

@@ -307,7 +307,7 @@ struct MissingAssignments {
 
 impl MissingAssignments {
     fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (node, seen): (&NodeId, &ReportedState)) {
-        let joins = self.has_audience.then(|| state.rollouts.to_join(node, &seen.groups)).flatten();
+        let joins = self.has_audience.then(|| state.rollouts.to_join(node, state.members.groups(node))).flatten();
         if let Some(rollout) = joins {
             if watch.tried.insert((node.clone(), rollout.clone(), seen.first_seen_ms)) {
                 self.joins.entry(rollout.clone()).or_default().push(node.clone());

@@ -137,14 +137,13 @@ mod tests {
     fn say(fleet: &mut Fleet, heard_ms: u64, what: report::ReportBody) {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
         let (node, incarnation, software) = ("press-7".into(), "0".into(), "1".into());
-        let (groups, trial, accepted) = (Vec::new(), None, None);
+        let (trial, accepted) = (None, None);
         let said = report::GatewayReport {
             node,
             incarnation,
             process: String::new(),
             at_ms: None,
             software,
-            groups,
             committed,
             trial,
             accepted,

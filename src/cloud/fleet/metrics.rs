@@ -5,9 +5,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::joining::JoinError;
+use super::membership::{Members, Standing};
 use super::reports::ReportRejection;
 use super::state::ControlState;
 use tidegate_common::observe::metrics::family;
+use tidegate_fleet::join::JoinReply;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
@@ -35,6 +38,12 @@ tidegate_common::metrics! {
         pub waiting: Gauge = "cloud_inboxes_waiting", "Inboxes whose write failed and will be retried";
         dropped: Family<ReasonLabel, Counter> = "cloud_reports_dropped", "Gateway reports that were rejected, by reason",
             family(ReportRejection::CODES.map(|reason| ReasonLabel { reason }));
+        joins: Family<OutcomeLabel, Counter> = "cloud_join_requests",
+            "Requests to join or to renew credentials, by result",
+            family(["granted", "pending", "renamed", "refused", "limited", "failed"]
+                .map(|result| OutcomeLabel { result }));
+        pending: Gauge = "cloud_gateways_pending", "Gateways that wait for an operator's approval";
+        clones: Gauge = "cloud_clones", "Machines that use the key of another gateway";
         active: Gauge = "cloud_rollouts_active", "Rollouts that have not finished";
         paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
         aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
@@ -65,6 +74,28 @@ impl ControlMetrics {
         self.active.set(active);
         self.paused.set(paused);
         self.aborted_s.set(i64::try_from(state.aborted_ms / 1000).unwrap_or(i64::MAX));
+    }
+
+    pub fn members(&self, members: &Members) {
+        let (mut pending, mut clones) = (0, 0);
+        for (_, gateway) in members.after(None) {
+            pending += i64::from(gateway.standing == Standing::Pending);
+            clones += gateway.clones() as i64;
+        }
+        self.pending.set(pending);
+        self.clones.set(clones);
+    }
+
+    pub fn join_answered(&self, answer: &Result<JoinReply, JoinError>) {
+        let result = match answer {
+            Ok(JoinReply::Granted(_)) => "granted",
+            Ok(JoinReply::Pending { .. }) => "pending",
+            Ok(JoinReply::Renamed { .. }) => "renamed",
+            Ok(JoinReply::Refused { .. }) | Err(JoinError::Off | JoinError::Invalid(_)) => "refused",
+            Err(JoinError::TooMany(_)) => "limited",
+            Err(JoinError::Unavailable(_)) => "failed",
+        };
+        self.joins.get_or_create(&OutcomeLabel { result }).inc();
     }
 
     /// Counts a rejected gateway report.

@@ -4,7 +4,7 @@
 //! ```text
 //!  operators ─ api ──► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, History)
 //!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)     ▲ every process
-//!  leader: gateway keys ─────────► writer ─► rollouts/keys ──────► reader ─► state (Keys)          │ has all state
+//!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)       │ has all state
 //!                                            reports/nodes ──────► reader ─► state (Fleet)         ▼
 //!                                                                              │
 //!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
@@ -30,14 +30,18 @@ pub mod documents;
 mod gate_monitor;
 pub mod history;
 mod inbox_retries;
+pub(crate) mod joining;
 mod key_pinning;
 pub mod keys;
+pub mod membership;
 mod metrics;
 pub(crate) mod model_assignment;
 pub mod models;
 pub(crate) mod node_filter;
+pub(crate) mod node_requests;
 pub mod number_conflicts;
 pub(crate) mod operator_requests;
+mod permissions;
 pub mod policy;
 pub mod processes;
 pub mod registry;
@@ -57,7 +61,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::documents::UploadInfo;
+use self::joining::Joining;
+use self::membership::Refused;
+use self::membership::record::{Record, RecordError};
 use self::metrics::ControlMetrics;
+use self::permissions::Permissions;
 use self::reports::ReportRejection;
 use self::rollout::{Author, Event, EventKind};
 use self::state::{ApplyResult, ControlState};
@@ -90,13 +98,13 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
-/// Message property with the ID of a release's mark in the reports topic. See [`keys`].
+/// Message property with the ID of a mark in the reports topic. See [`keys`].
 const RELEASE_MARK: &str = "tg_release";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    #[error("cannot use control.controller_key {}: {why}", path.display())]
-    Key { path: PathBuf, why: String },
+    #[error("cannot use {key} {}: {why}", path.display())]
+    File { key: &'static str, path: PathBuf, why: String },
     #[error("cannot use the policy file in control.policy: {0}")]
     Policy(String),
     #[error("invalid key in [control]: {0}")]
@@ -124,7 +132,11 @@ struct Inner {
     senders: Senders,
     log: ReadBackWriter<ApplyResult>,
     documents: ReadBackWriter<Result<(), String>>,
-    keys: Writer,
+    keys: ReadBackWriter<Result<(), Refused>>,
+    joining: Option<Joining>,
+    is_join_required: bool,
+    lane_topics: Vec<String>,
+    permissions: Permissions,
     release_marks: Writer,
     /// Publishes to each gateway's own Pulsar topics: one for its desired state and one for device commands.
     inboxes: FanoutWriter,
@@ -139,6 +151,7 @@ struct SharedState {
     is_leader: bool,
     term: Option<LeaderTerm>,
     election_problem: Option<String>,
+    cleanup_problem: Option<String>,
     /// When each report rejection reason was last logged.
     rejection_logged_at: HashMap<&'static str, Instant>,
 }
@@ -207,6 +220,7 @@ impl Control {
         if let Some(path) = &control.policy {
             operator_requests::read_policy(path).map_err(SetupError::Policy)?;
         }
+        let joining = Joining::of(config)?;
         let (cluster, tenant) = (Cluster::of(&config.pulsar)?, config.pulsar.tenant.clone());
         let stop = tasks.stopping();
         let writer = |topic| Writer::new(cluster.clone(), topic, clock.clone(), stop.clone());
@@ -218,10 +232,11 @@ impl Control {
         tasks.spawn_contained("control release marks", marks_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = SharedState { state: ControlState::new(trust.clone()), ..SharedState::default() };
+        let shared = SharedState::new(&trust, config.join.required);
         let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),
+            lane_topics: config.lanes.iter().map(|lane| names::lane_topic(&tenant, &lane.name)).collect(),
             tenant,
             cluster,
             clock: clock.clone(),
@@ -233,13 +248,17 @@ impl Control {
             senders: Senders::new(config)?,
             log: ReadBackWriter::new(log),
             documents: ReadBackWriter::new(documents),
-            keys,
+            keys: ReadBackWriter::new(keys),
+            permissions: Permissions::new(config, joining.as_ref().is_some_and(Joining::has_broker_tokens)),
+            joining,
+            is_join_required: config.join.required,
             release_marks,
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
         tasks.spawn_contained("control readers", this.clone().read_topics(trust, tasks.stopping().clone()));
         this.spawn_leader_tasks(tasks);
+        tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
     }
@@ -252,7 +271,7 @@ impl Control {
             if stop.is_cancelled() {
                 return;
             }
-            *self.lock() = SharedState { state: ControlState::new(trust.clone()), ..SharedState::default() };
+            *self.lock() = SharedState::new(&trust, self.0.is_join_required);
         }
     }
 
@@ -269,7 +288,10 @@ impl Control {
                     this.caught_up(which);
                     match which {
                         LOG => log_is_read.cancel(),
-                        KEYS => keys_are_read.cancel(),
+                        KEYS => {
+                            keys_are_read.cancel();
+                            this.0.permissions.changed.notify_one();
+                        }
                         _ => {}
                     }
                 }
@@ -308,6 +330,7 @@ impl Control {
                     );
                 }
                 metrics.rollouts(&shared.state);
+                metrics.members(&shared.state.members);
                 let fleet = &shared.state.fleet;
                 let present = fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count();
                 (present, fleet.len(), shared.is_leader)
@@ -447,8 +470,26 @@ impl Control {
     fn handle_keys(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[KEYS].problem = None;
-        if let Err(reason) = shared.state.apply_key_event(entry.payload.as_deref()) {
-            tracing::warn!(%reason, "skipping an unreadable message in the topic that stores the gateways' public keys");
+        match Record::decode(entry.payload.as_deref().unwrap_or_default()) {
+            Ok(record) => {
+                let state = &mut shared.state;
+                let applied = state.apply_record(record);
+                for node in applied.iter().flatten() {
+                    match state.members.get(node).and_then(|gateway| gateway.sender(self.0.is_join_required)) {
+                        Some(sender) => self.0.senders.set(node.as_str(), sender),
+                        None => self.0.senders.remove(node.as_str()),
+                    }
+                }
+                if !state.members.cleanups().is_empty() {
+                    self.0.permissions.changed.notify_one();
+                }
+                self.0.keys.notify(&entry, applied.map(drop));
+            }
+            Err(newer @ RecordError::Newer(_)) => {
+                tracing::error!("{newer}");
+                shared.state.newer_record = Some(newer.to_string());
+            }
+            Err(reason) => tracing::warn!(%reason, "skipping a message"),
         }
         self.0.senders.set_read_through(entry.position);
     }
@@ -498,6 +539,12 @@ impl Control {
 }
 
 impl SharedState {
+    fn new(trust: &TrustStore, is_join_required: bool) -> Self {
+        let mut state = ControlState::new(trust.clone());
+        state.keys.is_join_required = is_join_required;
+        Self { state, ..Self::default() }
+    }
+
     fn log_rejected_report(&mut self, key: Option<&str>, dropped: &ReportRejection) {
         let now = Instant::now();
         let logged_at = self.rejection_logged_at.get(dropped.code());
@@ -510,7 +557,7 @@ impl SharedState {
 }
 
 fn secret_key(path: &Path) -> Result<SecretKey, SetupError> {
-    let failed = |why: String| SetupError::Key { path: path.to_owned(), why };
+    let failed = |why: String| SetupError::File { key: "control.controller_key", path: path.to_owned(), why };
     let mut pem = zeroize::Zeroizing::new(Vec::new());
     files::read_secret_into(path, SECRET_KEY_FILE_BYTES_MAX, &mut pem)
         .map_err(|e| failed(format!("cannot be read: {e}")))?;

@@ -162,9 +162,9 @@ impl Control {
         }
         let audience = Audience { all: request.all, groups: request.groups.clone() };
         let selected: BTreeSet<NodeId> = self.with(|state| {
-            let members = state.fleet.after(None).filter(|(_, seen)| audience.includes(&seen.groups));
+            let members = state.audience(&audience);
             let named = request.nodes.iter().map(|name| NodeId::from(name.as_str()));
-            members.map(|(node, _)| node.clone()).chain(named).collect()
+            members.cloned().chain(named).collect()
         });
         if selected.is_empty() {
             let text = "the request selects no gateway; specify nodes, groups with known gateways, or all (\"tidegate \
@@ -217,14 +217,13 @@ mod tests {
         let mut says = |what: Said| {
             let (node, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
             let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
-            let (groups, trial, accepted) = (Vec::new(), None, None);
+            let (trial, accepted) = (None, None);
             let report = GatewayReport {
                 node,
                 incarnation,
                 process: String::new(),
                 at_ms: None,
                 software,
-                groups,
                 committed,
                 trial,
                 accepted,

@@ -1,5 +1,6 @@
 //! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
 
+use super::membership::Standing;
 use super::registry::ReportedState;
 use super::rollout::NodeId;
 use super::state::ControlState;
@@ -25,7 +26,7 @@ pub enum NodeStateFilter {
     Trial,
     /// The gateway needs attention, for example because its last update failed or was rejected.
     ///
-    /// Also covers a wrong signing key, a duplicate name and an unknown update number.
+    /// Also covers a wrong signing key, a duplicate name, a clone, a missing approval and an unknown update number.
     Failing,
 }
 
@@ -39,7 +40,7 @@ impl NodeFilter {
     /// Returns whether `node` passes the filter. `now_ms` and `present_ms` determine whether it is online.
     pub fn matches(&self, state: &ControlState, node: &NodeId, now_ms: u64, present_ms: u64) -> bool {
         let seen = state.fleet.get(node);
-        let is_in = |group: &String| seen.is_some_and(|seen| seen.groups.contains(group));
+        let is_in = |group: &String| state.members.groups(node).contains(group);
         let is_called = |part: &String| node.as_str().to_lowercase().contains(part);
         let is_present = || seen.is_some_and(|seen| seen.is_present(now_ms, present_ms));
         self.name.as_ref().is_none_or(is_called)
@@ -51,6 +52,10 @@ impl NodeFilter {
                 NodeStateFilter::Failing => {
                     seen.is_some_and(has_failed)
                         || current_rejection(state, node).is_some()
+                        || state
+                            .members
+                            .get(node)
+                            .is_some_and(|gateway| gateway.standing == Standing::Pending || gateway.clones() > 0)
                         || state.keys.conflict(node).is_some()
                         || seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms))
                         || state.number_conflict(node, now_ms).is_some()

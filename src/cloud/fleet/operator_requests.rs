@@ -381,8 +381,8 @@ impl Control {
         self.with(|state| {
             let named: BTreeSet<NodeId> = request.nodes.iter().map(|name| NodeId::from(name.as_str())).collect();
             let never_reported = named.iter().filter(|node| state.fleet.get(node).is_none()).count();
-            let members = state.fleet.after(None).filter(|(_, seen)| audience.includes(&seen.groups));
-            let all: BTreeSet<NodeId> = members.map(|(node, _)| node.clone()).chain(named.iter().cloned()).collect();
+            let members = state.audience(&audience);
+            let all: BTreeSet<NodeId> = members.cloned().chain(named.iter().cloned()).collect();
             let other = |node: &NodeId| state.rollouts.rollout_of(node).filter(|other| **other != id);
             let (busy, nodes): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(|node| other(node).is_some());
             let mut warnings = Vec::new();
@@ -478,18 +478,6 @@ impl Control {
             Ok(()) | Err(EventRejection::Stage(_)) => Ok(()),
             Err(void) => Err(rejection_error(void)),
         }
-    }
-
-    /// Removes a decommissioned node and its pinned key.
-    pub async fn remove_node(&self, node: &str, by: &str) -> Result<(), RequestError> {
-        self.require_read(LOG, "the rollout log")?;
-        if !is_node(node) {
-            return Err(RequestError::Invalid(format!("invalid gateway name {node:?}")));
-        }
-        let nodes = vec![NodeId::from(node)];
-        // A later gateway with the same name will have a different key.
-        self.release(node, by, true).await?;
-        self.append_as_operator(by, EventKind::Departed { nodes }).await?.map_err(rejection_error)
     }
 
     /// Raises the serial numbers of future updates above `to`, so that gateways stop rejecting them as outdated.

@@ -31,7 +31,7 @@ pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 /// Time after which a gateway that has stopped reporting is removed when the gateway table is full.
 const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
 
-/// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
+/// Maximum stored length of a lane, version or incarnation name, in bytes. Matches the configuration's limit.
 const NAME_MAX: usize = 64;
 
 /// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
@@ -43,9 +43,6 @@ const LANES_MAX: usize = 32;
 /// Maximum reporting interval that a gateway may announce, in seconds. It limits how long an offline gateway can appear
 /// online.
 pub const NEXT_S_MAX: u64 = 3600;
-
-/// Maximum number of groups stored per node. Matches the configuration's limit.
-const GROUPS_MAX: usize = 64;
 
 /// The state that a node last reported.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -59,8 +56,6 @@ pub struct ReportedState {
     pub incarnation: String,
     /// Tidegate version that the node runs.
     pub software: String,
-    /// The node's `node.groups` setting.
-    pub groups: Vec<String>,
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
@@ -178,7 +173,6 @@ impl Fleet {
         // node.
         seen.last_seen_ms = received_ms;
         (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
-        seen.groups = report.groups.into_iter().take(GROUPS_MAX).map(sanitize_name).collect();
         (seen.committed, seen.trial) = (report.committed, report.trial);
         seen.lost_record &= seen.committed.sha256.is_none();
         let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
@@ -279,6 +273,13 @@ impl Fleet {
         self.fresh = self.nodes.keys().cloned().collect();
     }
 
+    /// Marks a known node as having just reported.
+    pub fn mark_fresh(&mut self, node: &NodeId) {
+        if self.nodes.contains_key(node) {
+            self.fresh.insert(node.clone());
+        }
+    }
+
     /// Removes a node that is permanently gone.
     pub fn forget(&mut self, node: &NodeId) {
         self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted_bytes));
@@ -339,14 +340,13 @@ impl ReportedState {
         /// Overhead per list item: the string header and numeric fields.
         const ITEM: usize = 64;
         let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
-        let groups: usize = self.groups.iter().map(|group| group.len() + ITEM).sum();
         // Includes the model's scores.
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
         let results: usize =
             self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
-        RECORD + lanes + groups + models + results + reasons + self.incarnation.len() + self.software.len()
+        RECORD + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
     /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
@@ -480,7 +480,6 @@ mod tests {
             process: String::new(),
             at_ms: None,
             software: "0.1.0".into(),
-            groups: vec!["plant-7".into()],
             committed: RunningConfig { epoch: 0, number, sha256: None },
             trial: None,
             accepted: None,
@@ -568,8 +567,7 @@ mod tests {
                 lanes: (0..lanes).map(lane).collect(),
                 models: Vec::new(),
             };
-            let groups = (0..200).map(|n| format!("{n}{}", "g".repeat(1_000))).collect();
-            GatewayReport { node: format!("ghost-{n}"), groups, ..report(0, what) }
+            GatewayReport { node: format!("ghost-{n}"), ..report(0, what) }
         };
         fleet.apply(ghost(0, 100), 1_000, at(0)).unwrap();
         let each = fleet.bytes;

@@ -16,9 +16,15 @@ pub enum ReportRejection {
     Forged,
     #[error(
         "the report is signed by key {key}, not by this gateway's pinned key; if the gateway's disk was replaced, \
-         run \"tidegate nodes NODE --reset-key\" (otherwise someone may be impersonating the gateway)"
+         run \"tidegate nodes replace NODE\" (otherwise someone may be impersonating the gateway)"
     )]
     KeyConflict { key: KeyId },
+    #[error("the gateway or its key was revoked, replaced or removed; check the permissions of its role in the broker")]
+    Revoked,
+    #[error(
+        "the gateway has not joined, or waits for approval; run \"tidegate join\" on it, or see \"tidegate nodes\""
+    )]
+    NotJoined,
     #[error(
         "the gateway reports configuration number {number}, but this cloud has issued none above {index}; the report \
          is forged, the rollout log was recreated, or the gateway belongs to another cloud"
@@ -29,13 +35,14 @@ pub enum ReportRejection {
         /// Length of the rollout log, which is also the highest serial number that an update can have.
         index: u64,
     },
-    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (DELETE /v1/nodes/…)")]
+    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate nodes remove)")]
     Full,
 }
 
 impl ReportRejection {
     /// All values of [`Self::code`], for initializing the metric labels.
-    pub const CODES: [&str; 6] = ["unreadable", "unsigned", "forged", "stranger", "ahead", "full"];
+    pub const CODES: [&str; 8] =
+        ["unreadable", "unsigned", "forged", "stranger", "revoked", "not-joined", "ahead", "full"];
 
     /// Returns the machine-readable reason, used as a metric label.
     pub fn code(&self) -> &'static str {
@@ -44,6 +51,8 @@ impl ReportRejection {
             Self::Unsigned => "unsigned",
             Self::Forged => "forged",
             Self::KeyConflict { .. } => "stranger",
+            Self::Revoked => "revoked",
+            Self::NotJoined => "not-joined",
             Self::Ahead { .. } => "ahead",
             Self::Full => "full",
         }

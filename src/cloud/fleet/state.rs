@@ -1,4 +1,4 @@
-//! Builds the control plane's state from the rollout log, the documents, the pinned keys and the gateway
+//! Builds the control plane's state from the rollout log, the documents, the keys topic and the gateway
 //! reports. [pure]
 
 use std::collections::BTreeSet;
@@ -8,9 +8,11 @@ use serde::Deserialize;
 use super::documents::{DocumentUpdate, Documents, UploadInfo};
 use super::history::History;
 use super::keys::Keys;
+use super::membership::record::{Change, Record};
+use super::membership::{Members, Refused};
 use super::registry::{Fleet, LogContext};
 use super::reports::ReportRejection;
-use super::rollout::{Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
+use super::rollout::{Audience, Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
 use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, TrustStore};
 use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, UnverifiedReport};
@@ -23,7 +25,10 @@ pub struct ControlState {
     pub history: History,
     pub documents: Documents,
     pub fleet: Fleet,
+    pub members: Members,
     pub keys: Keys,
+    /// Set if the keys topic has a record that only a newer Tidegate version can read.
+    pub newer_record: Option<String>,
     /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
     pub progress: Vec<(String, LaneProgress)>,
     /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
@@ -103,17 +108,43 @@ impl ControlState {
         Ok(stored)
     }
 
-    /// Applies a change to the gateways' registered public keys. Discards any state that a gateway reported under a key
-    /// other than its registered one.
-    pub fn apply_key_event(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
-        let wrong = self.keys.apply(serde_json::from_slice(payload.unwrap_or_default())?);
-        wrong.iter().for_each(|node| self.fleet.forget(node));
-        Ok(())
+    /// Applies a record of the keys topic, and returns the gateways that it has changed. Discards what was reported
+    /// under a key that does not have the name.
+    pub fn apply_record(&mut self, record: Record) -> Result<Vec<NodeId>, Refused> {
+        if let Change::Excluded(exclusion) = &record.change
+            && let Some(mark) = &exclusion.mark
+        {
+            self.keys.expect_mark(mark.clone(), exclusion.node.clone());
+        }
+        let effects = self.members.apply(record)?;
+        effects.excluded.iter().for_each(|node| self.forget_reports(node));
+        for node in &effects.changed {
+            if !self.members.is_unpinned(node)
+                && self.keys.take_first(node).is_some_and(|first| self.keys.of(&self.members, node) != Some(&first))
+            {
+                self.fleet.forget(node);
+            }
+            // New groups may bring a rollout.
+            self.fleet.mark_fresh(node);
+        }
+        Ok(effects.changed)
     }
 
-    /// Discards what a gateway reported before an operator reset its key or removed it.
+    /// Discards what a gateway reported before an operator replaced or removed it.
     pub fn apply_release_mark(&mut self, mark: &str) {
-        self.keys.apply_mark(mark).iter().for_each(|node| self.fleet.forget(node));
+        if let Some(node) = self.keys.take_mark(mark) {
+            self.forget_reports(&node);
+        }
+    }
+
+    fn forget_reports(&mut self, node: &NodeId) {
+        self.keys.forget(node);
+        self.fleet.forget(node);
+    }
+
+    /// Returns the gateways in `audience` that have reported.
+    pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &NodeId> {
+        self.fleet.after(None).map(|(node, _)| node).filter(|node| audience.includes(self.members.groups(node)))
     }
 
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
@@ -135,10 +166,10 @@ impl ControlState {
         }
         let (claim, node) = (claim.ok_or(ReportRejection::Unsigned)?, NodeId::from(&*report.node));
         // Skip the signature check if the key is wrong anyway.
-        if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
+        if self.keys.of(&self.members, &node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
-        self.keys.check(&node, &claim.key, received_ms)?;
+        self.keys.check(&self.members, &node, &claim.key, received_ms)?;
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
         let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
         self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
@@ -222,9 +253,8 @@ fn is_from_newer_version(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::keys::Event as Pins;
     use super::*;
-    use crate::fleet::rollout::{Audience, NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use crate::fleet::rollout::{NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
 
@@ -283,7 +313,6 @@ mod tests {
             process: String::new(),
             at_ms: None,
             software: "1".into(),
-            groups: Vec::new(),
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
@@ -319,8 +348,7 @@ mod tests {
         assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
         // Another process pinned a different key first, so the reported state is discarded.
         let other = SecretKey::from_seed(&[2; 32]).unwrap().public().clone();
-        let pin = Pins::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), other)] };
-        state.apply_key_event(Some(&serde_json::to_vec(&pin).unwrap())).unwrap();
+        state.apply_record(Record::new(1, "", Change::Pinned(vec![(NodeId::from("press-7"), other)]))).unwrap();
         assert!(state.fleet.is_empty());
         assert_eq!(state.apply_report(None, Some(&report("press-7", Some(2))), 1), Ok(()));
     }

@@ -1,11 +1,14 @@
 //! Builds the API's JSON responses for nodes, documents, rollouts and history.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::Control;
 use super::documents::DocumentInfo;
 use super::gate_monitor::measurements;
 use super::history::{Change, HistoryEntry};
+use super::membership::{Gateway, Machine, Standing};
 use super::node_filter::NodeFilter;
 use super::number_conflicts::{ConflictGroup, NumberConflict};
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
@@ -24,10 +27,13 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Estimated size of a node's view without its reported state, in bytes.
 const NODE_BASE_BYTES: usize = 1024;
 
+/// Estimated size of a machine's view, in bytes.
+const MACHINE_BYTES: usize = 256;
+
 /// Maximum number of pending nodes listed by name in a rollout's view.
 const WAITING_SHOWN: usize = 50;
 
-fn time(ms: u64) -> String {
+pub(super) fn time(ms: u64) -> String {
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX)).to_string()
 }
 
@@ -56,7 +62,11 @@ pub struct NodeView {
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     last_seen_at: Option<String>,
     stopped: bool,
+    standing: Standing,
     groups: Vec<String>,
+    labels: BTreeMap<String, String>,
+    /// The machines that have used the key of a joined gateway. All but the first are clones.
+    machines: Vec<MachineView>,
     software: Option<String>,
     incarnation: Option<String>,
     uptime_s: Option<u64>,
@@ -90,6 +100,28 @@ pub struct NodeView {
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
+}
+
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Machine"))]
+struct MachineView {
+    hardware: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
+    first_seen_at: String,
+    /// The name that it takes at its next contact.
+    new_name: Option<String>,
+}
+
+impl MachineView {
+    fn all(state: &ControlState, gateway: Option<&Gateway>, now_ms: u64) -> Vec<Self> {
+        let Some(registration) = gateway.and_then(|gateway| gateway.registration.as_ref()) else { return Vec::new() };
+        let view = |machine: &Machine| Self {
+            hardware: machine.hardware.clone(),
+            first_seen_at: time(machine.first_seen_ms),
+            new_name: state.members.rename_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
+        };
+        registration.machines.iter().map(view).collect()
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -188,7 +220,7 @@ struct RejectionView {
 
 impl NodeView {
     fn of(state: &ControlState, node: &NodeId, now_ms: u64, present_ms: u64) -> Self {
-        let seen = state.fleet.get(node);
+        let (seen, gateway) = (state.fleet.get(node), state.members.get(node));
         let assigned = state.rollouts.assignment(node);
         let running = |running: &RunningConfig| RunningView {
             number: running.number,
@@ -208,7 +240,10 @@ impl NodeView {
         Self {
             node: node.as_str().to_owned(),
             present: seen.is_some_and(|seen| seen.is_present(now_ms, present_ms)),
-            groups: seen.map(|seen| seen.groups.clone()).unwrap_or_default(),
+            standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
+            groups: state.members.groups(node).to_vec(),
+            labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
+            machines: MachineView::all(state, gateway, now_ms),
             software: text(|seen| &seen.software),
             incarnation: text(|seen| &seen.incarnation),
             uptime_s: seen.map(|seen| seen.uptime_s),
@@ -236,7 +271,7 @@ impl NodeView {
             }),
             refused: current_rejection(state, node)
                 .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
-            key: state.keys.id_of(node).map(|id| id.to_string()),
+            key: state.keys.of(&state.members, node).map(|key| key.id().to_string()),
             last_seen_at,
             stopped,
             duplicate_identity,
@@ -428,18 +463,22 @@ impl Control {
         millis(self.0.config.present_for)
     }
 
-    /// Returns a page of the nodes that have reported or have an assignment, ordered by name.
+    /// Returns a page of the nodes that have reported, have an assignment or are listed in the keys topic,
+    /// ordered by name.
     pub fn nodes(&self, filter: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
         let (now, present) = (self.now_ms(), self.present_ms());
         let after = after.map(NodeId::from);
         self.with(|state| {
             let reported = state.fleet.after(after.as_ref()).map(|(node, _)| node);
-            let silent = state.rollouts.assigned_after(after.as_ref()).filter(|node| state.fleet.get(node).is_none());
+            let assigned = state.rollouts.assigned_after(after.as_ref());
+            let listed = state.members.after(after.as_ref()).filter(|(_, gateway)| gateway.is_listed());
+            let silent = merge(assigned, listed.map(|(node, _)| node));
             let fits = |node: &&NodeId| filter.matches(state, node, now, present);
             let mut found = merge(reported, silent).filter(fits).take(limit + 1).collect::<Vec<_>>();
             let mut bytes = 0;
             let fits = |node: &&&NodeId| {
                 bytes += NODE_BASE_BYTES + state.fleet.get(node).map_or(0, ReportedState::bytes);
+                bytes += state.members.get(node).map_or(0, |own| own.profile.bytes() + own.clones() * MACHINE_BYTES);
                 bytes <= PAGE_BYTES_MAX
             };
             let whole = found.iter().take(limit).take_while(fits).count().max(1);
@@ -456,7 +495,9 @@ impl Control {
     pub fn node(&self, name: &str) -> Option<NodeView> {
         let node = NodeId::from(name);
         self.with(|state| {
-            let is_known = state.fleet.get(&node).is_some() || state.rollouts.assignment(&node).is_some();
+            let is_known = state.fleet.get(&node).is_some()
+                || state.rollouts.assignment(&node).is_some()
+                || state.members.get(&node).is_some_and(Gateway::is_listed);
             is_known.then(|| NodeView::of(state, &node, self.now_ms(), self.present_ms()))
         })
     }
@@ -565,7 +606,12 @@ impl Control {
         let is_read = shared.topics.iter().all(|topic| topic.is_read);
         let ahead = if is_read { shared.state.number_conflicts(now) } else { Vec::new() };
         let problems = shared.topics.iter().filter_map(|topic| topic.problem.clone());
-        let problems = problems.chain(shared.election_problem.clone());
+        let problems = problems.chain(
+            [&shared.election_problem, &shared.cleanup_problem, &shared.state.newer_record]
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
         let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.is_leader);
         let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
@@ -588,14 +634,15 @@ impl Control {
     }
 }
 
-/// Merges two sorted iterators into one.
+/// Merges two sorted iterators into one, without duplicates.
 fn merge<'n>(
     a: impl Iterator<Item = &'n NodeId>,
     b: impl Iterator<Item = &'n NodeId>,
 ) -> impl Iterator<Item = &'n NodeId> {
     let (mut a, mut b) = (a.peekable(), b.peekable());
     std::iter::from_fn(move || match (a.peek(), b.peek()) {
-        (Some(x), Some(y)) if x <= y => a.next(),
+        (Some(x), Some(y)) if x == y => b.next().and(a.next()),
+        (Some(x), Some(y)) if x < y => a.next(),
         (_, Some(_)) => b.next(),
         _ => a.next(),
     })

@@ -142,6 +142,11 @@ impl Senders {
         self.0.table.write().unwrap_or_else(PoisonError::into_inner).insert(node.into(), sender);
     }
 
+    /// Treats `node` like a name that has never joined.
+    pub fn remove(&self, node: &str) {
+        self.0.table.write().unwrap_or_else(PoisonError::into_inner).remove(node);
+    }
+
     /// Records that the entry `position` of the keys topic has been applied.
     pub fn set_read_through(&self, position: EntryId) {
         self.0.read_through.send_replace(Some(position));

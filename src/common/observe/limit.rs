@@ -129,6 +129,8 @@ limits! {
         "send fewer requests, or raise http.max_requests";
     ApiWrongTokens, Cloud, "api-wrong-tokens", "wrong tokens from one address",
         "correct the client's token";
+    JoinRequests, Cloud, "join-requests", "renewals of one key, and joins or refused joins from one address",
+        "give clones their own names, or correct the client's join token";
     ApiRequestSize, Cloud, "api-request-size", "the size of a request's body or query",
         "send smaller requests";
     ApiBodyTime, Cloud, "api-body-time", "the time to send a request body or a model",

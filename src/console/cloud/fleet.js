@@ -9,8 +9,11 @@ const PAGE = 100;
 const to = (name) => h("a", { href: `#/nodes/${encodeURIComponent(name)}` }, name);
 
 function presence(n) {
+  if (n.standing === "pending") return state("busy", "waits for approval");
+  if (n.standing === "revoked") return state("bad", "revoked");
+  if (n.standing === "reserved" && !n.last_seen_at) return state("off", "reserved for a new machine");
   if (n.present) return state("ok", "online");
-  if (!n.last_seen_at) return state("off", "never seen");
+  if (!n.last_seen_at) return state("off", n.standing === "joined" ? "joined, but silent" : "never seen");
   return n.stopped ? state("off", "stopped") : state("bad", "offline");
 }
 
@@ -27,7 +30,8 @@ function configuration(n) {
     failed && h("div", {}, state("bad", n.decided.outcome), `: ${n.decided.reason}`),
     n.refused && h("div", {}, state("bad", "rejected"), `: ${n.refused.reason}`),
     n.ahead && h("div", {}, state("bad", "assignment number is ahead of the log")),
-    n.duplicate_identity && h("div", {}, state("bad", "duplicate identity"), ": two machines use this name; give one of them another node.id"),
+    n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
+    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), ": two machines use this name; give one of them another node.id"),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),
   ];
 }
@@ -123,7 +127,7 @@ export function fleet(view, _, query) {
       ],
     });
     const columns = [["Gateway"], ["State"], ["Events waiting", "num"], ["Configuration", "wide"], ["Models", "wide"], ["Version"], ["Groups", "wide"]];
-    const none = filter.size ? "No gateways match the filter." : "No gateway has reported yet. A gateway starts reporting once its [downlink] section lists this cloud's keys.";
+    const none = filter.size ? "No gateways match the filter." : "No gateway has reported yet. Add one with: tidegate join-token create";
     show($("nodes"), table("Gateways", columns, page.items.map(row), none));
     $("back").disabled = !before.length;
     $("on").disabled = !next;
@@ -173,12 +177,14 @@ function about(n) {
       ["State", [presence(n), n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : "", n.heartbeat_interval_s ? `; reports at least every ${duration(n.heartbeat_interval_s)}` : ""]],
       ["Software", n.software ? [`version ${n.software}, uptime ${duration(n.uptime_s)} at the last report`] : "unknown"],
       ["Groups", n.groups.join(", ") || "none"],
+      ["Labels", Object.entries(n.labels).map(([name, value]) => `${name}=${value}`).join(", ") || "none"],
+      n.machines.length > 0 && ["Machines", n.machines.map((m, at) => h("div", {}, h("span", { class: "id" }, m.hardware), m.new_name ? ` becomes ${m.new_name}` : at ? ` is a clone. Run: tidegate nodes approve ${n.node} --machine ${m.hardware} --as NEW` : ""))],
       ["Configuration", configuration(n)],
       ["Desired state", n.assignment ? [`${named(n.assignment)}, assignment ${n.assignment.number}, `, moment(n.assignment.at, serverNow)] : "no assignment"],
       ["Last result", n.decided ? [`assignment ${n.decided.number}: ${n.decided.outcome}`, n.decided.reason ? ` (${n.decided.reason})` : "", ", ", moment(n.decided.at, serverNow)] : "none"],
       n.rollout && ["Rollout", h("a", { href: `#/rollouts/${encodeURIComponent(n.rollout)}` }, n.rollout)],
       ["Report signing key", n.key ? h("span", { class: "id" }, n.key) : "none yet"],
-      n.key_conflict && ["Key conflict", [state("bad", "reports signed with a different key"), `: ${n.key_conflict.key}, ${count(n.key_conflict.reports, "report")}. If the gateway's disk was replaced, run: tidegate nodes ${n.node} --reset-key`]],
+      n.key_conflict && ["Key conflict", [state("bad", "reports signed with a different key"), `: ${n.key_conflict.key}, ${count(n.key_conflict.reports, "report")}. If the gateway's disk was replaced, run: tidegate nodes replace ${n.node}`]],
     ),
   );
 }

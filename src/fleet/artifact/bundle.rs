@@ -69,7 +69,7 @@ impl TrustBundle {
     }
 
     /// Parses a bundle without checking who signed it.
-    pub(crate) fn unverified(envelope: &Envelope) -> Result<Self, Rejection> {
+    pub fn unverified(envelope: &Envelope) -> Result<Self, Rejection> {
         json::read(envelope.unverified_payload(), BUNDLE_BYTES_MAX)
             .map_err(|e| Rejection::Malformed { what: PayloadKind::TrustBundle, why: e.to_string() })
     }

@@ -1,7 +1,7 @@
 //! Grants and revokes a gateway role's Pulsar permissions: producing events and reports, and consuming its own control
 //! topics and models.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
@@ -104,29 +104,78 @@ fn permit(admin: &Admin, right: &Permission, role: &str, actions: &[String]) -> 
 pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
     for_each_cluster(config, node, |admin, permissions| {
         let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
-        for permission in permissions {
-            if actions(admin, &permission, role)?.is_empty() {
-                continue;
+        let (topics, namespaces): (Vec<_>, Vec<_>) = permissions.into_iter().partition(Permission::is_topic);
+        let mut withdraw = |permission: &Permission| {
+            if actions(admin, permission, role)?.is_empty() {
+                return Ok(false);
             }
             match admin.delete(&format!("{}/permissions/{}", permission.path, encode(role))) {
                 // Pulsar returns 412 for "Permissions are not set at the topic level".
                 Ok(()) | Err(AdminError::Refused { status: 412, .. }) => {}
                 Err(e) => return Err(e),
             }
-            match actions(admin, &permission, role)?.is_empty() {
-                true => changed.push(permission),
-                false => unchanged.push(permission),
-            }
+            let is_gone = actions(admin, permission, role)?.is_empty();
+            if is_gone { &mut changed } else { &mut unchanged }.push(permission.clone());
+            Ok(is_gone)
+        };
+        // The namespace comes last. While the role has it, an interrupted call may have left a topic loaded.
+        let mut needs_unload = false;
+        for permission in &topics {
+            needs_unload |= withdraw(permission)?;
         }
-        for permission in changed.iter().filter(|right| right.is_topic()) {
-            match admin.change(&Change { verb: Verb::Put, path: format!("{}/unload", permission.path), body: None }) {
-                // A 404 means that the topic has never been used.
-                Ok(_) | Err(AdminError::Refused { status: 404, .. }) => {}
-                Err(e) => return Err(e),
-            }
+        for permission in &namespaces {
+            needs_unload |= !actions(admin, permission, role)?.is_empty();
         }
+        for permission in topics.iter().filter(|_| needs_unload) {
+            let unload = Change { verb: Verb::Put, path: format!("{}/unload", permission.path), body: None };
+            ignore_missing(admin.change(&unload).map(drop))?;
+        }
+        namespaces.iter().try_for_each(|permission| withdraw(permission).map(drop))?;
         Ok((changed, unchanged))
     })
+}
+
+/// Returns whether `role` may read, but not write, the inbox of `node` or the models, as after [`grant`].
+pub fn is_gateway_role(config: &CloudConfig, node: &str, role: &str) -> Result<bool, ProvisionError> {
+    let mut is_gateway = false;
+    for_each_cluster(config, node, |admin, permissions| {
+        for permission in permissions.iter().filter(|permission| permission.action == "consume") {
+            is_gateway |= actions(admin, permission, role)? == ["consume"];
+        }
+        Ok(Default::default())
+    })?;
+    Ok(is_gateway)
+}
+
+/// Returns the roles that have the permission which [`grant`] gives first.
+pub fn roles(config: &CloudConfig) -> Result<BTreeSet<String>, ProvisionError> {
+    let mut roles = BTreeSet::new();
+    for_each_cluster(config, "", |admin, permissions| {
+        if let Some(first) = permissions.first() {
+            roles.extend(actions_by_role(admin, first)?.into_keys());
+        }
+        Ok(Default::default())
+    })?;
+    Ok(roles)
+}
+
+/// Deletes the inbox and the commands of gateway `node` at every cluster, even if they are in use.
+pub fn delete_topics(config: &CloudConfig, node: &str) -> Result<(), ProvisionError> {
+    let deleted = for_each_cluster(config, node, |admin, permissions| {
+        for topic in permissions.iter().filter(|permission| permission.is_topic() && permission.action == "consume") {
+            ignore_missing(admin.delete(&format!("{}?force=true", topic.path)))?;
+        }
+        Ok(Default::default())
+    });
+    deleted.map(drop)
+}
+
+/// A 404 means that the topic has never been used.
+fn ignore_missing(result: Result<(), AdminError>) -> Result<(), AdminError> {
+    match result {
+        Err(AdminError::Refused { status: 404, .. }) => Ok(()),
+        other => other,
+    }
 }
 
 fn for_each_cluster(
@@ -146,7 +195,9 @@ fn for_each_cluster(
 
 /// Returns the actions that `role` has on the resource, including those inherited from the namespace.
 fn actions(admin: &Admin, permission: &Permission, role: &str) -> Result<Vec<String>, AdminError> {
-    let path = format!("{}/permissions", permission.path);
-    let mut all: BTreeMap<String, Vec<String>> = admin.get(&path)?.unwrap_or_default();
-    Ok(all.remove(role).unwrap_or_default())
+    Ok(actions_by_role(admin, permission)?.remove(role).unwrap_or_default())
+}
+
+fn actions_by_role(admin: &Admin, permission: &Permission) -> Result<BTreeMap<String, Vec<String>>, AdminError> {
+    Ok(admin.get(&format!("{}/permissions", permission.path))?.unwrap_or_default())
 }

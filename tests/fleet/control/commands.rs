@@ -24,7 +24,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let site = start_site("commands", 1, "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
-    site.wait(0, "/v1/nodes", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 3));
+    site.wait(0, "/v1/nodes?state=present", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 3));
     site.wait_ready(0);
     let key = site.path("anna.key").display().to_string();
     let path = |name: &str, text: &str| site.file(name, text).display().to_string();

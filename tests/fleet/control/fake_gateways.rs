@@ -27,7 +27,6 @@ pub struct FakeGateway {
     pub online: bool,
     /// Whether the gateway trusts none of the cloud's keys.
     pub distrusts: bool,
-    pub groups: Vec<String>,
     pub accepted: LastAccepted,
     pub committed: CommittedConfig,
     /// Every decided assignment number, with its document version and outcome.
@@ -55,7 +54,10 @@ pub struct FakeGateways {
     /// Gateways whose disk was replaced, and which therefore sign with a new key.
     replaced: Arc<Mutex<BTreeSet<String>>>,
     cluster: Cluster,
+    set_group: Box<GroupSetter>,
 }
+
+type GroupSetter = dyn Fn(&str, &str) + Send + Sync;
 
 /// Returns a gateway's signing key, before or after a disk replacement.
 pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
@@ -84,13 +86,23 @@ impl FakeGateways {
             }
         });
         let gateways = Arc::new(Mutex::new(BTreeMap::new()));
-        Self { tasks, trust, tenant: tenant.clone(), gateways, reports, replaced, cluster }
+        Self {
+            tasks,
+            trust,
+            tenant: tenant.clone(),
+            gateways,
+            reports,
+            replaced,
+            cluster,
+            set_group: Box::new(site.group_setter()),
+        }
     }
 
     /// Adds gateways in `group`.
     pub fn install(&self, names: impl IntoIterator<Item = String>, group: &str) {
         for name in names {
-            let gateway = FakeGateway { online: true, groups: vec![group.to_owned()], ..FakeGateway::default() };
+            (self.set_group)(&name, group);
+            let gateway = FakeGateway { online: true, ..FakeGateway::default() };
             self.gateways.lock().unwrap().insert(name.clone(), gateway);
             self.run(name);
         }
@@ -204,7 +216,6 @@ pub fn report(name: &str, gateway: &FakeGateway, what: ReportBody) -> GatewayRep
         process: String::new(),
         at_ms: None,
         software: "test".into(),
-        groups: gateway.groups.clone(),
         committed: RunningConfig {
             epoch: gateway.committed.epoch,
             number: gateway.committed.number,

@@ -22,7 +22,6 @@ pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
         process: String::new(),
         at_ms: None,
         software: "evil".into(),
-        groups: Vec::new(),
         committed: RunningConfig { epoch: 0, number, sha256: None },
         trial: None,
         accepted: None,
@@ -84,7 +83,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     assert_eq!((&node["decided"], &node["software"]), (&json!(null), &json!("test")), "{node:#}");
     assert_eq!(node["key_conflict"]["reports"], 3, "{node:#}");
     let (code, out, err) = site.cli(0, &["nodes", "press-7"]);
-    assert!(code == 0 && out.contains("--reset-key"), "{out}{err}");
+    assert!(code == 0 && out.contains("tidegate nodes replace press-7"), "{out}{err}");
 
     // A validly signed number that was never assigned: the gateway belonged to another cloud or is compromised.
     send(decided("press-7", u64::MAX, Outcome::Superseded).message(Some(&key_of("press-7", false)))).await;
@@ -101,7 +100,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     site.wait_ready(0);
     let node = site.wait(0, "/v1/nodes/press-7", |node| node["key_conflict"]["reports"].as_u64() > Some(0));
     assert_eq!(node["key"], heard["key"], "{node:#}");
-    let (code, out, err) = site.cli(0, &["nodes", "press-7", "--reset-key"]);
+    let (code, out, err) = site.cli(0, &["nodes", "replace", "press-7"]);
     assert_eq!(code, 0, "{out}{err}");
     let new = json!(key_of("press-7", true).public().id().to_string());
     site.wait(0, "/v1/nodes/press-7", |node| node["key"] == new && node["key_conflict"].is_null());
@@ -109,7 +108,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
 }
 
 /// More gateways than fit on one page.
-const TALKERS: usize = 400;
+const TALKERS: usize = 800;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large() {
@@ -126,8 +125,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     for n in 0..TALKERS {
         let node = format!("talker-{n}");
         let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new() };
-        let report =
-            GatewayReport { groups: (0..80).map(name).collect(), what, ..decided(&node, 0, Outcome::Committed) };
+        let report = GatewayReport { what, ..decided(&node, 0, Outcome::Committed) };
         let payload = report.message(Some(&key_of(&node, false))).into();
         writer.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();
     }

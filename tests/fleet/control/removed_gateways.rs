@@ -1,4 +1,5 @@
-//! Tests that a key reset and the removal of a gateway outlast a cloud restart, which reads the old reports again.
+//! Tests that the replacement and the removal of a gateway that was set up by hand
+//! outlast a cloud restart, which reads the old reports again.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ async fn gateway_key_reset_survives_cloud_restart() {
     // A pin that is written later could cross the reset.
     let (url, keys) = (site.broker.service_url(), names::keys_topic(&site.tenant));
     crate::support::topic::read(&url, &keys, 1);
-    assert_eq!(site.cli(0, &["nodes", "press-7", "--reset-key"]).0, 0);
+    assert_eq!(site.cli(0, &["nodes", "replace", "press-7"]).0, 0);
 
     let node = restart(&mut site);
     assert!(node["key"].is_null() && node["key_conflict"].is_null(), "{node:#}");

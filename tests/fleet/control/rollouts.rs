@@ -20,7 +20,9 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
     let site = start_site("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
-    site.wait(0, "/v1/nodes?group=plant-7", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
+    site.wait(0, "/v1/nodes?group=plant-7&state=present", |nodes| {
+        nodes["items"].as_array().is_some_and(|n| n.len() == 10)
+    });
     fleet.online(&["press-3"], false);
 
     let first = site.store(0, &document(1, "max_batch = 5"));
@@ -67,7 +69,7 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     fleet.install(names(10), "plant-7");
     for n in 0..2 {
         site.wait_ready(n);
-        site.wait(n, "/v1/nodes", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
+        site.wait(n, "/v1/nodes?state=present", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
     }
     let first = site.store(0, &document(1, "max_batch = 5"));
     let waves = [10, 30, 60, 100];

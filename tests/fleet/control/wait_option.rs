@@ -22,7 +22,9 @@ impl Site {
     }
 
     fn heard(&self, n: usize) {
-        self.wait(0, "/v1/nodes", |nodes| nodes["items"].as_array().is_some_and(|nodes| nodes.len() == n));
+        self.wait(0, "/v1/nodes?state=present", |nodes| {
+            nodes["items"].as_array().is_some_and(|nodes| nodes.len() == n)
+        });
     }
 }
 

@@ -19,7 +19,7 @@ pub struct TargetArgs {
     /// Target this gateway (node.id); can be repeated
     #[arg(long, value_name = "NODE")]
     pub node: Vec<String>,
-    /// Target the gateways in this group (node.groups); can be repeated
+    /// Target the gateways in this group; can be repeated
     #[arg(long, value_name = "GROUP")]
     pub group: Vec<String>,
     /// Target all gateways

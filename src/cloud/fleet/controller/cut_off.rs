@@ -89,7 +89,6 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
             process: String::new(),
             at_ms: None,
             software: "1".into(),
-            groups: Vec::new(),
             committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,

@@ -68,7 +68,6 @@ impl TestLeader {
             process: String::new(),
             at_ms: None,
             software: "1".into(),
-            groups: Vec::new(),
             committed,
             trial: None,
             accepted: None,

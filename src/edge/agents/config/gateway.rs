@@ -6,9 +6,9 @@ use super::device_access::DeviceAccess;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::Links;
+use tidegate_common::sys::command;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
-use tidegate_downlink::agent::health;
 use tidegate_downlink::trial::Input;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress};
 use tidegate_uplink::{AddressAllowlist, LinkUser};
@@ -98,7 +98,7 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Runs the operator's health command (`downlink.health_command`).
     fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
         let (command, time) = (local.health_command.clone(), local.health_timeout);
-        async move { health::run(&command, time).await }
+        async move { command::run(&command, &[], time, "downlink.health_timeout").await }
     }
 }
 

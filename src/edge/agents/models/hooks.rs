@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::blocking::run_blocking;
 use tidegate_commands::{Publisher, Retained};
+use tidegate_common::sys::command;
 use tidegate_config::edge::Model;
-use tidegate_downlink::agent::health;
 
 /// Interval for retrying a failed health check. A program needs some time to load a model.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub fn retained(topic: &str, change: &VersionChange) -> Retained {
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
 pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
     let until = Instant::now() + model.health_timeout;
-    health::run_with(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY).await?;
+    command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY).await?;
     if let Some(url) = model.http.clone() {
         let (body, left) = (change.json().to_string(), until.saturating_duration_since(Instant::now()));
         run_blocking(move || post(&url, &body, left)).await?;
@@ -74,7 +74,7 @@ pub async fn check(model: &Model, change: &VersionChange, started: Instant) -> R
     let until = started + model.health_timeout;
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let Err(why) = health::run_with(&model.health, &change.variables(), left, TIMEOUT_KEY).await else {
+        let Err(why) = command::run(&model.health, &change.variables(), left, TIMEOUT_KEY).await else {
             return Ok(());
         };
         if until.saturating_duration_since(Instant::now()) <= CHECK_INTERVAL {

@@ -7,7 +7,6 @@
 //! ```
 
 pub mod command_receiver;
-pub mod health;
 pub mod inbox;
 pub mod metrics;
 pub mod report_key;

@@ -1,4 +1,4 @@
-//! Runs an operator-supplied health command with limits on its time and output.
+//! Runs an operator-supplied command with limits on its time and output.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,36 +7,47 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
-use tidegate_config::env;
+/// The start of the names of Tidegate's environment variables.
+pub const ENV_PREFIX: &str = "TIDEGATE_";
 
-/// Maximum number of output bytes included in an error message. The rest is read and discarded.
-const OUTPUT_BYTES_MAX: usize = 256;
+/// Maximum number of output bytes included in an error message.
+const QUOTED_BYTES_MAX: usize = 256;
+
+/// Maximum number of output bytes that are kept. The rest is read and discarded.
+const OUTPUT_BYTES_MAX: usize = 8 << 10;
 
 /// Time limit for reading output that is still in the pipe after the program has exited.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Runs `command` (program and arguments) for at most `time`. An error describes the failure and includes the program's
-/// output.
+/// Runs `command` (program and arguments) with extra environment variables, for at most `time`. `key` names the setting
+/// for that time. An error describes the failure and includes the program's output.
 ///
 /// The whole process group is killed when the call ends or the future is dropped. Processes that left the group are not
 /// affected, and the program survives if this process is killed. Tidegate's own environment variables are removed,
 /// because they may contain a token.
-pub async fn run(command: &[String], time: Duration) -> Result<(), String> {
-    run_with(command, &[], time, "downlink.health_timeout").await
+pub async fn run(command: &[String], variables: &[(&str, String)], time: Duration, key: &str) -> Result<(), String> {
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let ended = execute(command, variables, (time, key), &mut out, &mut err).await;
+    ended.map_err(|why| why + &format_output(&out, &err))
 }
 
-/// Runs `command` with a timeout and extra environment variables. See [`run`] for details.
-///
-/// `key` is the name of the timeout setting, for error messages.
-pub async fn run_with(
+/// Like [`run`], but returns the standard output, of less than 8 KiB. An error never quotes it.
+pub async fn secret_output(command: &[String], time: Duration, key: &str) -> Result<Vec<u8>, String> {
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    execute(command, &[], (time, key), &mut out, &mut err).await.map_err(|why| why + &format_output(&[], &err))?;
+    if out.len() < OUTPUT_BYTES_MAX { Ok(out) } else { Err(format!("{key} printed {OUTPUT_BYTES_MAX} bytes or more")) }
+}
+
+async fn execute(
     command: &[String],
     variables: &[(&str, String)],
-    time: Duration,
-    key: &str,
+    (time, key): (Duration, &str),
+    out: &mut Vec<u8>,
+    err: &mut Vec<u8>,
 ) -> Result<(), String> {
     let Some((program, arguments)) = command.split_first() else { return Ok(()) };
     let ours = std::env::vars_os().map(|(name, _)| name);
-    let ours = ours.filter(|name| name.to_string_lossy().starts_with(env::PREFIX));
+    let ours = ours.filter(|name| name.to_string_lossy().starts_with(ENV_PREFIX));
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
@@ -46,10 +57,9 @@ pub async fn run_with(
     command.envs(variables.iter().map(|(name, value)| (name, value)));
     let mut child = command.spawn().map_err(|e| format!("cannot run {program}: {e}"))?;
     let _group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
-    let (mut out, mut err) = (Vec::new(), Vec::new());
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let status = {
-        let reading = async { tokio::join!(read_prefix(stdout, &mut out), read_prefix(stderr, &mut err)) };
+        let reading = async { tokio::join!(read_prefix(stdout, out), read_prefix(stderr, err)) };
         tokio::pin!(reading);
         let waiting = async {
             tokio::select! {
@@ -63,18 +73,18 @@ pub async fn run_with(
         }
         ended.map(|(status, _)| status)
     };
-    let said = format_output(&out, &err);
     match status {
         Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("{program} failed with {status}{said}")),
+        Ok(Ok(status)) => Err(format!("{program} failed with {status}")),
         Ok(Err(e)) => Err(format!("cannot wait for {program} to exit: {e}")),
-        Err(_) => Err(format!("{program} did not exit within {time:?} ({key}){said}")),
+        Err(_) => Err(format!("{program} did not exit within {time:?} ({key})")),
     }
 }
 
 /// Formats the program's output as one line for an error message, preferring standard error.
 fn format_output(out: &[u8], err: &[u8]) -> String {
-    let text = String::from_utf8_lossy(if err.trim_ascii().is_empty() { out } else { err });
+    let output = if err.trim_ascii().is_empty() { out } else { err };
+    let text = String::from_utf8_lossy(&output[..output.len().min(QUOTED_BYTES_MAX)]);
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.is_empty() { text } else { format!(": {text}") }
 }
@@ -104,18 +114,18 @@ mod tests {
     use super::*;
 
     async fn shell(script: &str, time: Duration) -> Result<(), String> {
-        run(&["/bin/sh".to_owned(), "-c".to_owned(), script.to_owned()], time).await
+        run(&["/bin/sh".to_owned(), "-c".to_owned(), script.to_owned()], &[], time, "key").await
     }
 
     const LONG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn health_check_program_succeeds_or_reports_its_failure() {
-        assert_eq!(run(&[], LONG).await, Ok(()));
+        assert_eq!(run(&[], &[], LONG, "key").await, Ok(()));
         assert_eq!(shell("exit 0", LONG).await, Ok(()));
         let failed = shell("echo fine; echo 'the valve  hangs' >&2; exit 3", LONG).await.unwrap_err();
         assert_eq!(failed, "/bin/sh failed with exit status: 3: the valve hangs");
-        let missing = run(&["/nowhere/check".to_owned()], LONG).await.unwrap_err();
+        let missing = run(&["/nowhere/check".to_owned()], &[], LONG, "key").await.unwrap_err();
         assert!(missing.starts_with("cannot run /nowhere/check: No such file"), "{missing}");
     }
 

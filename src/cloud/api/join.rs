@@ -1,0 +1,60 @@
+//! Serves `/v1/join` to gateways, and the join tokens to operators.
+
+use std::net::IpAddr;
+
+use serde_json::json;
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, json, json_with_summary};
+use super::{AuthorizedRequest, no_handler};
+use crate::fleet::Control;
+use crate::fleet::joining::JoinError;
+use tidegate_common::observe::limit::Limit;
+use tidegate_fleet::join::{JoinRefusal, JoinReply};
+
+pub async fn handle(
+    control: &Control,
+    request: &AuthorizedRequest<'_>,
+    from: IpAddr,
+    body: &[u8],
+) -> Result<Response, Problem> {
+    match (request.method, request.path) {
+        ("GET", ["join"]) => {
+            let known = request.query.get("bundle").map_or(Ok(0), str::parse);
+            let known = known.map_err(|_| Problem::bad_request("the parameter bundle must be a version number"))?;
+            Ok(json(StatusCode::OK, &control.greet(known)?))
+        }
+        ("POST", ["join"]) => {
+            let reply = control.join(body, from).await?;
+            let status = match reply {
+                JoinReply::Granted(_) | JoinReply::Renamed { .. } => StatusCode::OK,
+                JoinReply::Pending { .. } => StatusCode::ACCEPTED,
+                JoinReply::Refused { reason: JoinRefusal::NameTaken, .. } => StatusCode::CONFLICT,
+                JoinReply::Refused { .. } => StatusCode::FORBIDDEN,
+            };
+            Ok(json(status, &reply))
+        }
+        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &json!({ "items": control.tokens().await? }))),
+        ("POST", ["join-tokens"]) => {
+            let order = parse_json(body)?;
+            let token = control.create_token(&order, request.by).await?;
+            Ok(json_with_summary(StatusCode::CREATED, &token, token.summary()))
+        }
+        ("DELETE", ["join-tokens", id]) => Ok(json(StatusCode::OK, &control.revoke_token(id, request.by).await?)),
+        _ => Err(no_handler(request)),
+    }
+}
+
+impl From<JoinError> for Problem {
+    fn from(error: JoinError) -> Self {
+        let text = error.to_string();
+        match error {
+            JoinError::Off => Self::not_found(text),
+            JoinError::Invalid(_) => Self::bad_request(text),
+            JoinError::TooMany(wait) => Self::too_many(Limit::JoinRequests, text, wait),
+            JoinError::Unavailable(_) => Self::unavailable(text),
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Answers gateways that join or renew their credentials. `tidegate_fleet::join` describes the exchange.
+//!
+//! A request goes through three steps: register the key, grant the permissions, create the token. Each step first
+//! looks whether it is done, so the gateway's next request completes one that a crash has interrupted.
+
+mod broker_tokens;
+mod bundle_file;
+mod rate_limits;
+mod seal;
+
+use std::hash::RandomState;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use self::broker_tokens::BrokerTokens;
+use self::bundle_file::BundleFile;
+use self::rate_limits::{Client, RateLimits};
+use self::seal::{Receipt, Seal};
+use super::membership::record::{Change, Join, Permit};
+use super::membership::{MACHINES_MAX, Refused, Standing};
+use super::rollout::NodeId;
+use super::state::ControlState;
+use super::{Control, SetupError};
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::random;
+use tidegate_config::CloudConfig;
+use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret};
+use tidegate_pulsar::token;
+
+/// Time limit for checking and granting a gateway's permissions, including the wait for other gateways.
+const GRANT_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Time after which a gateway renews again if its permissions could not be checked.
+const GRANT_RETRY: Duration = Duration::from_secs(300);
+
+/// Shortest and longest interval at which a machine asks whether an operator has decided about it.
+const ASK_MIN: Duration = Duration::from_secs(2);
+const ASK_MAX: Duration = Duration::from_secs(3600);
+
+/// The settings and secrets of `[join]`.
+pub struct Joining {
+    bundle: BundleFile,
+    seal: Seal,
+    tokens: Option<BrokerTokens>,
+    token_lifetime: Duration,
+    limits: Mutex<RateLimits>,
+    started: Instant,
+    log: LogThrottle,
+}
+
+/// Why a request gets no [`JoinReply`].
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error("gateways cannot join this cloud, because join.bundle_file is not set; \"tidegate init\" sets it up")]
+    Off,
+    #[error("{0}")]
+    Invalid(String),
+    #[error("too many requests to join or renew; try again later")]
+    TooMany(Duration),
+    /// The reason names addresses and files, so only the log has it.
+    #[error("the cloud cannot hand out credentials right now, and its log has the reason; try again later")]
+    Unavailable(String),
+}
+
+/// What a registered key gets.
+enum Verdict {
+    Reply(JoinReply),
+    /// The keys topic lacks something that the request shows.
+    Record(Change),
+    Credentials {
+        receipt: Receipt,
+        role: String,
+        is_clone: bool,
+        renew_in: Duration,
+    },
+}
+
+impl Joining {
+    /// Reads the files of `[join]`. Returns `None` if gateways cannot join.
+    pub fn of(config: &CloudConfig) -> Result<Option<Self>, SetupError> {
+        let (Some(bundle), Some(secret)) = (&config.join.bundle_file, &config.join.secret_file) else {
+            return Ok(None);
+        };
+        let failed = |key, path: &Path, why| SetupError::File { key, path: path.to_owned(), why };
+        Ok(Some(Self {
+            bundle: BundleFile::open(bundle).map_err(|why| failed("join.bundle_file", bundle, why))?,
+            seal: Seal::new(&token::read_secret(secret).map_err(|why| failed("join.secret_file", secret, why))?),
+            tokens: BrokerTokens::of(config)?,
+            token_lifetime: config.join.token_lifetime,
+            limits: Mutex::new(RateLimits::new(RandomState::new())),
+            started: Instant::now(),
+            log: LogThrottle::default(),
+        }))
+    }
+
+    pub fn has_broker_tokens(&self) -> bool {
+        self.tokens.is_some()
+    }
+
+    /// Returns the string for `tidegate join`, with the address, CA and root key of the current trust bundle.
+    pub fn token(&self, secret: SharedSecret, node: Option<&NodeId>) -> JoinToken {
+        self.bundle.current().token(secret, node.map(NodeId::to_string))
+    }
+
+    pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
+        self.seal.rename_secret(nonce)
+    }
+
+    fn verdict(&self, state: &ControlState, request: &JoinRequest, has_receipt: bool, now_ms: u64) -> Verdict {
+        let JoinRequest { key, hardware, .. } = request;
+        let Some((node, gateway, registration)) = state.members.of_key(key) else {
+            return Verdict::Reply(Refused::revoked().into());
+        };
+        if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
+            let secret = self.rename_secret(&mover.nonce);
+            return Verdict::Reply(JoinReply::Renamed { node: name.to_string(), secret });
+        }
+        if gateway.standing == Standing::Retired {
+            return Verdict::Reply(Refused::revoked().into());
+        }
+        let machine = registration.machine(hardware);
+        if machine.is_none() && !hardware.is_empty() && registration.machines.len() < MACHINES_MAX {
+            return Verdict::Record(Change::MachineSeen { key: key.clone(), hardware: hardware.clone() });
+        }
+        let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
+        let Some(role) = gateway.role(node) else {
+            return match has_receipt {
+                // The backup is older than the approval.
+                true => Verdict::Record(Change::Approved { key: key.clone(), machine: None, cut: None }),
+                false => Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(gateway.since_ms).as_secs() }),
+            };
+        };
+        let (is_clone, usual) = (registration.is_clone(hardware), self.token_lifetime / 3);
+        let renew_in = if is_clone { ask_in(machine.map_or(0, |own| own.first_seen_ms)).min(usual) } else { usual };
+        let receipt = Receipt {
+            node: node.clone(),
+            key: key.clone(),
+            profile: gateway.profile.clone(),
+            tag_secret: registration.tag_secret.clone(),
+            hardware: registration.machines.first().map(|first| first.hardware.clone()).unwrap_or_default(),
+            joined_ms: gateway.since_ms,
+        };
+        Verdict::Credentials { receipt, role, is_clone, renew_in }
+    }
+}
+
+impl Control {
+    /// Answers `GET /v1/join` from a client that has version `known` of the trust bundle.
+    pub fn greet(&self, known: u64) -> Result<Greeting, JoinError> {
+        let joining = self.0.joining.as_ref().ok_or(JoinError::Off)?;
+        let bundle = joining.bundle.current();
+        let bundle = (bundle.version > known).then(|| bundle.text.clone());
+        Ok(Greeting { challenge: joining.seal.challenge(self.now_ms()), bundle })
+    }
+
+    /// Answers `POST /v1/join`.
+    pub async fn join(&self, body: &[u8], from: IpAddr) -> Result<JoinReply, JoinError> {
+        let joining = self.0.joining.as_ref().ok_or(JoinError::Off)?;
+        let answer = self.answer(joining, body, from).await;
+        self.0.metrics.join_answered(&answer);
+        match &answer {
+            Err(JoinError::Unavailable(reason)) if joining.log.should_log(reason) => {
+                tracing::warn!(reason, "cannot hand out credentials to a gateway; it will try again");
+            }
+            _ => {}
+        }
+        answer
+    }
+
+    async fn answer(&self, joining: &Joining, body: &[u8], from: IpAddr) -> Result<JoinReply, JoinError> {
+        let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
+        if !joining.seal.is_fresh(&request.challenge, self.now_ms()) {
+            return Err(JoinError::Invalid("the challenge is outdated; get a new one from GET /v1/join".to_owned()));
+        }
+        self.require_keys().map_err(unavailable)?;
+        let receipt = request.receipt.as_ref().and_then(|text| joining.seal.open_receipt(text, &request.key));
+        let admit = || self.with(|state| admit(state, &request, receipt.as_ref(), self.now_ms()));
+        let client = match admit() {
+            Ok(None) => Client::Registered(request.key.id()),
+            Ok(Some(_)) | Err(Refused { reason: JoinRefusal::NameTaken, .. }) => Client::Invited(from),
+            Err(_) => Client::Stranger(from),
+        };
+        let charged =
+            joining.limits.lock().unwrap_or_else(PoisonError::into_inner).charge(client, joining.started.elapsed());
+        charged.map_err(JoinError::TooMany)?;
+        // Another process may just have created the token, or revoked the key.
+        self.catch_up_with_keys().await.map_err(unavailable)?;
+        let registered = match admit() {
+            Ok(Some(join)) => self.register(join, from).await?.map(|()| true),
+            known => known.map(|_| false),
+        };
+        let reply = match registered {
+            Ok(is_new) => self.reply(joining, &request, receipt.is_some(), is_new).await?,
+            Err(refused) => refused.into(),
+        };
+        if let JoinReply::Refused { detail: reason, .. } = &reply
+            && joining.log.should_log(&format!("{} {reason}", request.node))
+        {
+            tracing::warn!(node = request.node, key = %request.key.id(), %from, reason, "refused a gateway");
+        }
+        Ok(reply)
+    }
+
+    async fn register(&self, mut join: Join, from: IpAddr) -> Result<Result<(), Refused>, JoinError> {
+        if join.cut.is_some() {
+            join.cut = Some(self.cut().await.map_err(unavailable)?);
+        }
+        let (node, key, by_receipt) = (join.node.clone(), join.key.id(), matches!(join.permit, Permit::Receipt { .. }));
+        let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
+        Ok(result.inspect(|()| tracing::info!(%node, %key, %from, by_receipt, "registered a gateway")))
+    }
+
+    async fn reply(
+        &self,
+        joining: &Joining,
+        request: &JoinRequest,
+        has_receipt: bool,
+        is_new: bool,
+    ) -> Result<JoinReply, JoinError> {
+        let verdict = || self.with(|state| joining.verdict(state, request, has_receipt, self.now_ms()));
+        // A request can show a new machine and an approval.
+        for _ in 0..2 {
+            let Verdict::Record(change) = verdict() else { break };
+            drop(self.record("", change).await.map_err(unavailable)?);
+        }
+        let mut renew_max = Duration::MAX;
+        if let Verdict::Credentials { receipt, role, .. } = verdict() {
+            let granted = tokio::time::timeout(GRANT_TIME_MAX, self.grant(&receipt.node, &role, is_new)).await;
+            let failure =
+                granted.map_or_else(|_| Some("timed out".to_owned()), |done| done.err().map(|e| e.to_string()));
+            if let Some(reason) = failure.map(|why| format!("cannot grant permissions in the broker: {why}")) {
+                // A gateway that delivers must not lose its token because the admin API is down.
+                if !has_receipt {
+                    return Err(JoinError::Unavailable(reason));
+                }
+                if joining.log.should_log(&reason) {
+                    tracing::warn!(reason, "renewed a gateway's token without checking its permissions");
+                }
+                renew_max = GRANT_RETRY;
+            }
+        }
+        // The key may have been revoked meanwhile.
+        let (receipt, role, is_clone, renew_in) = match verdict() {
+            Verdict::Reply(reply) => return Ok(reply),
+            Verdict::Record(_) => return Err(unavailable("an operator changed the gateway during its request")),
+            Verdict::Credentials { receipt, role, is_clone, renew_in } => (receipt, role, is_clone, renew_in),
+        };
+        let token = match &joining.tokens {
+            Some(tokens) => {
+                Some(tokens.create(&role, joining.token_lifetime, self.now_ms()).await.map_err(unavailable)?)
+            }
+            None => None,
+        };
+        Ok(JoinReply::Granted(Credentials {
+            node: receipt.node.to_string(),
+            token,
+            receipt: joining.seal.seal_receipt(&receipt),
+            tag_secret: receipt.tag_secret,
+            renew_in_s: renew_in.min(renew_max).as_secs(),
+            is_clone,
+        }))
+    }
+}
+
+/// Returns the registration that `request` asks for, or `None` if its key is registered. The cut is a placeholder.
+fn admit(
+    state: &ControlState,
+    request: &JoinRequest,
+    receipt: Option<&Receipt>,
+    now_ms: u64,
+) -> Result<Option<Join>, Refused> {
+    let (members, key) = (&state.members, &request.key);
+    if members.is_revoked(key) {
+        return Err(Refused::revoked());
+    }
+    if members.of_key(key).is_some() {
+        return Ok(None);
+    }
+    let join = |node: NodeId, hardware: &str, permit| {
+        let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
+        let cut = state.keys.of(members, &node).map(|_| Default::default());
+        let join = Join { node, key: key.clone(), hardware: hardware.to_owned(), tag_secret, permit, cut };
+        members.check_join(&join, now_ms).map(|()| join)
+    };
+    let by_receipt = receipt.map(|Receipt { node, hardware, profile, joined_ms, .. }| {
+        join(node.clone(), hardware, Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms })
+    });
+    match (by_receipt, &request.secret) {
+        (Some(Ok(join)), _) => Ok(Some(join)),
+        (_, Some(secret)) => {
+            let join = join(request.node.as_str().into(), &request.hardware, Permit::Token(secret.digest()))?;
+            // The fold knows only the keys that have been pinned.
+            let is_reserved = members.get(&join.node).is_some_and(|gateway| gateway.standing == Standing::Reserved);
+            match state.keys.first(&join.node).is_some_and(|first| first != key) && !is_reserved {
+                true => Err(Refused::name_taken(&join.node)),
+                false => Ok(Some(join)),
+            }
+        }
+        (Some(Err(refused)), None) => Err(refused),
+        (None, None) => {
+            let text = "this cloud does not know the gateway's key; run \"tidegate join\" with a new token";
+            Err(Refused::new(JoinRefusal::UnknownKey, text))
+        }
+    }
+}
+
+fn unavailable(reason: impl ToString) -> JoinError {
+    JoinError::Unavailable(reason.to_string())
+}
+
+impl From<Refused> for JoinReply {
+    fn from(Refused { reason, detail }: Refused) -> Self {
+        Self::Refused { reason, detail }
+    }
+}

@@ -1,0 +1,168 @@
+//! Decides whether a record of the keys topic takes effect. [pure]
+
+use super::record::{Change, Cleanup, ExclusionKind, Join, Permit, Profile, TokenSpec};
+use super::{Gateway, Members, NODES_MAX, Registration, Standing, TOKENS_MAX, TokenState};
+use crate::fleet::rollout::NodeId;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_fleet::join::JoinRefusal;
+
+/// Why a change has no effect. An operator's change has the reason `Other`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct Refused {
+    pub reason: JoinRefusal,
+    pub detail: String,
+}
+
+impl Refused {
+    pub fn new(reason: JoinRefusal, detail: impl Into<String>) -> Self {
+        Self { reason, detail: detail.into() }
+    }
+
+    pub fn revoked() -> Self {
+        let text = "an operator has revoked, replaced or removed this gateway's key; to use the machine again, join \
+                    with a new key and a new token";
+        Self::new(JoinRefusal::Revoked, text)
+    }
+
+    pub fn name_taken(node: &NodeId) -> Self {
+        let text = format!(
+            "the name {node} is taken; choose another one with --id, or get a token for it from \"tidegate nodes \
+             replace {node}\""
+        );
+        Self::new(JoinRefusal::NameTaken, text)
+    }
+
+    fn other(detail: impl Into<String>) -> Self {
+        Self::new(JoinRefusal::Other, detail)
+    }
+}
+
+impl Members {
+    /// Returns whether `change` would take effect at `at_ms`, in Unix milliseconds.
+    pub fn check(&self, change: &Change, at_ms: u64) -> Result<(), Refused> {
+        match change {
+            Change::Pinned(_) | Change::TokenRevoked(_) | Change::MachineSeen { .. } | Change::CleanedUp(_) => Ok(()),
+            Change::TokenCreated(spec) => self.check_token(spec, at_ms),
+            Change::Joined(join) => self.check_join(join, at_ms),
+            Change::Approved { key, machine, .. } => self.check_machine(key, machine.as_deref()).map(drop),
+            Change::Renamed(spec) => match &spec.node {
+                Some(node) if !self.is_free(node, None) => {
+                    Err(Refused::other(format!("the name {node} is taken; choose another one")))
+                }
+                _ => self.check_token(spec, at_ms),
+            },
+            Change::Described { node, groups, labels } => {
+                self.check_capacity(node)?;
+                if self.get(node).is_some_and(|gateway| gateway.standing == Standing::Retired) {
+                    return Err(Refused::other(format!("{node} has taken another name; use that one")));
+                }
+                let none = Profile::default();
+                let profile = self.get(node).map_or(&none, |gateway| &gateway.profile);
+                profile.changed(groups.as_deref(), labels).check().map_err(Refused::other)
+            }
+            // A full table must not prevent a revocation.
+            Change::Excluded(exclusion) => match &exclusion.kind {
+                ExclusionKind::Replace(Some(spec)) => self.check_token(spec, at_ms),
+                _ => Ok(()),
+            },
+        }
+    }
+
+    /// Like [`Self::check`]. A key that is registered already passes, and its record changes nothing.
+    pub fn check_join(&self, Join { node, key, permit, cut, .. }: &Join, at_ms: u64) -> Result<(), Refused> {
+        if self.is_revoked(key) {
+            return Err(Refused::revoked());
+        }
+        if self.names.contains_key(key) {
+            return Ok(());
+        }
+        let known = self.get(node);
+        let is_registered = known.is_some_and(|gateway| gateway.registration.is_some());
+        let is_available = match permit {
+            Permit::Token(digest) => match self.valid_token(digest, node, at_ms)?.node {
+                Some(_) => !is_registered && !self.is_being_removed(node),
+                None => self.is_free(node, Some(key)),
+            },
+            Permit::Receipt { joined_ms, .. } => {
+                let is_outdated = known.is_some_and(|gateway| *joined_ms <= gateway.since_ms);
+                if is_outdated && !is_registered {
+                    return Err(Refused::revoked());
+                }
+                // A newer receipt proves that an operator had replaced the key that the backup has.
+                !is_outdated && (!is_registered || cut.is_some()) && !self.is_being_removed(node)
+            }
+        };
+        if is_available { self.check_capacity(node) } else { Err(Refused::name_taken(node)) }
+    }
+
+    fn valid_token(&self, digest: &Sha256Digest, node: &NodeId, at_ms: u64) -> Result<&TokenSpec, Refused> {
+        let refused = |what: &str| {
+            let text = format!("the join token {what}; create a new one with \"tidegate join-token create\"");
+            Err(Refused::new(JoinRefusal::Token, text))
+        };
+        let Some(token) = self.tokens.get(digest) else { return refused("is unknown to this cloud") };
+        match (token.state(at_ms), &token.spec.node) {
+            (TokenState::UsedUp, _) => refused("is used up"),
+            (TokenState::Revoked, _) => refused("was revoked"),
+            (TokenState::Expired, _) => refused("has expired"),
+            (TokenState::Valid, Some(only)) if only != node => refused(&format!("is only for the name {only}")),
+            (TokenState::Valid, _) => Ok(&token.spec),
+        }
+    }
+
+    /// Returns whether a gateway with `key` may take the name without a token for it.
+    fn is_free(&self, node: &NodeId, key: Option<&PublicKey>) -> bool {
+        self.get(node).is_none_or(|gateway| match gateway.standing {
+            Standing::Manual => gateway.pinned.as_ref().is_none_or(|pinned| Some(pinned) == key),
+            Standing::Removed => !self.is_being_removed(node),
+            _ => false,
+        })
+    }
+
+    fn is_being_removed(&self, node: &NodeId) -> bool {
+        [Cleanup::LeaveRollouts, Cleanup::DeleteTopics].iter().any(|of| self.cleanups.contains(&of(node.clone())))
+    }
+
+    fn check_capacity(&self, node: &NodeId) -> Result<(), Refused> {
+        match self.is_full() && self.get(node).is_none() {
+            true => Err(Refused::other(format!("the fleet has used {NODES_MAX} names; reuse a removed one"))),
+            false => Ok(()),
+        }
+    }
+
+    fn check_token(&self, spec: &TokenSpec, at_ms: u64) -> Result<(), Refused> {
+        if self.tokens.len() >= TOKENS_MAX && self.tokens().all(|token| token.state(at_ms) == TokenState::Valid) {
+            return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
+        }
+        let Some(mover) = &spec.mover else { return Ok(()) };
+        let (gateway, registration) = self.check_machine(&mover.key, mover.hardware.as_deref())?;
+        let from = &mover.node;
+        let mut renames = self.renames(registration, at_ms);
+        let text = if spec.node.as_ref() == Some(from) {
+            format!("{from} cannot take its own name; name another gateway")
+        } else if gateway.pinned.is_some() {
+            format!("{from} waits for approval; approve it first")
+        } else if mover.hardware.is_none() && registration.machines.len() > 1 {
+            format!("{from} has several machines; give each its own name first (\"tidegate nodes {from}\")")
+        } else if let Some((to, _)) =
+            renames.find(|(_, other)| other.hardware.is_none() || other.hardware == mover.hardware)
+        {
+            format!("this machine was already given the name {to}; revoke that name's join token to undo it")
+        } else {
+            return Ok(());
+        };
+        Err(Refused::other(text))
+    }
+
+    fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<(&Gateway, &Registration), Refused> {
+        let known = self.of_key(key).filter(|(_, gateway, _)| gateway.standing != Standing::Retired);
+        let Some((node, gateway, registration)) = known else {
+            return Err(Refused::other("the gateway no longer has this name; \"tidegate nodes\" shows its state"));
+        };
+        match hardware.is_some_and(|hardware| registration.machine(hardware).is_none()) {
+            true => Err(Refused::other(format!("{node} has no such machine; \"tidegate nodes {node}\" lists them"))),
+            false => Ok((gateway, registration)),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! What the keys topic says about one name and one join token. [pure]
+
+use serde::Serialize;
+
+use super::record::{Profile, TokenSpec};
+use crate::fleet::rollout::NodeId;
+use crate::store::senders::{Sender, SenderKey};
+use crate::topics::Cut;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_fleet::join::SharedSecret;
+use tidegate_pulsar::names;
+
+/// A gateway's place in the fleet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum Standing {
+    /// Set up by hand, or only given groups so far.
+    #[default]
+    Manual,
+    /// Waits for an operator's approval.
+    Pending,
+    Joined,
+    Revoked,
+    /// Reserved for a replacement, or for a clone that gets its own name.
+    Reserved,
+    /// The machine has taken another name. Its backlog may still arrive under this one.
+    Retired,
+    Removed,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Gateway {
+    pub standing: Standing,
+    pub profile: Profile,
+    /// The key of a gateway that was set up by hand, until it has joined.
+    pub pinned: Option<PublicKey>,
+    /// Set while the gateway is pending, joined or retired.
+    pub registration: Option<Registration>,
+    /// When the name last changed hands, in Unix milliseconds. Only a later receipt can claim it.
+    pub since_ms: u64,
+    /// The operator who last took the name from its key.
+    pub excluded_by: String,
+    pub(super) was_pinned: bool,
+    pub(super) former_keys: Vec<SenderKey>,
+    pub(super) untagged_until: Option<Cut>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Registration {
+    pub key: PublicKey,
+    pub tag_secret: SharedSecret,
+    /// The machines that have used the key. All but the first are clones.
+    pub machines: Vec<Machine>,
+    /// The tokens with which its machines take other names.
+    pub(super) renames: Vec<Sha256Digest>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    pub hardware: String,
+    /// Unix milliseconds.
+    pub first_seen_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct Token {
+    pub spec: TokenSpec,
+    pub by: String,
+    /// Unix milliseconds.
+    pub created_ms: u64,
+    pub uses: u32,
+    pub(super) last_used_ms: u64,
+    pub(super) is_revoked: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum TokenState {
+    Valid,
+    UsedUp,
+    Revoked,
+    Expired,
+}
+
+impl Gateway {
+    pub fn key(&self) -> Option<&PublicKey> {
+        self.registration.as_ref().map(|registration| &registration.key).or(self.pinned.as_ref())
+    }
+
+    /// Returns whether any key of this name has received a tag secret. Such a name cannot be used by hand again.
+    pub fn has_joined(&self) -> bool {
+        !self.former_keys.is_empty() || matches!(self.standing, Standing::Joined | Standing::Retired)
+    }
+
+    /// Returns whether the name is listed even if it has neither reports nor an assignment.
+    pub fn is_listed(&self) -> bool {
+        match self.standing {
+            Standing::Manual => !self.profile.is_empty(),
+            Standing::Retired | Standing::Removed => false,
+            _ => true,
+        }
+    }
+
+    pub fn clones(&self) -> usize {
+        self.registration.as_ref().map_or(0, |registration| registration.machines.len().saturating_sub(1))
+    }
+
+    /// Returns the one role that should have permissions under this name.
+    pub fn role(&self, node: &NodeId) -> Option<String> {
+        let registration = self.registration.as_ref().filter(|_| self.standing == Standing::Joined)?;
+        Some(names::gateway_role(node.as_str(), registration.key.id()))
+    }
+
+    /// Returns who may send events under this name, or `None` if it is treated like an unknown name.
+    pub fn sender(&self, is_join_required: bool) -> Option<Sender> {
+        if !self.has_joined() && (is_join_required || self.standing != Standing::Revoked) {
+            return None;
+        }
+        let current = self.registration.iter().filter(|_| self.standing != Standing::Pending);
+        let current = current.map(|registration| SenderKey { secret: registration.tag_secret.clone(), until: None });
+        Some(Sender {
+            keys: self.former_keys.iter().cloned().chain(current).collect(),
+            untagged_until: self.untagged_until.clone().filter(|_| self.was_pinned || !is_join_required),
+        })
+    }
+}
+
+impl Registration {
+    pub fn machine(&self, hardware: &str) -> Option<&Machine> {
+        self.machines.iter().find(|machine| machine.hardware == hardware)
+    }
+
+    /// A machine without a hardware ID never counts as a clone.
+    pub fn is_clone(&self, hardware: &str) -> bool {
+        !hardware.is_empty() && self.machines.first().is_some_and(|first| first.hardware != hardware)
+    }
+}
+
+impl Token {
+    pub fn state(&self, now_ms: u64) -> TokenState {
+        if self.spec.uses_max.is_some_and(|max| self.uses >= max) {
+            TokenState::UsedUp
+        } else if self.is_revoked {
+            TokenState::Revoked
+        } else if self.spec.expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms) {
+            TokenState::Expired
+        } else {
+            TokenState::Valid
+        }
+    }
+}

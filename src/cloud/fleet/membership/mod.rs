@@ -1,0 +1,331 @@
+//! Tracks which key has which name, as a fold over the topic `rollouts/keys`. [pure]
+//!
+//! ```text
+//!  Manual ─ token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another name ─► Retired
+//!  (or unknown)    └──────────────────────►  ▲
+//!                                            │ the token for that name
+//!  any ─┬─ replace ─► Reserved ──────────────┘
+//!       ├─ revoke ──► Revoked
+//!       └─ remove ──► Removed, which is free again
+//! ```
+//! Only cloud processes write the topic, and its order decides. A writer calls [`Members::check`] first, and the fold
+//! checks each record again. Two processes can therefore neither register a name twice nor overuse a token, and a
+//! refused record changes nothing.
+//!
+//! Architecture invariant: the fold never forgets a revoked key or a tag secret.
+
+mod check;
+mod gateway;
+pub mod record;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use self::record::{Change, Cleanup, Exclusion, ExclusionKind, Join, Mover, Permit, Record, TokenSpec};
+use super::rollout::{self, NodeId};
+use crate::store::senders::SenderKey;
+use crate::topics::Cut;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_pulsar::names;
+
+pub use check::Refused;
+pub use gateway::{Gateway, Machine, Registration, Standing, Token, TokenState};
+
+/// Maximum number of names, including removed ones. Each takes less than 1 KB of memory.
+pub const NODES_MAX: usize = rollout::NODES_MAX;
+
+/// Maximum number of machines listed per gateway. Further clones deliver too, and are listed when there is room.
+pub const MACHINES_MAX: usize = 16;
+
+/// Maximum number of join tokens. Invalid ones are kept until then, so that a gateway learns why it is refused.
+const TOKENS_MAX: usize = 10_000;
+
+/// Time for which a clone that has joined under its new name is told that name again, in milliseconds. It may have
+/// lost power before it saved the response. Later, the old key on that hardware is a new clone.
+const RENAME_REPEAT_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Default)]
+pub struct Members {
+    gateways: BTreeMap<NodeId, Gateway>,
+    /// The name of each registered key.
+    names: BTreeMap<PublicKey, NodeId>,
+    revoked_keys: BTreeSet<PublicKey>,
+    tokens: BTreeMap<Sha256Digest, Token>,
+    cleanups: BTreeSet<Cleanup>,
+    effects: Effects,
+}
+
+/// What a record has changed.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub changed: Vec<NodeId>,
+    /// The names among `changed` that have lost their key, so that their reports no longer count.
+    pub excluded: Vec<NodeId>,
+}
+
+impl Members {
+    pub fn apply(&mut self, Record { at_ms, by, change, .. }: Record) -> Result<Effects, Refused> {
+        self.check(&change, at_ms)?;
+        match change {
+            Change::Pinned(nodes) => nodes.into_iter().for_each(|(node, key)| self.pin(&node, key)),
+            Change::TokenCreated(spec) | Change::Renamed(spec) => self.add_token(spec, by, at_ms),
+            Change::TokenRevoked(digest) => self.revoke_tokens(|spec| spec.digest == digest),
+            Change::Joined(join) => self.join(join, at_ms),
+            Change::MachineSeen { key, hardware } => self.add_machine(&key, hardware, at_ms),
+            Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
+            Change::Described { node, groups, labels } => {
+                let gateway = self.edit(&node);
+                gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
+            }
+            Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
+            Change::CleanedUp(cleanup) => drop(self.cleanups.remove(&cleanup)),
+        }
+        Ok(std::mem::take(&mut self.effects))
+    }
+
+    pub fn get(&self, node: &NodeId) -> Option<&Gateway> {
+        self.gateways.get(node)
+    }
+
+    /// Returns the gateways in name order, starting after `after`.
+    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &Gateway)> {
+        self.gateways.range::<NodeId, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+
+    pub fn groups(&self, node: &NodeId) -> &[String] {
+        self.get(node).map_or(&[], |gateway| &gateway.profile.groups)
+    }
+
+    /// Returns the gateway for which `key` is registered.
+    pub fn of_key(&self, key: &PublicKey) -> Option<(&NodeId, &Gateway, &Registration)> {
+        let node = self.names.get(key)?;
+        let gateway = self.get(node)?;
+        Some((node, gateway, gateway.registration.as_ref()?))
+    }
+
+    pub fn is_revoked(&self, key: &PublicKey) -> bool {
+        self.revoked_keys.contains(key)
+    }
+
+    /// Returns whether the first key that reports under this name is trusted.
+    pub fn is_unpinned(&self, node: &NodeId) -> bool {
+        let is_unpinned = |gateway: &Gateway| {
+            gateway.key().is_none() && !gateway.has_joined() && gateway.standing != Standing::Revoked
+        };
+        self.get(node).is_none_or(is_unpinned)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.gateways.len() >= NODES_MAX
+    }
+
+    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
+        self.tokens.values()
+    }
+
+    /// Returns the work that is still to be done, the withdrawals of permissions first.
+    pub fn cleanups(&self) -> &BTreeSet<Cleanup> {
+        &self.cleanups
+    }
+
+    /// Returns the new name of the machine `hardware`, if an operator has given it one.
+    pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&NodeId, &Mover)> {
+        self.renames(registration, now_ms).find(|(_, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware))
+    }
+
+    pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&NodeId, &Mover)> {
+        registration.renames.iter().filter_map(move |digest| {
+            let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
+            let (node, mover) = (token.spec.node.as_ref()?, token.spec.mover.as_ref()?);
+            let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_REPEAT_MS);
+            (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((node, mover))
+        })
+    }
+
+    fn edit(&mut self, node: &NodeId) -> &mut Gateway {
+        self.effects.changed.push(node.clone());
+        self.gateways.entry(node.clone()).or_default()
+    }
+
+    fn registration_mut(&mut self, key: &PublicKey) -> Option<&mut Registration> {
+        self.gateways.get_mut(self.names.get(key)?)?.registration.as_mut()
+    }
+
+    fn pin(&mut self, node: &NodeId, key: PublicKey) {
+        if !self.is_unpinned(node) || self.is_revoked(&key) || self.is_full() {
+            return;
+        }
+        let gateway = self.edit(node);
+        (gateway.standing, gateway.pinned, gateway.was_pinned) = (Standing::Manual, Some(key), true);
+        // The name was removed and is in use again.
+        self.cleanups.remove(&Cleanup::LeaveRollouts(node.clone()));
+        self.cleanups.remove(&Cleanup::DeleteTopics(node.clone()));
+    }
+
+    fn add_token(&mut self, spec: TokenSpec, by: String, at_ms: u64) {
+        // A write with an unknown outcome may be stored twice.
+        if self.tokens.contains_key(&spec.digest) {
+            return;
+        }
+        if self.tokens.len() >= TOKENS_MAX {
+            self.tokens.retain(|_, token| token.state(at_ms) == TokenState::Valid);
+        }
+        if let (Some(node), Some(mover)) = (&spec.node, &spec.mover) {
+            self.start_move(node, mover, spec.digest);
+        }
+        let token = Token { spec, by, created_ms: at_ms, uses: 0, last_used_ms: 0, is_revoked: false };
+        self.tokens.insert(token.spec.digest, token);
+    }
+
+    fn revoke_tokens(&mut self, is_meant: impl Fn(&TokenSpec) -> bool) {
+        self.tokens.values_mut().filter(|token| is_meant(&token.spec)).for_each(|token| token.is_revoked = true);
+    }
+
+    fn start_move(&mut self, node: &NodeId, mover: &Mover, token: Sha256Digest) {
+        let Some((_, from, registration)) = self.of_key(&mover.key) else { return };
+        let profile = from.profile.clone();
+        // Clones and pending gateways ask often. Any other machine asks only when the broker refuses it.
+        let is_clone = mover.hardware.as_ref().is_some_and(|hardware| registration.is_clone(hardware));
+        if let Some(role) = from.role(&mover.node).filter(|_| !is_clone) {
+            self.cleanups.insert(Cleanup::Withdraw { node: mover.node.clone(), role });
+        }
+        if let Some(registration) = self.registration_mut(&mover.key) {
+            registration.renames.push(token);
+        }
+        let to = self.edit(node);
+        if to.profile.is_empty() && !to.has_joined() && !to.was_pinned {
+            to.profile = profile;
+        }
+        to.standing = Standing::Reserved;
+    }
+
+    fn finish_move(&mut self, mover: &Mover, by: &str) {
+        let Some(registration) = self.registration_mut(&mover.key) else { return };
+        match &mover.hardware {
+            Some(hardware) => registration.machines.retain(|machine| machine.hardware != *hardware),
+            None => {
+                let gateway = self.edit(&mover.node);
+                (gateway.standing, gateway.excluded_by) = (Standing::Retired, by.to_owned());
+                self.effects.excluded.push(mover.node.clone());
+                self.clean_up_name(&mover.node);
+            }
+        }
+    }
+
+    fn join(&mut self, Join { node, key, hardware, tag_secret, permit, cut }: Join, at_ms: u64) {
+        if self.names.contains_key(&key) {
+            return;
+        }
+        let (profile, needs_approval, joined_ms) = match permit {
+            Permit::Token(digest) => {
+                let Some(token) = self.tokens.get_mut(&digest) else { return };
+                (token.uses, token.last_used_ms) = (token.uses.saturating_add(1), at_ms);
+                let (spec, by) = (token.spec.clone(), token.by.clone());
+                spec.mover.iter().for_each(|mover| self.finish_move(mover, &by));
+                let gateway = self.edit(&node);
+                // Whoever holds an ordinary token chooses the name, so the name alone must not bring groups.
+                let has_name = spec.node.is_some() || cut.is_some();
+                let mut profile = if has_name { gateway.profile.clone() } else { Default::default() };
+                profile.groups.extend(spec.profile.groups);
+                let profile = Some(profile.changed(None, &spec.profile.labels)).filter(|both| both.check().is_ok());
+                (profile, spec.needs_approval, at_ms.max(gateway.since_ms + 1))
+            }
+            Permit::Receipt { profile, joined_ms } => {
+                let is_other = self.get(&node).and_then(Gateway::key).is_some_and(|known| *known != key);
+                if let Some(cut) = cut.as_ref().filter(|_| is_other) {
+                    self.take_key(&node, cut, true);
+                }
+                (self.edit(&node).profile.is_empty().then_some(profile), false, joined_ms)
+            }
+        };
+        self.names.insert(key.clone(), node.clone());
+        let gateway = self.edit(&node);
+        if let Some(profile) = profile {
+            gateway.profile = profile;
+        }
+        // A gateway that was set up by hand goes on as such while it is pending.
+        gateway.pinned = (cut.is_some() && !gateway.has_joined()).then(|| key.clone());
+        gateway.was_pinned |= gateway.pinned.is_some();
+        (gateway.standing, gateway.since_ms) = (Standing::Pending, joined_ms);
+        let registration = Registration { key: key.clone(), tag_secret, machines: Vec::new(), renames: Vec::new() };
+        gateway.registration = Some(registration);
+        self.add_machine(&key, hardware, at_ms);
+        if !needs_approval {
+            self.approve(&key, None, cut);
+        }
+    }
+
+    fn add_machine(&mut self, key: &PublicKey, hardware: String, first_seen_ms: u64) {
+        if let Some(registration) = self.registration_mut(key)
+            && !hardware.is_empty()
+            && registration.machine(&hardware).is_none()
+            && registration.machines.len() < MACHINES_MAX
+        {
+            registration.machines.push(Machine { hardware, first_seen_ms });
+        }
+    }
+
+    fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
+        let Some(node) = self.names.get(key).cloned() else { return };
+        let gateway = self.edit(&node);
+        if gateway.pinned.take().is_some() {
+            gateway.untagged_until = cut;
+        }
+        gateway.standing = Standing::Joined;
+        if let (Some(hardware), Some(registration)) = (machine, &mut gateway.registration) {
+            registration.machines.retain(|machine| machine.hardware == hardware);
+        }
+    }
+
+    fn exclude(&mut self, Exclusion { node, kind, first_key, cut, .. }: Exclusion, by: String, at_ms: u64) {
+        if self.is_unpinned(&node) && first_key.is_some() {
+            let gateway = self.edit(&node);
+            (gateway.pinned, gateway.was_pinned) = (first_key, true);
+        }
+        // Only the broker keeps a removed gateway out that was set up by hand. It can always report with a new key.
+        self.take_key(&node, &cut, kind != ExclusionKind::Remove);
+        let gateway = self.edit(&node);
+        (gateway.since_ms, gateway.excluded_by) = (gateway.since_ms.max(at_ms), by.clone());
+        match kind {
+            ExclusionKind::Revoke => gateway.standing = Standing::Revoked,
+            ExclusionKind::Replace(token) => {
+                gateway.standing = Standing::Reserved;
+                token.into_iter().for_each(|spec| self.add_token(*spec, by.clone(), at_ms));
+            }
+            ExclusionKind::Remove => {
+                (gateway.standing, gateway.profile) = (Standing::Removed, Default::default());
+                self.clean_up_name(&node);
+            }
+        }
+    }
+
+    /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
+    fn take_key(&mut self, node: &NodeId, cut: &Cut, revokes_pinned: bool) {
+        let gateway = self.edit(node);
+        if !gateway.has_joined() && gateway.standing != Standing::Revoked {
+            gateway.untagged_until = Some(cut.clone());
+        }
+        let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| node.to_string()).collect();
+        let mut keys: Vec<PublicKey> = gateway.pinned.take().filter(|_| revokes_pinned).into_iter().collect();
+        if let Some(Registration { key, tag_secret, .. }) = gateway.registration.take() {
+            if gateway.standing != Standing::Pending {
+                gateway.former_keys.push(SenderKey { secret: tag_secret, until: Some(cut.clone()) });
+                roles.push(names::gateway_role(node.as_str(), key.id()));
+            }
+            self.names.remove(&key);
+            keys.push(key);
+        }
+        self.revoked_keys.extend(keys);
+        self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { node: node.clone(), role }));
+        let is_from = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.node == *node);
+        self.revoke_tokens(|spec| spec.node.as_ref() == Some(node) || is_from(spec));
+        self.effects.excluded.push(node.clone());
+    }
+
+    fn clean_up_name(&mut self, node: &NodeId) {
+        self.cleanups.extend([Cleanup::LeaveRollouts(node.clone()), Cleanup::DeleteTopics(node.clone())]);
+    }
+}

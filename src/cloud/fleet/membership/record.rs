@@ -1,0 +1,232 @@
+//! Defines the records of the keys topic. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::rollout::{GROUPS_MAX, NodeId};
+use crate::topics::Cut;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_fleet::join::SharedSecret;
+
+const FORMAT_VERSION: u32 = 1;
+
+/// Limits of a gateway's labels. With them, a request that carries a receipt stays below 32 KiB.
+const LABELS_MAX: usize = 32;
+const LABEL_NAME_BYTES_MAX: usize = 64;
+const LABEL_VALUE_BYTES_MAX: usize = 128;
+
+/// Number of hexadecimal digits of a token's digest that form its ID.
+const TOKEN_ID_DIGITS: usize = 12;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    version: u32,
+    /// Unix milliseconds on the writer's clock.
+    pub at_ms: u64,
+    /// Name of the operator, or empty.
+    pub by: String,
+    pub change: Change,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    /// The record may revoke a key, so a process that skips it must not hand out credentials.
+    #[error("the keys topic has a record of format {0}, but this process reads format {FORMAT_VERSION}; upgrade it")]
+    Newer(u32),
+    /// The parser's text is left out, because it may quote a secret.
+    #[error("the message is not a record of the keys topic")]
+    Unreadable,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Change {
+    /// Fixes the keys of gateways that were set up by hand. A gateway's first pin wins.
+    Pinned(Vec<(NodeId, PublicKey)>),
+    TokenCreated(TokenSpec),
+    TokenRevoked(Sha256Digest),
+    Joined(Join),
+    /// A registered key was used on a machine that is not listed yet.
+    MachineSeen {
+        key: PublicKey,
+        hardware: String,
+    },
+    /// Lets a pending key in, and makes `machine` the only machine of its gateway.
+    Approved {
+        key: PublicKey,
+        machine: Option<String>,
+        cut: Option<Cut>,
+    },
+    /// Reserves the token's name for its mover.
+    Renamed(TokenSpec),
+    /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
+    Described {
+        node: NodeId,
+        groups: Option<Vec<String>>,
+        labels: BTreeMap<String, String>,
+    },
+    Excluded(Box<Exclusion>),
+    CleanedUp(Cleanup),
+}
+
+/// What the cloud says about a gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Profile {
+    pub groups: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSpec {
+    /// The digest of the secret, which is never stored.
+    pub digest: Sha256Digest,
+    pub profile: Profile,
+    pub uses_max: Option<u32>,
+    /// Unix milliseconds.
+    pub expires_ms: Option<u64>,
+    pub needs_approval: bool,
+    /// The only name that the token is valid for. That name keeps its own profile.
+    pub node: Option<NodeId>,
+    pub mover: Option<Mover>,
+}
+
+/// A machine that gets a token's secret from the cloud, to join again under the token's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mover {
+    pub node: NodeId,
+    pub key: PublicKey,
+    /// One of several machines, or `None` for the whole gateway, whose name is then retired.
+    pub hardware: Option<String>,
+    /// Every cloud process derives the secret from this and `join.secret_file`.
+    pub nonce: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    pub node: NodeId,
+    pub key: PublicKey,
+    pub hardware: String,
+    pub tag_secret: SharedSecret,
+    pub permit: Permit,
+    /// Set if the name already had a key.
+    pub cut: Option<Cut>,
+}
+
+/// Why a key may join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Permit {
+    Token(Sha256Digest),
+    /// The key had joined before the cloud was restored from a backup.
+    Receipt {
+        profile: Profile,
+        joined_ms: u64,
+    },
+}
+
+/// Takes a name away from the key that has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exclusion {
+    pub node: NodeId,
+    pub kind: ExclusionKind,
+    /// The key that the writer trusted on first use, which may not be pinned yet.
+    pub first_key: Option<PublicKey>,
+    /// The end of the events that the excluded key may have sent.
+    pub cut: Cut,
+    /// Random ID of the mark in the reports topic (see `keys`). A gateway cannot guess it.
+    pub mark: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ExclusionKind {
+    /// Nobody may use the name.
+    Revoke,
+    /// The name waits for a successor, which needs the token to join. A cloud without `[join]` creates none.
+    Replace(Option<Box<TokenSpec>>),
+    Remove,
+}
+
+/// Work outside the keys topic that follows from a record. It is repeated until a record says that it is done.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cleanup {
+    Withdraw { node: NodeId, role: String },
+    LeaveRollouts(NodeId),
+    DeleteTopics(NodeId),
+}
+
+impl Record {
+    pub fn new(at_ms: u64, by: &str, change: Change) -> Self {
+        Self { version: FORMAT_VERSION, at_ms, by: by.to_owned(), change }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        // Serializing strings, numbers and lists cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            version: u32,
+        }
+        match serde_json::from_slice(bytes) {
+            Ok(Versioned { version }) if version > FORMAT_VERSION => Err(RecordError::Newer(version)),
+            _ => serde_json::from_slice(bytes).map_err(|_| RecordError::Unreadable),
+        }
+    }
+}
+
+impl Profile {
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.labels.is_empty()
+    }
+
+    /// Returns this profile after a [`Change::Described`].
+    #[must_use]
+    pub fn changed(&self, groups: Option<&[String]>, labels: &BTreeMap<String, String>) -> Self {
+        let mut changed = Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: self.labels.clone() };
+        changed.groups.sort();
+        changed.groups.dedup();
+        changed.labels.extend(labels.clone());
+        changed.labels.retain(|_, value| !value.is_empty());
+        changed
+    }
+
+    pub fn check(&self) -> Result<(), String> {
+        if self.groups.len() > GROUPS_MAX || self.labels.len() > LABELS_MAX {
+            return Err(format!("a gateway can have at most {GROUPS_MAX} groups and {LABELS_MAX} labels; use fewer"));
+        }
+        for group in &self.groups {
+            tidegate_config::node_id(group).map_err(|why| format!("invalid group: {why}"))?;
+        }
+        let is_valid = |(name, value): (&String, &String)| {
+            (1..=LABEL_NAME_BYTES_MAX).contains(&name.len())
+                && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_./".contains(&c))
+                && value.len() <= LABEL_VALUE_BYTES_MAX
+                && !value.contains(char::is_control)
+        };
+        match self.labels.iter().all(is_valid) {
+            true => Ok(()),
+            false => Err(format!(
+                "invalid label; use a name of 1 to {LABEL_NAME_BYTES_MAX} letters, digits and -_./, and a value of at \
+                 most {LABEL_VALUE_BYTES_MAX} bytes on one line"
+            )),
+        }
+    }
+
+    /// Returns the estimated memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        let texts = self.groups.iter().chain(self.labels.keys()).chain(self.labels.values());
+        texts.map(|text| text.len() + size_of::<String>()).sum()
+    }
+}
+
+impl TokenSpec {
+    /// Returns the name by which operators refer to the token.
+    pub fn id(&self) -> String {
+        self.digest.to_string().chars().take(TOKEN_ID_DIGITS).collect()
+    }
+}

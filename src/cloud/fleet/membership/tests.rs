@@ -1,0 +1,293 @@
+//! Tests the fold over the keys topic, with records that have passed through their stored form.
+
+use super::record::{Profile, RecordError};
+use super::*;
+use crate::fleet::reports::ReportRejection;
+use crate::fleet::state::ControlState;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::join::{JoinRefusal, SharedSecret};
+
+const PRESS: &str = "press-7";
+
+/// The state of a process, and the time of the last record.
+#[derive(Default)]
+struct Log(ControlState, u64);
+
+fn key(n: u8) -> PublicKey {
+    SecretKey::from_seed(&[n; 32]).unwrap().public().clone()
+}
+
+fn groups(names: &[&str]) -> Profile {
+    Profile { groups: names.iter().map(|name| (*name).to_owned()).collect(), ..Profile::default() }
+}
+
+fn token(n: u8) -> TokenSpec {
+    let (digest, profile) = (Sha256Digest::of(&[n]), Profile::default());
+    TokenSpec { digest, profile, uses_max: None, expires_ms: None, needs_approval: false, node: None, mover: None }
+}
+
+fn token_for(n: u8, node: &str) -> TokenSpec {
+    TokenSpec { uses_max: Some(1), node: Some(node.into()), ..token(n) }
+}
+
+fn token_to_move(n: u8, (from, key_seed, hardware): (&str, u8, Option<&str>), to: &str) -> TokenSpec {
+    let mover = Mover { node: from.into(), key: key(key_seed), hardware: hardware.map(Into::into), nonce: "n".into() };
+    TokenSpec { mover: Some(mover), ..token_for(n, to) }
+}
+
+impl Log {
+    /// Starts with token 0, which has no limits and gives the group `plant`.
+    fn new() -> Self {
+        let mut log = Self::default();
+        log.apply(Change::TokenCreated(TokenSpec { profile: groups(&["plant"]), ..token(0) })).unwrap();
+        log
+    }
+
+    fn apply(&mut self, change: Change) -> Result<(), JoinRefusal> {
+        self.1 += 10;
+        let before = format!("{:?}", self.0.members);
+        let record = Record::decode(&Record::new(self.1, "anna", change).encode()).unwrap();
+        self.0.apply_record(record).map(drop).map_err(|refused| {
+            assert_eq!(format!("{:?}", self.0.members), before, "a refused record changes nothing");
+            refused.reason
+        })
+    }
+
+    fn join_with(&mut self, node: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
+        let (node, tag_secret) = (NodeId::from(node), SharedSecret::new([n; 32]));
+        let cut = self.0.keys.of(&self.0.members, &node).map(|_| Cut::default());
+        self.apply(Change::Joined(Join { node, key: key(n), hardware: "first".into(), tag_secret, permit, cut }))
+    }
+
+    fn join(&mut self, node: &str, key: u8, with_token: u8) -> Result<(), JoinRefusal> {
+        self.join_with(node, key, Permit::Token(token(with_token).digest))
+    }
+
+    fn show_receipt(&mut self, node: &str, key: u8, joined_ms: u64) -> Result<(), JoinRefusal> {
+        self.join_with(node, key, Permit::Receipt { profile: groups(&["old"]), joined_ms })
+    }
+
+    fn exclude(&mut self, node: &str, kind: ExclusionKind) {
+        let (first_key, mark) = (self.0.keys.first(&node.into()).cloned(), Some("mark".to_owned()));
+        let exclusion = Exclusion { node: node.into(), kind, first_key, cut: Cut::default(), mark };
+        self.apply(Change::Excluded(Box::new(exclusion))).unwrap();
+    }
+
+    fn clean_up(&mut self) -> Vec<Cleanup> {
+        let all: Vec<Cleanup> = self.0.members.cleanups().iter().cloned().collect();
+        all.iter().for_each(|cleanup| self.apply(Change::CleanedUp(cleanup.clone())).unwrap());
+        all
+    }
+
+    fn report(&mut self, node: &str, n: u8) -> Result<(), ReportRejection> {
+        self.0.keys.check(&self.0.members, &node.into(), &key(n), self.1)
+    }
+
+    fn get(&self, node: &str) -> &Gateway {
+        self.0.members.get(&node.into()).unwrap()
+    }
+
+    /// Returns for each tag secret of the name whether it is still valid.
+    fn secrets(&self, node: &str) -> Option<Vec<bool>> {
+        Some(self.get(node).sender(false)?.keys.iter().map(|key| key.until.is_none()).collect())
+    }
+
+    fn new_name(&self, n: u8, hardware: &str, now_ms: u64) -> Option<&str> {
+        Some(self.0.members.rename_of(self.0.members.of_key(&key(n))?.2, hardware, now_ms)?.0.as_str())
+    }
+}
+
+fn withdrawal(node: &str, n: u8) -> Cleanup {
+    Cleanup::Withdraw { node: node.into(), role: names::gateway_role(node, key(n).id()) }
+}
+
+#[test]
+fn racing_and_repeated_joins_register_once_and_never_overuse_a_token() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(TokenSpec { uses_max: Some(2), ..token(1) })).unwrap();
+    assert_eq!([log.join("a", 1, 1), log.join("a", 1, 1), log.join("other", 1, 1)], [Ok(()); 3]);
+    assert_eq!(log.join("a", 2, 1), Err(JoinRefusal::NameTaken));
+    assert_eq!((log.join("b", 2, 1), log.join("c", 3, 1)), (Ok(()), Err(JoinRefusal::Token)));
+    assert_eq!(log.join("b", 2, 1), Ok(()), "the response was lost");
+    assert_eq!(log.0.members.after(None).map(|(node, _)| node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+}
+
+#[test]
+fn unknown_expired_revoked_or_misused_token_is_refused() {
+    let mut log = Log::new();
+    for spec in [TokenSpec { expires_ms: Some(20), ..token(1) }, token(2), token_for(3, "other")] {
+        log.apply(Change::TokenCreated(spec)).unwrap();
+    }
+    log.apply(Change::TokenRevoked(token(2).digest)).unwrap();
+    assert_eq!([1, 2, 3, 4].map(|n| log.join(PRESS, 1, n)), [Err(JoinRefusal::Token); 4]);
+}
+
+#[test]
+fn ordinary_token_gives_only_its_own_groups() {
+    let (mut log, labels) = (Log::new(), BTreeMap::new());
+    log.apply(Change::Described { node: PRESS.into(), groups: Some(vec!["secret".into()]), labels }).unwrap();
+    log.join(PRESS, 1, 0).unwrap();
+    assert_eq!(log.get(PRESS).profile, groups(&["plant"]));
+}
+
+#[test]
+fn pending_gateway_has_no_role_secret_or_reports_until_approved() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(TokenSpec { needs_approval: true, ..token(1) })).unwrap();
+    log.join(PRESS, 1, 1).unwrap();
+    assert_eq!((log.get(PRESS).role(&PRESS.into()), log.secrets(PRESS)), (None, None));
+    assert_eq!(log.report(PRESS, 1), Err(ReportRejection::NotJoined));
+    log.apply(Change::Approved { key: key(1), machine: None, cut: None }).unwrap();
+    assert_eq!((log.report(PRESS, 1), log.secrets(PRESS)), (Ok(()), Some(vec![true])));
+}
+
+#[test]
+fn replacement_keeps_name_and_groups_and_the_old_key_stays_out() {
+    let mut log = Log::new();
+    log.join(PRESS, 1, 0).unwrap();
+    log.exclude(PRESS, ExclusionKind::Replace(Some(token_for(1, PRESS).into())));
+    log.exclude(PRESS, ExclusionKind::Replace(Some(token_for(2, PRESS).into())));
+    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1)]);
+    assert_eq!(log.report(PRESS, 9), Err(ReportRejection::NotJoined));
+    assert_eq!((log.join(PRESS, 2, 0), log.join(PRESS, 2, 1)), (Err(JoinRefusal::NameTaken), Err(JoinRefusal::Token)));
+    let old = [log.join(PRESS, 1, 2), log.join("fresh", 1, 0), log.show_receipt(PRESS, 1, u64::MAX)];
+    assert_eq!(old, [Err(JoinRefusal::Revoked); 3]);
+    log.join(PRESS, 2, 2).unwrap();
+    assert_eq!((&log.get(PRESS).profile, log.secrets(PRESS)), (&groups(&["plant"]), Some(vec![false, true])));
+    assert!(log.get(PRESS).sender(false).unwrap().untagged_until.is_none());
+    assert_eq!([log.report(PRESS, 1), log.report("fresh", 1)], [const { Err(ReportRejection::Revoked) }; 2]);
+}
+
+#[test]
+fn removed_name_is_free_once_its_topics_are_deleted() {
+    let mut log = Log::new();
+    log.join(PRESS, 1, 0).unwrap();
+    log.exclude(PRESS, ExclusionKind::Remove);
+    assert_eq!((log.get(PRESS).is_listed(), log.join(PRESS, 2, 0)), (false, Err(JoinRefusal::NameTaken)));
+    let node = || NodeId::from(PRESS);
+    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), Cleanup::LeaveRollouts(node()), Cleanup::DeleteTopics(node())]);
+    assert_eq!((log.join(PRESS, 1, 0), log.join(PRESS, 2, 0)), (Err(JoinRefusal::Revoked), Ok(())));
+}
+
+#[test]
+fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
+    let mut log = Log::new();
+    log.show_receipt("a", 1, 5).unwrap();
+    assert_eq!((&log.get("a").profile, log.secrets("a")), (&groups(&["old"]), Some(vec![true])));
+    // The replacement of the key that the backup has.
+    assert_eq!((log.show_receipt("a", 2, 4), log.show_receipt("a", 3, 6)), (Err(JoinRefusal::NameTaken), Ok(())));
+    assert_eq!((log.secrets("a"), log.clean_up()), (Some(vec![false, true]), vec![withdrawal("a", 1)]));
+    // A name that the restored cloud does not know.
+    for kind in [ExclusionKind::Revoke, ExclusionKind::Replace(None), ExclusionKind::Remove] {
+        log.exclude("b", kind);
+        log.clean_up();
+        assert_eq!(log.show_receipt("b", 4, 5), Err(JoinRefusal::Revoked));
+    }
+}
+
+#[test]
+fn clone_takes_its_own_name_and_the_original_is_untouched() {
+    let mut log = Log::new();
+    log.join(PRESS, 1, 0).unwrap();
+    for n in 0..2 * MACHINES_MAX {
+        log.apply(Change::MachineSeen { key: key(1), hardware: format!("clone-{}", n / 2 * 2) }).unwrap();
+    }
+    assert_eq!(log.get(PRESS).clones(), MACHINES_MAX - 1);
+    let rename = |n, hardware, to| Change::Renamed(token_to_move(n, (PRESS, 1, Some(hardware)), to));
+    assert!(log.apply(rename(1, "clone-0", PRESS)).is_err() && log.apply(rename(1, "unknown", "b")).is_err());
+    log.apply(rename(1, "clone-0", "b")).unwrap();
+    assert_eq!((log.new_name(1, "clone-0", u64::MAX), log.new_name(1, "first", 0)), (Some("b"), None));
+    log.join("b", 2, 1).unwrap();
+    assert_eq!((log.clean_up(), &log.get("b").profile), (vec![], &groups(&["plant"])));
+    assert_eq!((log.new_name(1, "clone-0", log.1), log.new_name(1, "clone-0", u64::MAX)), (Some("b"), None));
+    log.apply(Change::Approved { key: key(1), machine: Some("clone-2".into()), cut: None }).unwrap();
+    let registration = log.get(PRESS).registration.as_ref().unwrap();
+    assert_eq!([registration.is_clone("first"), registration.is_clone("clone-2")], [true, false]);
+}
+
+#[test]
+fn revocation_ends_the_renames_of_its_clones() {
+    let mut log = Log::new();
+    log.join(PRESS, 1, 0).unwrap();
+    log.apply(Change::MachineSeen { key: key(1), hardware: "clone".into() }).unwrap();
+    log.apply(Change::Renamed(token_to_move(1, (PRESS, 1, Some("clone")), "b"))).unwrap();
+    log.exclude(PRESS, ExclusionKind::Revoke);
+    assert_eq!(log.join("b", 2, 1), Err(JoinRefusal::Token));
+}
+
+#[test]
+fn spare_that_replaces_a_gateway_is_retired_but_its_tags_stay_valid() {
+    let mut log = Log::new();
+    log.join(PRESS, 1, 0).unwrap();
+    log.join("spare", 2, 0).unwrap();
+    log.exclude(PRESS, ExclusionKind::Replace(Some(token_to_move(1, ("spare", 2, None), PRESS).into())));
+    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), withdrawal("spare", 2)]);
+    log.join(PRESS, 3, 1).unwrap();
+    assert_eq!((log.get("spare").is_listed(), log.get("spare").role(&"spare".into())), (false, None));
+    assert_eq!((log.secrets("spare"), log.new_name(2, "any", u64::MAX)), (Some(vec![true]), Some(PRESS)));
+    log.exclude("spare", ExclusionKind::Remove);
+    assert_eq!(log.secrets("spare"), Some(vec![false]));
+}
+
+#[test]
+fn pinned_name_can_be_joined_only_with_its_key() {
+    let mut log = Log::new();
+    log.apply(Change::Pinned(vec![(PRESS.into(), key(1))])).unwrap();
+    assert_eq!((log.join(PRESS, 2, 0), log.join(PRESS, 1, 0)), (Err(JoinRefusal::NameTaken), Ok(())));
+    assert!(log.get(PRESS).sender(true).unwrap().untagged_until.is_some());
+    log.exclude(PRESS, ExclusionKind::Revoke);
+    assert!(log.clean_up().contains(&Cleanup::Withdraw { node: PRESS.into(), role: PRESS.into() }));
+}
+
+#[test]
+fn first_gateway_key_stays_pinned_until_replaced() {
+    let mut log = Log::new();
+    assert_eq!(
+        (log.report(PRESS, 1), log.report(PRESS, 2)),
+        (Ok(()), Err(ReportRejection::KeyConflict { key: key(2).id() }))
+    );
+    assert_eq!(log.0.keys.to_pin(&log.0.members), [(PRESS.into(), key(1))]);
+    // Another process saw a different key and pinned it first.
+    for n in [2, 1] {
+        log.apply(Change::Pinned(vec![(PRESS.into(), key(n))])).unwrap();
+    }
+    assert!(log.0.keys.to_pin(&log.0.members).is_empty());
+    assert_eq!(
+        (log.report(PRESS, 2), log.report(PRESS, 1)),
+        (Ok(()), Err(ReportRejection::KeyConflict { key: key(1).id() }))
+    );
+    assert_eq!(log.0.keys.conflict(&PRESS.into()).map(|seen| (seen.key.id(), seen.reports)), Some((key(1).id(), 2)));
+    log.exclude(PRESS, ExclusionKind::Revoke);
+    assert_eq!((log.report(PRESS, 1), log.secrets(PRESS)), (Err(ReportRejection::Revoked), Some(vec![])));
+    log.exclude(PRESS, ExclusionKind::Replace(None));
+    assert_eq!((log.report(PRESS, 2), log.report(PRESS, 1)), (Err(ReportRejection::Revoked), Ok(())));
+    assert_eq!((log.0.keys.conflict(&PRESS.into()), log.secrets(PRESS)), (None, None));
+}
+
+#[test]
+fn mark_in_replayed_reports_takes_effect_once_and_only_if_genuine() {
+    let mut log = Log::new();
+    log.exclude(PRESS, ExclusionKind::Remove);
+    let mut trusts_after = |n, mark| {
+        log.report(PRESS, n).unwrap();
+        log.0.apply_release_mark(mark);
+        log.0.keys.first(&PRESS.into()).is_some()
+    };
+    assert_eq!([trusts_after(1, "guess"), trusts_after(1, "mark"), trusts_after(2, "mark")], [true, false, true]);
+}
+
+#[test]
+fn only_joined_gateways_report_if_joining_is_required() {
+    let mut log = Log::new();
+    log.0.keys.is_join_required = true;
+    log.apply(Change::Pinned(vec![("manual".into(), key(2))])).unwrap();
+    log.join(PRESS, 1, 0).unwrap();
+    assert_eq!([log.report("manual", 2), log.report("invented", 1)], [const { Err(ReportRejection::NotJoined) }; 2]);
+    assert_eq!(log.report(PRESS, 1), Ok(()));
+}
+
+#[test]
+fn record_of_a_newer_format_is_told_from_garbage() {
+    assert!(matches!(Record::decode(br#"{"version":2,"later":1}"#), Err(RecordError::Newer(2))));
+    assert!(matches!(Record::decode(br#"{"version":1}"#), Err(RecordError::Unreadable)));
+}

@@ -1,0 +1,381 @@
+//! Handles the operators' requests about join tokens and about which machine has which name.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::joining::{JoinError, Joining};
+use super::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec};
+use super::membership::{Gateway, Refused, Registration, Standing, Token, TokenState};
+use super::operator_requests::RequestError;
+use super::rollout::NodeId;
+use super::views::time;
+use super::{AppendError, Control, KEYS, RELEASE_MARK};
+use crate::topics::{Cut, OutgoingMessage};
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::random;
+use tidegate_config::node_id;
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::join::SharedSecret;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Default and maximum lifetime of a join token.
+const EXPIRES_IN: Duration = DAY.saturating_mul(30);
+const EXPIRES_IN_MAX: Duration = DAY.saturating_mul(3650);
+
+/// Time for which a request waits for the broker. The work then goes on in the background.
+const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Request body of `POST /v1/join-tokens`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct JoinTokenRequest {
+    /// The groups of the gateways that join with the token.
+    groups: Vec<String>,
+    labels: BTreeMap<String, String>,
+    /// Number of gateways that may join with it. Unlimited by default.
+    uses: Option<u32>,
+    /// Time until it expires, as a duration string. The default is 30d.
+    expires_in: Option<String>,
+    /// Whether each gateway waits for an operator's approval.
+    require_approval: bool,
+}
+
+/// Request body of `POST /v1/nodes/{node}/approve`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct ApproveRequest {
+    /// A hardware ID. Without `as`, this machine becomes the gateway's only one.
+    machine: Option<String>,
+    /// A new name for that machine, or for the whole gateway if it has only one.
+    #[serde(rename = "as")]
+    new_name: Option<String>,
+}
+
+/// Request body of `POST /v1/nodes/{node}/replace`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct ReplaceRequest {
+    /// A joined gateway that takes the name. Without one, the response has a join token for the name.
+    with: Option<String>,
+}
+
+/// Request body of `POST /v1/nodes/{node}/set`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct SetRequest {
+    /// Replaces the groups, if given.
+    groups: Option<Vec<String>>,
+    /// Adds or changes labels. An empty value deletes one.
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "JoinToken"))]
+pub struct TokenView {
+    id: String,
+    /// The string for `tidegate join`. Only the response that creates the token has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+    state: TokenState,
+    groups: Vec<String>,
+    labels: BTreeMap<String, String>,
+    uses: u32,
+    uses_max: Option<u32>,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
+    expires_at: Option<String>,
+    require_approval: bool,
+    /// The only name that it is valid for.
+    node: Option<String>,
+    by: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
+    at: String,
+}
+
+/// Response to a change of a gateway.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct NodeChange {
+    node: String,
+    /// The join token for a replacement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+    warnings: Vec<String>,
+}
+
+impl TokenView {
+    /// Describes the token for the operator log.
+    pub fn summary(&self) -> String {
+        let uses = self.uses_max.map_or_else(|| "unlimited".to_owned(), |max| max.to_string());
+        format!("join token {}, {uses} uses, groups [{}]", self.id, self.groups.join(", "))
+    }
+
+    fn of(token: &Token, now_ms: u64) -> Self {
+        let spec = &token.spec;
+        Self {
+            id: spec.id(),
+            token: None,
+            state: token.state(now_ms),
+            groups: spec.profile.groups.clone(),
+            labels: spec.profile.labels.clone(),
+            uses: token.uses,
+            uses_max: spec.uses_max,
+            expires_at: spec.expires_ms.map(time),
+            require_approval: spec.needs_approval,
+            node: spec.node.as_ref().map(NodeId::to_string),
+            by: token.by.clone(),
+            at: time(token.created_ms),
+        }
+    }
+}
+
+impl NodeChange {
+    fn of(node: &NodeId, warnings: Vec<String>) -> Self {
+        Self { node: node.to_string(), token: None, warnings }
+    }
+}
+
+impl Control {
+    pub async fn create_token(&self, request: &JoinTokenRequest, by: &str) -> Result<TokenView, RequestError> {
+        let invalid = |text: &str| Err(RequestError::Invalid(text.to_owned()));
+        let expires_in = match request.expires_in.as_deref().map(parse_duration) {
+            None => EXPIRES_IN,
+            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
+            _ => return invalid("invalid time until the token expires; use one such as 12h, of at most 3650d"),
+        };
+        if request.uses == Some(0) {
+            return invalid("a token with 0 uses is useless; allow at least 1");
+        }
+        let profile = Profile::default().changed(Some(&request.groups), &request.labels);
+        profile.check().map_err(RequestError::Invalid)?;
+        let (joining, secret) = (self.joining()?, SharedSecret::new(random::bytes()));
+        let spec = TokenSpec {
+            digest: secret.digest(),
+            profile,
+            uses_max: request.uses,
+            expires_ms: Some(self.now_ms() + millis(expires_in)),
+            needs_approval: request.require_approval,
+            node: None,
+            mover: None,
+        };
+        self.catch_up_with_keys().await?;
+        self.change(by, Change::TokenCreated(spec.clone())).await?;
+        let view = TokenView::of(&self.token(&spec.id())?, self.now_ms());
+        Ok(TokenView { token: Some(joining.token(secret, None).reveal()), ..view })
+    }
+
+    /// Returns all join tokens, newest first.
+    pub async fn tokens(&self) -> Result<Vec<TokenView>, RequestError> {
+        self.catch_up_with_keys().await?;
+        Ok(self.with(|state| {
+            let mut all: Vec<&Token> = state.members.tokens().collect();
+            all.sort_by_key(|token| std::cmp::Reverse(token.created_ms));
+            all.into_iter().map(|token| TokenView::of(token, self.now_ms())).collect()
+        }))
+    }
+
+    pub async fn revoke_token(&self, id: &str, by: &str) -> Result<TokenView, RequestError> {
+        self.catch_up_with_keys().await?;
+        self.change(by, Change::TokenRevoked(self.token(id)?.spec.digest)).await?;
+        Ok(TokenView::of(&self.token(id)?, self.now_ms()))
+    }
+
+    pub async fn set_node(&self, node: &NodeId, request: SetRequest, by: &str) -> Result<NodeChange, RequestError> {
+        let SetRequest { groups, labels } = request;
+        Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::Invalid)?;
+        self.catch_up_with_keys().await?;
+        let warnings = self.unknown_name_warning(node);
+        self.change(by, Change::Described { node: node.clone(), groups, labels }).await?;
+        Ok(NodeChange::of(node, warnings))
+    }
+
+    pub async fn approve(&self, node: &NodeId, request: &ApproveRequest, by: &str) -> Result<NodeChange, RequestError> {
+        self.catch_up_with_keys().await?;
+        let (gateway, registration) = self.registered(node)?;
+        let has_clones = registration.machines.len() > 1;
+        if has_clones
+            && request.machine.is_none()
+            && (request.new_name.is_some() || gateway.standing == Standing::Joined)
+        {
+            let text =
+                format!("{node} has several machines; choose one with --machine (see \"tidegate nodes {node}\")");
+            return Err(RequestError::Conflict(text));
+        }
+        let Some(new_name) = &request.new_name else {
+            let cut = if gateway.pinned.is_some() { Some(self.cut().await?) } else { None };
+            self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
+            return Ok(NodeChange::of(node, Vec::new()));
+        };
+        let new_name = NodeId::from(node_id(new_name).map_err(RequestError::Invalid)?);
+        let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
+        let hardware = request.machine.clone().filter(|hardware| !is_only(hardware));
+        if let Some(spec) = self.move_token(node, &registration, hardware, &new_name)? {
+            if self.with(|state| state.keys.first(&new_name).is_some()) {
+                return Err(RequestError::Conflict(format!("the name {new_name} is taken; choose another one")));
+            }
+            self.change(by, Change::Renamed(spec)).await?;
+        }
+        Ok(NodeChange::of(node, self.wait_for_cleanup().await))
+    }
+
+    pub async fn revoke_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {
+        self.catch_up_with_keys().await?;
+        self.exclude(node, ExclusionKind::Revoke, by).await
+    }
+
+    pub async fn remove_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {
+        self.catch_up_with_keys().await?;
+        self.exclude(node, ExclusionKind::Remove, by).await
+    }
+
+    pub async fn replace(&self, node: &NodeId, request: &ReplaceRequest, by: &str) -> Result<NodeChange, RequestError> {
+        self.catch_up_with_keys().await?;
+        if let Some(other) = &request.with {
+            let other = NodeId::from(node_id(other).map_err(RequestError::Invalid)?);
+            return match self.move_token(&other, &self.registered(&other)?.1, None, node)? {
+                Some(spec) => self.exclude(node, ExclusionKind::Replace(Some(spec.into())), by).await,
+                None => Ok(NodeChange::of(node, self.wait_for_cleanup().await)),
+            };
+        }
+        let secret = SharedSecret::new(random::bytes());
+        let spec = TokenSpec { expires_ms: Some(self.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, node) };
+        let token = self.0.joining.as_ref().map(|joining| joining.token(secret, Some(node)).reveal());
+        let change = self.exclude(node, ExclusionKind::Replace(token.is_some().then(|| spec.into())), by).await?;
+        Ok(NodeChange { token, ..change })
+    }
+
+    async fn exclude(&self, node: &NodeId, kind: ExclusionKind, by: &str) -> Result<NodeChange, RequestError> {
+        let mut warnings = self.unknown_name_warning(node);
+        let (first_key, is_manual) = self
+            .with(|state| (state.keys.first(node).cloned(), !state.members.get(node).is_some_and(Gateway::has_joined)));
+        let was_used =
+            self.with(|state| state.keys.of(&state.members, node).is_some() && state.fleet.get(node).is_some());
+        if is_manual && was_used {
+            warnings.push(format!(
+                "{node} was set up by hand, so the role {node} loses its permissions; if it has another role, run \
+                 \"tidegate access revoke {node} --role ROLE\""
+            ));
+        }
+        let mark = (is_manual && kind != ExclusionKind::Revoke && !self.0.is_join_required).then(random::hex16);
+        if let Some(mark) = mark.clone() {
+            // The mark comes first, because it has no effect without its record.
+            let properties = vec![(RELEASE_MARK, mark)];
+            let message = OutgoingMessage { key: node.to_string(), properties, payload: "{}".into() };
+            self.0.release_marks.write(message).await.map_err(AppendError::from)?;
+        }
+        let exclusion = Exclusion { node: node.clone(), kind, first_key, cut: self.cut().await?, mark };
+        self.change(by, Change::Excluded(Box::new(exclusion))).await?;
+        warnings.extend(self.wait_for_cleanup().await);
+        Ok(NodeChange::of(node, warnings))
+    }
+
+    /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.
+    fn move_token(
+        &self,
+        from: &NodeId,
+        registration: &Registration,
+        hardware: Option<String>,
+        to: &NodeId,
+    ) -> Result<Option<TokenSpec>, RequestError> {
+        let is_moving = self.with(|state| {
+            let mut renames = state.members.renames(registration, self.now_ms());
+            renames.any(|(name, mover)| name == to && mover.hardware == hardware)
+        });
+        let mover = Mover { node: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
+        let secret = self.joining()?.rename_secret(&mover.nonce);
+        Ok((!is_moving).then(|| TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
+    }
+
+    /// Returns warnings about the work in the broker that is not done.
+    async fn wait_for_cleanup(&self) -> Vec<String> {
+        let reason = match tokio::time::timeout(CLEANUP_WAIT_MAX, self.clean_up()).await {
+            Ok(Ok(remarks)) => return remarks,
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => format!("it took more than {} s", CLEANUP_WAIT_MAX.as_secs()),
+        };
+        vec![format!(
+            "the permissions and topics in the broker are not changed yet, and the cloud keeps trying: {reason}"
+        )]
+    }
+
+    fn unknown_name_warning(&self, node: &NodeId) -> Vec<String> {
+        let is_known = self.with(|state| {
+            state.members.get(node).is_some()
+                || state.fleet.get(node).is_some()
+                || state.rollouts.assignment(node).is_some()
+        });
+        let text =
+            format!("the cloud did not know the name {node}, and has applied the change to it; check the spelling");
+        if is_known { Vec::new() } else { vec![text] }
+    }
+
+    fn registered(&self, node: &NodeId) -> Result<(Gateway, Registration), RequestError> {
+        let known = self.with(|state| state.members.get(node).cloned());
+        known.and_then(|mut gateway| gateway.registration.take().map(|own| (gateway, own))).ok_or_else(|| {
+            RequestError::NotFound(format!("no gateway has joined as {node}; \"tidegate nodes\" lists the gateways"))
+        })
+    }
+
+    fn token(&self, id: &str) -> Result<Token, RequestError> {
+        // The text does not quote `id`, which may be a whole token.
+        let unknown = "there is no join token with this ID; \"tidegate join-token list\" shows the IDs";
+        let known = self.with(|state| state.members.tokens().find(|token| token.spec.id() == id).cloned());
+        known.ok_or_else(|| RequestError::NotFound(unknown.to_owned()))
+    }
+
+    fn joining(&self) -> Result<&Joining, RequestError> {
+        self.0.joining.as_ref().ok_or_else(|| RequestError::Conflict(JoinError::Off.to_string()))
+    }
+
+    async fn change(&self, by: &str, change: Change) -> Result<(), RequestError> {
+        let conflict = |refused: Refused| RequestError::Conflict(refused.detail);
+        self.with(|state| state.members.check(&change, self.now_ms())).map_err(conflict)?;
+        self.record(by, change).await?.map_err(conflict)
+    }
+
+    /// Appends a record to the keys topic, and returns its result once this process has read it back.
+    pub(super) async fn record(&self, by: &str, change: Change) -> Result<Result<(), Refused>, AppendError> {
+        let payload = Record::new(self.now_ms(), by, change).encode().into();
+        let message = OutgoingMessage { key: "record".to_owned(), properties: Vec::new(), payload };
+        self.0.keys.write(message, AppendError::NotReadBack).await
+    }
+
+    /// Fails unless this process has read the keys topic once, and understood all of it.
+    pub(super) fn require_keys(&self) -> Result<(), RequestError> {
+        self.require_read(KEYS, "the keys topic")?;
+        self.with(|state| state.newer_record.clone()).map_or(Ok(()), |why| Err(RequestError::Unavailable(why)))
+    }
+
+    /// Waits until this process has applied all records that were stored before now.
+    pub(super) async fn catch_up_with_keys(&self) -> Result<(), RequestError> {
+        self.require_keys()?;
+        let caught_up = Box::pin(self.0.senders.catch_up(Instant::now())).await;
+        caught_up.map_err(|e| RequestError::Unavailable(format!("the keys topic cannot be read: {e}")))?;
+        self.require_keys()
+    }
+
+    /// Returns the current end of all lanes.
+    pub(super) async fn cut(&self) -> Result<Cut, RequestError> {
+        let cut = Box::pin(Cut::now(&self.0.cluster, &self.0.lane_topics, self.now_ms())).await;
+        cut.map_err(|e| RequestError::Unavailable(format!("cannot find the end of the lanes: {e}")))
+    }
+}
+
+/// Returns a token for one use under the name `node`, which never expires.
+fn name_token(secret: &SharedSecret, node: &NodeId) -> TokenSpec {
+    TokenSpec {
+        digest: secret.digest(),
+        profile: Profile::default(),
+        uses_max: Some(1),
+        expires_ms: None,
+        needs_approval: false,
+        node: Some(node.clone()),
+        mover: None,
+    }
+}

@@ -1,0 +1,209 @@
+//! Makes the broker follow the keys topic: grants and withdraws permissions, and deletes the topics of removed
+//! gateways.
+//!
+//! The keys topic lists each withdrawal until it is done, so any process finishes one after a crash or an outage.
+//! Another process may grant a role while this one withdraws it. Every process therefore also looks for roles that
+//! should have no permissions, at its start and after each revocation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+use super::membership::record::{Change, Cleanup};
+use super::operator_requests::{RequestError, rejection_error};
+use super::rollout::{EventKind, NodeId};
+use super::{Control, LOG};
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_config::CloudConfig;
+use tidegate_pulsar::admin_error::ErrorClass;
+use tidegate_pulsar::names;
+use tidegate_pulsar::provision::{ProvisionError, access};
+
+/// Number of gateways whose permissions are read at the same time. A change takes all turns, because Pulsar keeps the
+/// permissions of a namespace in one record.
+const TURNS: u32 = 4;
+
+/// Time that the process which wrote a record gets to do its work alone.
+const HEAD_START: Duration = Duration::from_secs(2);
+
+/// Longest pause after a failure. The first is [`HEAD_START`], and it doubles.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+pub struct Permissions {
+    config: Arc<CloudConfig>,
+    /// Whether the cloud creates broker tokens, and so grants permissions itself.
+    is_granting: bool,
+    turns: Arc<Semaphore>,
+    cleaning: Mutex<()>,
+    /// Notified when the keys topic has been read, or has new work.
+    pub changed: Notify,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PermissionError {
+    #[error(transparent)]
+    Admin(#[from] ProvisionError),
+    #[error(transparent)]
+    Topic(#[from] RequestError),
+    #[error("the process is shutting down")]
+    Stopping,
+}
+
+impl Permissions {
+    pub fn new(config: &CloudConfig, is_granting: bool) -> Self {
+        let (config, turns) = (Arc::new(config.clone()), Arc::new(Semaphore::new(TURNS as usize)));
+        Self { config, is_granting, turns, cleaning: Mutex::new(()), changed: Notify::new() }
+    }
+
+    async fn turn(&self, turns: u32) -> Result<OwnedSemaphorePermit, PermissionError> {
+        self.turns.clone().acquire_many_owned(turns).await.map_err(|_| PermissionError::Stopping)
+    }
+
+    /// Runs `call` on a thread that may block. The turn lasts until it ends, even if the caller stops waiting.
+    async fn call<T: Send + 'static>(
+        &self,
+        turn: OwnedSemaphorePermit,
+        call: impl FnOnce(&CloudConfig) -> Result<T, ProvisionError> + Send + 'static,
+    ) -> Result<T, PermissionError> {
+        let config = self.config.clone();
+        let done = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            call(&config)
+        });
+        Ok(done.await.map_err(|_| PermissionError::Stopping)??)
+    }
+}
+
+/// Finishes the work that the keys topic lists, until `stop` is canceled.
+pub async fn run(control: Control, stop: CancellationToken) {
+    let log = LogThrottle::default();
+    let work = async {
+        loop {
+            control.0.permissions.changed.notified().await;
+            let mut pause = HEAD_START;
+            loop {
+                tokio::time::sleep(pause).await;
+                if control.require_keys().is_err() {
+                    break;
+                }
+                let cleaned = control.clean_up().await.map(drop);
+                let problem = cleaned.and(control.withdraw_stale_roles().await).err();
+                let problem = problem.map(|e| format!("cannot withdraw permissions or delete topics of gateways: {e}"));
+                control.lock().cleanup_problem.clone_from(&problem);
+                let Some(problem) = problem else { break };
+                if log.should_log(&problem) {
+                    tracing::warn!("{problem} (retrying)");
+                }
+                pause = (2 * pause).min(PAUSE_MAX);
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+impl Control {
+    /// Makes sure that `role` has the permissions of gateway `node`, unless the role has lost that name.
+    pub(super) async fn grant(&self, node: &NodeId, role: &str, is_new: bool) -> Result<(), PermissionError> {
+        let permissions = &self.0.permissions;
+        if !permissions.is_granting {
+            return Ok(());
+        }
+        let grant = |dry_run| {
+            let (node, role) = (node.clone(), role.to_owned());
+            move |config: &CloudConfig| access::grant(config, node.as_str(), &role, dry_run)
+        };
+        if !is_new {
+            let missing = permissions.call(permissions.turn(1).await?, grant(true)).await?;
+            if missing.iter().all(|cluster| cluster.changed.is_empty()) {
+                return Ok(());
+            }
+        }
+        let turn = permissions.turn(TURNS).await?;
+        if !self.is_stale(node, role) {
+            permissions.call(turn, grant(false)).await?;
+        }
+        Ok(())
+    }
+
+    /// Does all work that the keys topic lists, and returns remarks for the operator. A failure delays no other work.
+    pub(super) async fn clean_up(&self) -> Result<Vec<String>, PermissionError> {
+        let _cleaning = self.0.permissions.cleaning.lock().await;
+        let (mut remarks, mut failure) = (Vec::new(), None);
+        for cleanup in self.with(|state| state.members.cleanups().clone()) {
+            match self.finish(cleanup).await {
+                Ok(remark) => remarks.extend(remark),
+                Err(e) => failure = failure.or(Some(e)),
+            }
+        }
+        failure.map_or(Ok(remarks), Err)
+    }
+
+    async fn finish(&self, cleanup: Cleanup) -> Result<Option<String>, PermissionError> {
+        let permissions = &self.0.permissions;
+        let turn = permissions.turn(TURNS).await?;
+        if !self.with(|state| state.members.cleanups().contains(&cleanup)) {
+            return Ok(None);
+        }
+        let done = match cleanup.clone() {
+            Cleanup::Withdraw { node, role } => {
+                permissions.call(turn, move |config| withdraw(config, node.as_str(), &role)).await
+            }
+            Cleanup::DeleteTopics(node) => {
+                permissions.call(turn, move |config| access::delete_topics(config, node.as_str())).await
+            }
+            Cleanup::LeaveRollouts(node) => {
+                drop(turn);
+                self.require_read(LOG, "the rollout log")?;
+                let by = self.with(|state| state.members.get(&node).map(|gateway| gateway.excluded_by.clone()));
+                let departed = EventKind::Departed { nodes: vec![node] };
+                Ok(self.append_as_operator(&by.unwrap_or_default(), departed).await?.map_err(rejection_error)?)
+            }
+        };
+        let remark = match done {
+            Ok(()) => None,
+            // A cloud that grants no permissions need not have the right to change them.
+            Err(PermissionError::Admin(e)) if !permissions.is_granting && e.class() != ErrorClass::Retry => {
+                tracing::warn!(reason = %e, "left a gateway's permissions or topics in Pulsar");
+                Some(format!(
+                    "the cloud may not change Pulsar, so run \"tidegate access revoke\" as its administrator: {e}"
+                ))
+            }
+            Err(e) => return Err(e),
+        };
+        drop(self.record("", Change::CleanedUp(cleanup)).await.map_err(RequestError::from)?);
+        Ok(remark)
+    }
+
+    async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {
+        let permissions = &self.0.permissions;
+        if !permissions.is_granting {
+            return Ok(());
+        }
+        let roles = permissions.call(permissions.turn(1).await?, access::roles).await?;
+        // A role is granted only after its record was stored.
+        self.catch_up_with_keys().await?;
+        for role in roles {
+            let Some(node) = names::node_of_role(&role).map(NodeId::from) else { continue };
+            if self.is_stale(&node, &role) {
+                let turn = permissions.turn(TURNS).await?;
+                permissions.call(turn, move |config| withdraw(config, node.as_str(), &role)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
+    fn is_stale(&self, node: &NodeId, role: &str) -> bool {
+        self.with(|state| state.members.get(node).is_some_and(|gateway| gateway.role(node).as_deref() != Some(role)))
+    }
+}
+
+/// A gateway that was set up by hand chooses its name, which may be that of a role with other duties.
+fn withdraw(config: &CloudConfig, node: &str, role: &str) -> Result<(), ProvisionError> {
+    if role != node || access::is_gateway_role(config, node, role)? {
+        access::revoke(config, node, role)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Signs tokens for Pulsar's token authentication (JWT, RFC 7519), which the embedded broker also uses.
+//!
+//! `jsonwebtoken` is not used, because it takes an RSA key only as PKCS#1 or as PEM, and Pulsar writes PKCS#8 in DER.
+
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+use ring::rand::SystemRandom;
+use ring::signature::{self, EcdsaKeyPair, RsaKeyPair};
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde_json::json;
+
+use tidegate_common::sys::files;
+
+/// HS256 needs a key of at least the hash's size (RFC 7518 §3.2).
+const SECRET_BYTES_MIN: usize = 32;
+
+const FILE_BYTES_MAX: u64 = 8 << 10;
+
+pub struct SigningKey(Algorithm);
+
+enum Algorithm {
+    Hmac(hmac::Key),
+    Rsa(RsaKeyPair),
+    /// With the algorithm's name in a token.
+    Ecdsa(EcdsaKeyPair, &'static str),
+}
+
+impl SigningKey {
+    /// Reads a private key for RS256, ES256 or ES384 in PEM or DER. Any other file is a secret for HS256.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let bytes = read_secret(path)?;
+        let key = match bytes.windows(10).any(|text| text == b"-----BEGIN") {
+            true => PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| "it has no unencrypted private key")?,
+            false if is_der(&bytes) => PrivateKeyDer::try_from(&bytes[..]).map_err(|_| "it is not a private key")?,
+            false => return Ok(Self::of_secret(&bytes)),
+        };
+        let (der, random) = (key.secret_der(), SystemRandom::new());
+        let ecdsa = |(curve, name)| Some(Algorithm::Ecdsa(EcdsaKeyPair::from_pkcs8(curve, der, &random).ok()?, name));
+        let curves = [
+            (&signature::ECDSA_P256_SHA256_FIXED_SIGNING, "ES256"),
+            (&signature::ECDSA_P384_SHA384_FIXED_SIGNING, "ES384"),
+        ];
+        let rsa = RsaKeyPair::from_pkcs8(der).or_else(|_| RsaKeyPair::from_der(der)).ok().map(Algorithm::Rsa);
+        let unsupported = "it is neither an RSA key of 2048 to 4096 bits, nor a P-256 or P-384 key in PKCS#8 that \
+                           includes its public key; convert it, or use join.token_command";
+        Ok(Self(rsa.or_else(|| curves.into_iter().find_map(ecdsa)).ok_or(unsupported)?))
+    }
+
+    /// Reads a secret for HS256.
+    pub fn read_secret(path: &Path) -> Result<Self, String> {
+        Ok(Self::of_secret(&read_secret(path)?))
+    }
+
+    pub fn of_secret(secret: &[u8]) -> Self {
+        Self(Algorithm::Hmac(hmac::Key::new(hmac::HMAC_SHA256, secret)))
+    }
+
+    /// Returns a token for `role`. `expires` is a time since 1970; without it, the token never expires.
+    pub fn sign(&self, role: &str, expires: Option<Duration>) -> Result<String, String> {
+        let algorithm = match &self.0 {
+            Algorithm::Hmac(_) => "HS256",
+            Algorithm::Rsa(_) => "RS256",
+            Algorithm::Ecdsa(_, name) => name,
+        };
+        let mut claims = json!({ "sub": role });
+        if let Some(expires) = expires {
+            claims["exp"] = expires.as_secs().into();
+        }
+        let signed =
+            [json!({ "alg": algorithm }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let (message, random) = (signed.as_bytes(), SystemRandom::new());
+        let signature = match &self.0 {
+            Algorithm::Hmac(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
+            Algorithm::Rsa(key) => {
+                let mut bytes = vec![0; key.public().modulus_len()];
+                key.sign(&signature::RSA_PKCS1_SHA256, &random, message, &mut bytes).map(|()| bytes)
+            }
+            Algorithm::Ecdsa(key, _) => key.sign(&random, message).map(|bytes| bytes.as_ref().to_vec()),
+        };
+        let signature = signature.map_err(|_| format!("cannot sign a token with {algorithm}"))?;
+        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    }
+}
+
+/// Reads a file of at least 32 bytes. All of them count, as with Pulsar's `tokenSecretKey=file://…`.
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
+    match files::read_at_most(path, FILE_BYTES_MAX).map_err(|e| e.to_string())? {
+        Some(secret) if secret.len() >= SECRET_BYTES_MIN => Ok(secret),
+        Some(secret) => Err(format!("it has only {} bytes", secret.len())),
+        None => Err("it has more than 8 KiB".to_owned()),
+    }
+}
+
+/// Returns whether `bytes` are one DER sequence that starts like a private or a public key. About one random secret in
+/// 2^39 does.
+fn is_der(bytes: &[u8]) -> bool {
+    let (length, content) = match bytes {
+        [0x30, 0x82, high, low, content @ ..] => (usize::from(u16::from_be_bytes([*high, *low])), content),
+        [0x30, 0x81, length, content @ ..] | [0x30, length, content @ ..] => (usize::from(*length), content),
+        _ => return false,
+    };
+    length == content.len() && matches!(content, [2, 1, 0 | 1, ..] | [0x30, 0x0d | 0x10 | 0x13, 6, ..])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use jsonwebtoken::{Algorithm, DecodingKey, Validation};
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs OpenSSL"]
+    fn broker_token_verifies_for_each_kind_of_key_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "set -e; openssl rand 32 > secret
+            openssl genpkey -algorithm RSA -out rsa.pem
+            openssl pkcs8 -topk8 -nocrypt -in rsa.pem -outform DER -out rsa.der
+            openssl rsa -in rsa.pem -RSAPublicKey_out -outform DER -out rsa.public
+            openssl pkey -in rsa.pem -pubout -outform DER -out rsa.spki
+            openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec.pem
+            openssl pkey -in ec.pem -pubout -outform DER | tail -c 65 > ec.public";
+        let made = Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap();
+        assert!(made.status.success(), "{made:?}");
+        let read = |name| std::fs::read(dir.path().join(name)).unwrap();
+        for (file, algorithm, key) in [
+            ("secret", Algorithm::HS256, DecodingKey::from_secret(&read("secret"))),
+            ("rsa.pem", Algorithm::RS256, DecodingKey::from_rsa_der(&read("rsa.public"))),
+            ("rsa.der", Algorithm::RS256, DecodingKey::from_rsa_der(&read("rsa.public"))),
+            ("ec.pem", Algorithm::ES256, DecodingKey::from_ec_der(&read("ec.public"))),
+        ] {
+            let expires = Duration::from_secs(9_000_000_000);
+            let token = SigningKey::read(&dir.path().join(file)).unwrap().sign("gw.a.1", Some(expires)).unwrap();
+            let claims = jsonwebtoken::decode::<Value>(&token, &key, &Validation::new(algorithm)).unwrap().claims;
+            assert_eq!(claims, json!({ "sub": "gw.a.1", "exp": expires.as_secs() }), "{file}");
+        }
+        assert!(SigningKey::read(&dir.path().join("rsa.spki")).is_err(), "a public key is not a secret");
+    }
+}
