@@ -271,6 +271,12 @@ groups:
           summary: "{{ $labels.instance }} dead-lettered events of lane {{ $labels.lane }} that failed the check of their sender"
           description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
       # Every cloud process exports the metrics below. They are aggregated so that each alert fires only once.
+      - alert: TidegateTopicLocked
+        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_locked_topics) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A client has locked gateways out of {{ $value }} topics or partitions"
+          description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
       - alert: TidegateGatewaysAway
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_gateways{state="away"}) > 0
         for: 15m

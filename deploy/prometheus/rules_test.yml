@@ -459,6 +459,19 @@ tests:
               summary: cloud skipped undecodable messages in lane telemetry
               description: Another producer is writing to the topic, or the messages come from an incompatible version.
       - {alertname: TidegateCloudUndecodable, eval_time: 90m, exp_alerts: []}
+  - name: a locked topic
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_cloud_locked_topics{instance="cloud"}', values: "0x10 2x10 0x10"}
+    alert_rule_test:
+      - alertname: TidegateTopicLocked
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: A client has locked gateways out of 2 topics or partitions
+              description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
+      - {alertname: TidegateTopicLocked, eval_time: 30m, exp_alerts: []}
   - name: gateway metrics from two processes, one of which is the leader
     interval: 1m
     input_series:

@@ -16,12 +16,14 @@ use crate::catalog::{Catalog, Change, Kind};
 use crate::log::Segment;
 use crate::name::TopicName;
 use crate::refusal::Refusal;
+use crate::roles::{RECEIVE_BYTES, Roles};
 use crate::store::{Pool, Space, Store, lock};
 use crate::topic::{Action, Policies, Topic, TopicRow};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::{files, random};
 use tidegate_config::cloud;
+use tidegate_pulsar::names;
 use tidegate_pulsar::provision::desired::Retention;
 use tidegate_pulsar::provision::observe::{Policies as NamespacePolicies, Tenant};
 
@@ -33,10 +35,6 @@ pub const PADDING_BYTES: usize = 10 << 10;
 
 /// Memory for entries that wait for the disk, in bytes. Connections are not read while it is used up.
 const PUBLISH_BYTES: usize = 16 << 20;
-
-/// Memory for one role's large frames that have arrived in part, in bytes. The largest frame of any configuration fits.
-/// All roles together get twice as much. It is separate from [`PUBLISH_BYTES`], so that slow links delay no commit.
-pub const RECEIVE_BYTES: usize = 66 << 20;
 
 const PARTITIONS_MAX: u32 = 1024;
 
@@ -50,8 +48,6 @@ pub struct Broker {
     /// One permit per byte.
     pub publish_memory: Arc<Semaphore>,
     pub receive_memory: Semaphore,
-    /// Each role's share of `receive_memory`. The map stays small, because only operators can create roles.
-    receive_shares: Mutex<HashMap<String, Arc<Semaphore>>>,
     /// Deleted topics whose files still exist.
     pub trash: Mutex<Vec<Arc<Topic>>>,
     /// All topics and partitions, by path.
@@ -81,6 +77,7 @@ impl Broker {
             catalog,
             next_ledger: AtomicU64::new(next_ledger),
             space: Space::new(settings.disk_max, used, files::free_bytes(&dir).map_err(failed)?),
+            roles: Roles::default(),
             writers: Pool::new("broker write", WRITER_THREADS).map_err(unavailable)?,
             readers: Pool::new("broker read", READER_THREADS).map_err(unavailable)?,
             dir,
@@ -90,7 +87,6 @@ impl Broker {
         let broker = Self {
             publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * settings.message_max as usize))),
             receive_memory: Semaphore::new(2 * RECEIVE_BYTES),
-            receive_shares: Mutex::default(),
             settings,
             cluster,
             authenticator,
@@ -135,10 +131,18 @@ impl Broker {
         Arc::new(Topic::new(name, row, policies, segments, self.store.clone()))
     }
 
+    /// Saves the cursors, and updates what each role holds.
+    pub fn tick(&self) {
+        let topics = self.topics("");
+        topics.iter().for_each(Topic::tick);
+        self.store.space.set_deletable(topics.iter().map(|topic| topic.recount()).sum());
+        self.store.roles.tick();
+    }
+
     /// Saves all cursors and closes the catalog.
     pub async fn close(&self) {
+        self.tick();
         for topic in self.topics("") {
-            topic.tick();
             topic.finish_commits().await;
         }
         self.store.catalog.close().await;
@@ -147,11 +151,6 @@ impl Broker {
     /// Returns a number for a new producer or consumer.
     pub fn next_key(&self) -> u64 {
         self.next_key.fetch_add(1, SeqCst)
-    }
-
-    pub fn receive_share(&self, role: &str) -> Arc<Semaphore> {
-        let mut shares = lock(&self.receive_shares);
-        shares.entry(role.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(RECEIVE_BYTES))).clone()
     }
 
     /// Counts a topic, subscription or schema that `role` is about to create against its share of the catalog.
@@ -322,6 +321,35 @@ impl Broker {
     pub fn is_admin(&self, role: &str, path: &str) -> bool {
         let tenant = || self.store.catalog.get::<Tenant>(&Kind::Tenant.of(path.split('/').next()?));
         self.is_superuser(role) || tenant().is_some_and(|tenant| tenant.admin_roles.iter().any(|admin| admin == role))
+    }
+
+    /// Returns whether `role` may administer any tenant. Such a role is not limited to a share.
+    pub fn is_any_admin(&self, role: &str) -> bool {
+        self.is_superuser(role) || self.store.catalog.owners(Kind::Tenant, "").iter().any(|t| self.is_admin(role, t))
+    }
+
+    /// Fails if `role` may do nothing at all. A token cannot be withdrawn, so this keeps a revoked gateway out.
+    pub fn authorize_connection(&self, role: &str) -> Result<(), Refusal> {
+        if self.store.catalog.has_grants(role) || self.is_any_admin(role) {
+            return Ok(());
+        }
+        let message = format!("the role {role} is not authorized to use any topic");
+        Err(Refusal::new(ServerError::AuthorizationError, message))
+    }
+
+    /// Fails if the producer `name` is not for `role`. With another gateway's name, a role could raise its sequence ID,
+    /// and the broker would drop that gateway's events as duplicates.
+    pub fn authorize_producer(&self, role: &str, topic: &TopicName, name: &str) -> Result<(), Refusal> {
+        let is_joined = |node: &&str| self.store.catalog.has_grants_under(&names::gateway_role(node, ""));
+        let reason = match (names::node_of_role(role), name.split_once('.').map(|(node, _)| node)) {
+            _ if self.is_admin(role, topic.path()) => None,
+            (Some(own), node) => (node != Some(own)).then(|| format!("does not start with \"{own}.\"")),
+            (None, node) => node.filter(is_joined).map(|node| format!("belongs to the joined gateway {node}")),
+        };
+        reason.map_or(Ok(()), |reason| {
+            let message = format!("the role {role} is not authorized to use the producer name {name}, which {reason}");
+            Err(Refusal::new(ServerError::AuthorizationError, message))
+        })
     }
 
     /// Returns whether `role` has one of `actions` on the namespace or topic `path` itself.

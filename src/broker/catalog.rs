@@ -54,6 +54,8 @@ pub enum Kind {
     Schema,
     /// Topic ID: the topic is deleted, but its files may still exist.
     Trash,
+    /// Topic ID and ledger: the bytes of each role that has many in the segment.
+    Usage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,12 +92,21 @@ impl Key {
 struct Table {
     rows: BTreeMap<Key, Box<RawValue>>,
     bytes: u64,
+    /// The number of each role's [`Kind::Grant`] rows that permit something.
+    grants: BTreeMap<String, usize>,
 }
 
 impl Table {
     fn apply(&mut self, changes: &[Change]) {
         for (key, value) in changes {
-            self.bytes -= self.rows.remove(key).map_or(0, |old| key.bytes(&old));
+            let old = self.rows.remove(key);
+            self.bytes -= old.as_ref().map_or(0, |old| key.bytes(old));
+            if key.0 == Kind::Grant {
+                let [before, after] =
+                    [&old, value].map(|row| usize::from(row.as_ref().is_some_and(|r| r.get() != "[]")));
+                let count = self.grants.remove(&key.2).unwrap_or(0) + after - before;
+                self.grants.extend((count > 0).then(|| (key.2.clone(), count)));
+            }
             if let Some(value) = value {
                 self.bytes += key.bytes(value);
                 self.rows.insert(key.clone(), value.clone());
@@ -165,6 +176,16 @@ impl Catalog {
         self.0.lock().rows.contains_key(key)
     }
 
+    /// Returns whether `role` has a permission on any namespace or topic.
+    pub fn has_grants(&self, role: &str) -> bool {
+        self.0.lock().grants.contains_key(role)
+    }
+
+    /// Like [`Self::has_grants`], for any role that starts with `prefix`.
+    pub fn has_grants_under(&self, prefix: &str) -> bool {
+        self.0.lock().grants.range(prefix.to_owned()..).next().is_some_and(|(role, _)| role.starts_with(prefix))
+    }
+
     /// Returns the items of `owner` with their values.
     pub fn items<T: DeserializeOwned>(&self, kind: Kind, owner: &str) -> Vec<(String, T)> {
         let table = self.0.lock();
@@ -224,8 +245,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns whether the gaps between acknowledgments may be saved. They must not fill the journal.
-    pub fn has_room_for_gaps(&self) -> bool {
+    /// Returns whether usage and the gaps between acknowledgments may be saved. They must not fill the journal.
+    pub fn has_room_for_details(&self) -> bool {
         self.0.lock().bytes < BYTES_MAX / 4 * 3
     }
 

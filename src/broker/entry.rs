@@ -44,17 +44,19 @@ pub struct Metadata {
 
 impl Metadata {
     /// Checks an entry from a producer. Pulsar would store one that no consumer can read, and skip it on delivery.
-    pub fn verify(entry: &[u8]) -> Result<Self, Refusal> {
+    ///
+    /// Also returns the producer name in the entry.
+    pub fn verify(entry: &[u8]) -> Result<(Self, &[u8]), Refusal> {
         if let (Some(checksum), covered) = split_checksum(entry)
             && CRC32C.checksum(covered) != checksum
         {
             return Err(Refusal::new(ServerError::ChecksumError, "Checksum failed on the broker"));
         }
-        let metadata = Self::parse(entry).ok_or_else(|| {
+        let (metadata, producer) = Self::parse_with_producer(entry).ok_or_else(|| {
             Refusal::not_allowed("the message's metadata is malformed, or has a marker that only brokers may set")
         })?;
         match metadata.messages() {
-            1..=BATCH_MAX => Ok(metadata),
+            1..=BATCH_MAX => Ok((metadata, producer)),
             count => {
                 Err(Refusal::not_allowed(format!("the batch has {count} messages, the range is 1 to {BATCH_MAX}")))
             }
@@ -62,6 +64,10 @@ impl Metadata {
     }
 
     pub fn parse(entry: &[u8]) -> Option<Self> {
+        Some(Self::parse_with_producer(entry)?.0)
+    }
+
+    fn parse_with_producer(entry: &[u8]) -> Option<(Self, &[u8])> {
         let (size, rest) = split_checksum(entry).1.split_first_chunk()?;
         let mut fields = rest.get(..u32::from_be_bytes(*size) as usize)?;
         let mut metadata = Self::default();
@@ -90,7 +96,7 @@ impl Metadata {
             // The chunks of a message share their sequence ID, and so their consumer.
             None => murmur::java(producer) as u16 ^ murmur::java(&sequence.to_le_bytes()) as u16,
         };
-        Some(metadata)
+        Some((metadata, producer))
     }
 
     pub fn messages(&self) -> i32 {

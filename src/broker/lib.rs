@@ -31,6 +31,7 @@ mod name;
 mod peer;
 mod producers;
 mod refusal;
+mod roles;
 mod store;
 mod subscription;
 #[cfg(test)]

@@ -48,6 +48,7 @@ pub struct Client {
     pub is_tls: bool,
     /// The client's verified certificate (DER).
     pub certificate: Option<Vec<u8>>,
+    pub permit: ConnectionPermit,
 }
 
 pub struct Listeners {
@@ -121,7 +122,8 @@ impl Port {
     ) -> io::Result<()> {
         // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
-        let mut client = Client { address, local: stream.local_addr()?, is_tls: self.tls.is_some(), certificate: None };
+        let (local, is_tls) = (stream.local_addr()?, self.tls.is_some());
+        let mut client = Client { address, local, is_tls, certificate: None, permit };
         let stream: Box<dyn Io> = match &self.tls {
             Some(tls) => {
                 let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;
@@ -139,7 +141,7 @@ impl Port {
         }
         match (&self.shared, timeout(HANDSHAKE_TIMEOUT, peek_path(stream)).await??) {
             (Some(shared), (false, stream)) => {
-                let connection = SharedConnection { stream, peer: address, permit };
+                let connection = SharedConnection { stream, peer: address, permit: client.permit };
                 shared.send(connection).map_err(|_| io::Error::other("the cloud has stopped"))
             }
             (_, (_, stream)) => Box::pin(admin::serve(&self.broker, stream, &client)).await,

@@ -26,8 +26,8 @@ pub fn start(broker: &Arc<Broker>, tasks: &Tasks) {
     spawn(tasks, "broker retention", async move { retain(&b).await });
     spawn(tasks, "broker cursors", async move {
         loop {
+            c.tick();
             tokio::time::sleep(TICK).await;
-            c.topics("").iter().for_each(|topic| topic.tick());
         }
     });
 }

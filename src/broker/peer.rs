@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::entry::Entry;
 use crate::frame;
+use crate::roles::{Account, Permit};
 use crate::store::lock;
 use crate::subscription::Outlet;
 
@@ -32,7 +33,9 @@ pub const UNASKED: u64 = u64::MAX;
 
 pub struct Peer {
     pub address: SocketAddr,
-    pub role: String,
+    pub role: Arc<str>,
+    /// The account that the client's resources count toward, or `None` for an admin.
+    pub account: Option<Arc<Account>>,
     /// Equal for the connections of one running gateway.
     instance: Option<u64>,
     output: Mutex<Output>,
@@ -58,10 +61,11 @@ struct Output {
 }
 
 impl Peer {
-    pub fn new(address: SocketAddr, role: String, instance: Option<u64>) -> Self {
+    pub fn new(address: SocketAddr, account: &Arc<Account>, is_admin: bool, instance: Option<u64>) -> Self {
         Self {
             address,
-            role,
+            role: account.role.clone(),
+            account: (!is_admin).then(|| account.clone()),
             instance,
             output: Mutex::default(),
             queued: AtomicUsize::new(0),
@@ -69,7 +73,7 @@ impl Peer {
             is_awaited: AtomicBool::new(false),
             reads: AtomicU64::new(0),
             pong: Notify::new(),
-            close: CancellationToken::new(),
+            close: account.close_token(),
             closed: CancellationToken::new(),
         }
     }
@@ -146,6 +150,8 @@ pub struct Link {
     pub id: u64,
     /// The topic's partition index, or -1.
     pub partition: i32,
+    /// The part of its role's share that the producer or consumer holds.
+    pub permit: Option<Arc<Permit>>,
 }
 
 impl Link {

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::catalog::Catalog;
 use crate::refusal::Refusal;
+use crate::roles::Roles;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, tasks};
@@ -27,6 +28,7 @@ pub struct Store {
     pub dir: Arc<Path>,
     pub next_ledger: AtomicU64,
     pub space: Space,
+    pub roles: Roles,
     /// Threads that write and sync. Several, because the file system merges concurrent syncs.
     pub writers: Pool,
     /// Threads that read, so that consumers with a backlog never delay a receipt.
@@ -58,14 +60,16 @@ pub struct Space {
     reserved: AtomicI64,
     /// The last measurement of the free space, adjusted by our own writes and deletions.
     free: AtomicI64,
+    /// The last count of the bytes that may be deleted for space, adjusted by deletions.
+    deletable: AtomicI64,
     /// Notified when space gets short.
     pub pressure: Notify,
 }
 
 impl Space {
     pub fn new(max: u64, used: u64, free: u64) -> Self {
-        let [used, reserved, free] = [used, 0, free].map(|bytes| AtomicI64::new(signed(bytes)));
-        Self { max, used, reserved, free, pressure: Notify::new() }
+        let [used, reserved, free, deletable] = [used, 0, free, 0].map(|bytes| AtomicI64::new(signed(bytes)));
+        Self { max, used, reserved, free, deletable, pressure: Notify::new() }
     }
 
     pub fn segment_bytes(&self) -> u64 {
@@ -80,6 +84,12 @@ impl Space {
     fn rooms(&self) -> (i64, i64) {
         let reserved = self.reserved.load(Relaxed);
         (signed(self.max) - self.used.load(Relaxed) - reserved, self.free.load(Relaxed) - self.margin() - reserved)
+    }
+
+    /// Returns the bytes that are free, or can be freed by deleting acknowledged entries.
+    pub fn available(&self) -> u64 {
+        let (below_max, on_disk) = self.rooms();
+        (below_max.min(on_disk) + self.deletable.load(Relaxed).max(0)).max(0).cast_unsigned()
     }
 
     /// Returns whether acknowledged entries should be deleted early, so that producers need not be refused.
@@ -123,6 +133,13 @@ impl Space {
     pub fn count(&self, bytes: i64) {
         self.used.fetch_add(bytes, Relaxed);
         self.free.fetch_sub(bytes, Relaxed);
+        if bytes < 0 {
+            self.deletable.fetch_add(bytes, Relaxed);
+        }
+    }
+
+    pub fn set_deletable(&self, bytes: u64) {
+        self.deletable.store(signed(bytes), Relaxed);
     }
 
     pub fn set_free(&self, bytes: u64) {
@@ -130,7 +147,7 @@ impl Space {
     }
 
     /// Returns the error of Pulsar's backlog quota `producer_request_hold`, after which clients retry.
-    fn refusal(reason: &str) -> Refusal {
+    pub fn refusal(reason: &str) -> Refusal {
         Refusal::new(ServerError::ProducerBlockedQuotaExceededError, reason)
     }
 }

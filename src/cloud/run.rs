@@ -22,7 +22,7 @@ use crate::store::sinks::LaneLock;
 use crate::store::sinks::bucket::Uploader;
 use crate::store::{lane, standby};
 use crate::stream::LiveStream;
-use crate::topics::{Cluster, TopicError};
+use crate::topics::{Cluster, TopicError, lock_watch};
 use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
@@ -178,6 +178,7 @@ pub fn start(
             access: api::AccessControl::new(config),
             tls,
             operator_log,
+            problems: lock_watch::start(tasks, config, metrics),
         },
     );
     Ok(monitors)

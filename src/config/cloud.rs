@@ -79,6 +79,15 @@ section! {
     }
 }
 
+impl Pulsar {
+    /// Returns `false` if only `service` is set. The default of `admin` may then belong to an unrelated server, which
+    /// must not see the token.
+    pub fn has_admin(&self) -> bool {
+        let unset = Self::default();
+        self.admin != unset.admin || self.service == unset.service
+    }
+}
+
 section! {
     /// `[broker]`: the embedded broker, which replaces a Pulsar cluster on a single server. See
     /// docs/reference/broker.md.

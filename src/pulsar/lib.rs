@@ -4,6 +4,7 @@
 pub mod admin;
 pub mod admin_error;
 pub mod credentials;
+pub mod locked;
 pub mod murmur;
 pub mod names;
 pub mod provision;

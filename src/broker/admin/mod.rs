@@ -10,10 +10,10 @@ use std::io;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use pulsar::message::proto::ServerError;
@@ -87,8 +87,10 @@ impl Call<'_> {
 }
 
 pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io::Result<()> {
-    let service = service_fn(|request| async {
-        let (status, body) = match handle(broker, client, request).await {
+    let service = service_fn(|request: Request<Incoming>| async {
+        let identity = broker.authenticator.authenticate(bearer(request.headers()), client.certificate.as_deref());
+        let role = identity.ok().map(|identity| identity.role);
+        let (status, body) = match handle(broker, client, role.as_deref(), request).await {
             Ok(Value::Null) => (StatusCode::NO_CONTENT, String::new()),
             Ok(Value::String(text)) => (StatusCode::OK, text),
             Ok(value) => (StatusCode::OK, value.to_string()),
@@ -99,6 +101,10 @@ pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io:
         let mut response = Response::new(Full::new(Bytes::from(body)));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        // These connections count toward no share, so only admins may keep one.
+        if !role.is_some_and(|role| broker.is_any_admin(&role)) {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         Ok::<_, Infallible>(response)
     });
     let mut server = http1::Builder::new();
@@ -106,13 +112,17 @@ pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io:
     server.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
 
-async fn handle(broker: &Broker, client: &Client, request: Request<Incoming>) -> Outcome {
+fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    headers.get(AUTHORIZATION)?.as_bytes().strip_prefix(b"Bearer ")
+}
+
+async fn handle(broker: &Broker, client: &Client, role: Option<&str>, request: Request<Incoming>) -> Outcome {
     let (head, body) = request.into_parts();
     let path = head.uri.path().strip_prefix("/admin/v2/").ok_or(AdminError(StatusCode::NOT_FOUND, None))?;
     let parts: Vec<_> =
         path.trim_end_matches('/').split('/').map(|p| percent_decode_str(p).decode_utf8_lossy()).collect();
     let parts: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
-    authorize(broker, client, &head, &parts)?;
+    authorize(broker, client, role.ok_or(AdminError(StatusCode::UNAUTHORIZED, None))?, &head, &parts)?;
     let body = tokio::time::timeout(HANDSHAKE_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect()).await;
     let Ok(Ok(body)) = body.map(|body| body.map(|body| body.to_bytes())) else {
         let reason =
@@ -123,6 +133,7 @@ async fn handle(broker: &Broker, client: &Client, request: Request<Incoming>) ->
     let outcome = route(&call, &parts).await;
     // Sync even after "already exists": an earlier request may have made the change, but failed to save it.
     if call.method != "GET" {
+        broker.store.roles.disconnect(|role| broker.authorize_connection(role).is_err());
         broker.store.catalog.settle().await?;
     }
     outcome
@@ -131,15 +142,13 @@ async fn handle(broker: &Broker, client: &Client, request: Request<Incoming>) ->
 fn authorize(
     broker: &Broker,
     client: &Client,
+    role: &str,
     head: &hyper::http::request::Parts,
     path: &[&str],
 ) -> Result<(), AdminError> {
-    let token = head.headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-    let identity = broker.authenticator.authenticate(token, client.certificate.as_deref());
-    let role = identity.map_err(|_| AdminError(StatusCode::UNAUTHORIZED, None))?.role;
     let (method, headers) = (&head.method, &head.headers);
     let source = RequestSource { method, headers, peer: client.address.ip(), is_encrypted: client.is_tls };
-    let checked = match token.filter(|_| broker.authenticator.is_enabled()) {
+    let checked = match bearer(headers).filter(|_| broker.authenticator.is_enabled()) {
         Some(_) => source.check_authenticated(),
         None => source.check_anonymous(Audience::Operators, &[]),
     };
@@ -147,9 +156,9 @@ fn authorize(
         AdminError::new(StatusCode::FORBIDDEN, "a web page may have sent this request; use an IP address or a token")
     })?;
     let is_allowed = match path {
-        ["namespaces" | "persistent", tenant, ..] => broker.is_admin(&role, tenant),
+        ["namespaces" | "persistent", tenant, ..] => broker.is_admin(role, tenant),
         ["clusters"] | ["brokers", "version" | "health"] => true,
-        _ => broker.is_superuser(&role),
+        _ => broker.is_superuser(role),
     };
     let reason = || format!("Unauthorized: the role [{role}] is not in broker.superusers");
     if is_allowed { Ok(()) } else { Err(AdminError::new(StatusCode::UNAUTHORIZED, reason())) }

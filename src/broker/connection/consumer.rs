@@ -19,6 +19,7 @@ use crate::log::Log;
 use crate::name::check_length;
 use crate::peer::Link;
 use crate::refusal::Refusal;
+use crate::roles::Account;
 use crate::subscription::{Consumer, Subscription};
 use crate::topic::{Action, Start, Topic, no_consumer};
 
@@ -45,6 +46,7 @@ impl Session<'_> {
         check_length("consumer", command.consumer_name())?;
         let (id, name, hashes) = (command.consumer_id, &command.subscription, sticky_hashes(command)?);
         let topic = self.authorize(&command.topic, &[Action::Consume])?;
+        let permit = self.peer.account.as_ref().map(Account::consume).transpose()?.map(Arc::new);
         let topic = self.broker.open_topic(&self.peer.role, &topic, command.force_topic_creation()).await?;
         if let Some(holder) = topic.exclusive_consumer(name).filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
             holder.close_if_dead(&self.peer).await;
@@ -61,7 +63,7 @@ impl Session<'_> {
             hashes,
             permits: 0,
             unacknowledged: 0,
-            link: Link { peer: self.peer.clone(), id, partition: topic.name.index() },
+            link: Link { peer: self.peer.clone(), id, partition: topic.name.index(), permit },
         };
         // The permission may have been revoked during a wait.
         self.broker.authorize(&self.peer.role, &topic.name, &[Action::Consume])?;

@@ -27,6 +27,8 @@ use crate::broker::{Broker, PADDING_BYTES};
 use crate::frame::{self, COMMAND_BYTES_MAX, Request};
 use crate::listener::{Client, HANDSHAKE_TIMEOUT, Stream};
 use crate::peer::{OUTPUT_BYTES_MAX, Peer, UNASKED};
+use crate::refusal::Refusal;
+use crate::roles::Permit;
 use input::Input;
 use session::Session;
 use tidegate_common::observe::limit::Limit;
@@ -55,10 +57,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
     let mut input = Input::new(&broker.receive_memory);
-    let (identity, connect) = timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
-    input.share = Some(broker.receive_share(&identity.role));
+    let (Admitted { identity, peer, _permit }, connect) =
+        timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
+    input.share = Some(broker.store.roles.account(&identity.role).receive_memory.clone());
     let announced = Announcement::parse(&connect.client_version);
-    let peer = Arc::new(Peer::new(client.address, identity.role.clone(), announced.instance));
     let session = Session::new(broker, client, peer.clone());
     let (reader, mut writer) = tokio::io::split(stream);
     let can_refresh = connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
@@ -67,12 +69,30 @@ pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::
     let ended = tokio::select! {
         ended = read(&session, reader, input, login, client_pings_after) => ended,
         ended = write(&session, &mut writer) => return ended,
-        () = peer.close.cancelled() => Err(io::Error::other("the client is silent, and another one takes its place")),
+        () = peer.close.cancelled() => Err(io::Error::other("the client was replaced, or has lost its permissions")),
     };
     if ended.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::FileTooLarge) {
         refusals::report(Limit::BrokerMessage, client.address.ip());
     }
     ended
+}
+
+struct Admitted {
+    identity: Identity,
+    peer: Arc<Peer>,
+    _permit: Option<Permit>,
+}
+
+fn admit(broker: &Broker, client: &Client, connect: &CommandConnect) -> Result<Admitted, Refusal> {
+    let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
+    let identity = broker.authenticator.authenticate(token, client.certificate.as_deref())?;
+    let (account, instance) =
+        (broker.store.roles.account(&identity.role), Announcement::parse(&connect.client_version).instance);
+    let peer = Arc::new(Peer::new(client.address, &account, broker.is_any_admin(&identity.role), instance));
+    // The peer exists first, so that a revocation either fails this check or closes the connection.
+    broker.authorize_connection(&identity.role)?;
+    let permit = peer.account.as_ref().map(|account| account.connect(client.permit.free() as u64)).transpose()?;
+    Ok(Admitted { identity, peer, _permit: permit })
 }
 
 /// Authenticates the client. Also returns its request.
@@ -81,7 +101,7 @@ async fn handshake(
     stream: &mut Stream,
     input: &mut Input<'_>,
     client: &Client,
-) -> io::Result<(Identity, CommandConnect)> {
+) -> io::Result<(Admitted, CommandConnect)> {
     let request = loop {
         match input.next(CONNECT_BYTES_MAX)? {
             Some(request) if request.kind == Type::Connect as i32 => break request,
@@ -90,21 +110,20 @@ async fn handshake(
         }
     };
     let connect: CommandConnect = request.decode().map_err(io::Error::other)?;
-    let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
-    let identity = broker.authenticator.authenticate(token, client.certificate.as_deref());
+    let admitted = admit(broker, client, &connect);
     let connected = newer::Connected {
         server_version: VERSION.to_owned(),
         protocol_version: Some(connect.protocol_version().min(PROTOCOL_VERSION)),
         max_message_size: i32::try_from(broker.settings.message_max).ok(),
         features: newer::Features { partitions_without_creation: true },
     };
-    let response = match &identity {
+    let response = match &admitted {
         Ok(_) => frame::encode(Type::Connected, &connected),
         Err(refusal) => frame::error(UNASKED, refusal.clone()),
     };
     stream.write_all(&response).await?;
     stream.flush().await?;
-    Ok((identity.map_err(|refusal| io::Error::other(refusal.message))?, connect))
+    Ok((admitted.map_err(|refusal| io::Error::other(refusal.message))?, connect))
 }
 
 async fn read(
@@ -218,7 +237,7 @@ impl Login {
         let token = response.response.and_then(|data| data.auth_data).unwrap_or_default();
         let identity = session.broker.authenticator.authenticate(Some(&token), None);
         let identity = identity.map_err(|refusal| io::Error::other(refusal.message))?;
-        if identity.role != session.peer.role {
+        if identity.role != *session.peer.role {
             return Err(io::Error::other("the client's new token has another role"));
         }
         (self.expires, self.is_challenged) = (expiry(&identity), false);

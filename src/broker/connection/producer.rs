@@ -14,8 +14,10 @@ use crate::name::check_length;
 use crate::peer::Link;
 use crate::producers::Producer;
 use crate::refusal::Refusal;
+use crate::roles::Account;
 use crate::topic::{Action, Start, Topic};
 use tidegate_common::sys::random;
+use tidegate_pulsar::names;
 
 /// Memory that a queued entry takes besides its own bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
@@ -36,11 +38,16 @@ impl Session<'_> {
     async fn join_as_producer(&self, command: &CommandProducer, key: u64) -> Result<Bytes, Refusal> {
         let name: Arc<str> = match command.producer_name() {
             // Random, because deduplication remembers the names of earlier runs.
-            "" => format!("{}-{}", self.broker.cluster, random::hex16()).into(),
+            "" => {
+                let node = names::node_of_role(&self.peer.role).map(|node| format!("{node}.")).unwrap_or_default();
+                format!("{node}{}-{}", self.broker.cluster, random::hex16()).into()
+            }
             name => name.into(),
         };
         check_length("producer", &name)?;
         let topic = self.authorize(&command.topic, &[Action::Produce])?;
+        self.broker.authorize_producer(&self.peer.role, &topic, &name)?;
+        let permit = self.peer.account.as_ref().map(Account::produce).transpose()?.map(Arc::new);
         // Pulsar has no such check. Without it, any gateway could lock all others out of a lane.
         if command.producer_access_mode() != ProducerAccessMode::Shared {
             self.broker.authorize(&self.peer.role, &topic, &[Action::Consume]).map_err(|refusal| {
@@ -57,7 +64,7 @@ impl Session<'_> {
             holder.close_if_dead(&self.peer).await;
         }
         let (id, mode) = (command.producer_id, command.producer_access_mode());
-        let link = Link { peer: self.peer.clone(), id, partition: topic.name.index() };
+        let link = Link { peer: self.peer.clone(), id, partition: topic.name.index(), permit };
         let (producer, mut is_waiting) = (Producer { key, name, link }, false);
         loop {
             let vacancy = topic.vacancy.notified();

@@ -70,7 +70,7 @@ fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>
         let gap = (record.follows_gap && record.position > settled).then_some((settled, entry.offset));
         torn = torn.filter(|(commit, _)| *commit == settled).or(gap);
         if let Some((Some((producer, highest)), _)) = record::split_body(&record.body) {
-            found.dedup.store(producer, highest, entry.offset);
+            found.dedup.store(producer, highest, entry.offset, None);
         }
         (found.last, found.end) = (Some(LastEntry::of(&entry)), entry.offset + 1);
     }

@@ -57,7 +57,7 @@ proptest! {
 #[test]
 fn broker_recovers_producer_sequence_ids_from_older_segment_if_snapshot_is_damaged() {
     let (dir, mut dedup) = (tempfile::tempdir().unwrap(), Dedup::default());
-    dedup.store("old", 5, 0);
+    dedup.store("old", 5, 0, None);
     let mut segments = [(1, 0), (2, 2)].map(|(ledger, base)| Segment::new(dir.path().into(), 1, ledger, base));
     append(&mut segments[0], &dedup, 0..2, 10);
     (2..4).for_each(|n| append(&mut segments[1], &dedup, n..n + 1, 10));

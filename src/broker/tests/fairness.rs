@@ -3,15 +3,15 @@
 use pulsar::message::proto::{KeyValue, Schema, command_ack::AckType, schema};
 
 use super::*;
-use crate::broker::RECEIVE_BYTES;
 use crate::catalog::Kind;
 use crate::frame::{COMMAND_BYTES_MAX, Request};
+use crate::roles::RECEIVE_BYTES;
 use ProducerAccessMode::{Exclusive, ExclusiveWithFencing, Shared, WaitForExclusive};
 use tidegate_config::secret::Secret;
 
 impl Site {
     /// Starts a broker with tokens. The roles "a" and "b" may produce and consume, and "writer" may only produce.
-    async fn with_roles() -> Self {
+    pub(super) async fn with_roles() -> Self {
         let (mut site, both) = (Self::start().await, r#"["produce","consume"]"#);
         for (role, actions) in [("a", both), ("b", both), ("writer", r#"["produce"]"#)] {
             site.admin("POST", &format!("namespaces/public/default/permissions/{role}"), actions);
@@ -23,7 +23,7 @@ impl Site {
         site
     }
 
-    async fn login(&self, role: &str) -> Client {
+    pub(super) async fn login(&self, role: &str) -> Client {
         let token = crate::token(&self.config.broker, role, None, &self.clock).unwrap();
         self.connect_with(Credentials::Token(Secret::new(token))).await
     }

@@ -3,6 +3,7 @@
 mod durability;
 mod fairness;
 mod protocol;
+mod roles;
 mod storage;
 
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::crc32c::CRC32C;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::wire::{Address, Connection, Connector, Frame, frame, requests};
+use tidegate_pulsar::wire::{Address, Connection, Connector, Frame, LinkError, frame, requests};
 
 const TOPIC: &str = "persistent://public/default/t";
 const WITHIN: Duration = Duration::from_secs(60);
@@ -59,7 +60,12 @@ impl Site {
     }
 
     fn request(&self, method: &str, path: &str) -> ureq::http::request::Builder {
-        ureq::http::Request::builder().method(method).uri(format!("http://{}/admin/v2/{path}", self.broker.address))
+        let url = format!("http://{}/admin/v2/{path}", self.broker.address);
+        let request = ureq::http::Request::builder().method(method).uri(url);
+        match crate::token(&self.config.broker, "admin", None, &self.clock) {
+            Ok(token) => request.header("authorization", format!("Bearer {token}")),
+            Err(_) => request,
+        }
     }
 
     fn admin(&self, method: &str, path: &str, body: &str) {
@@ -76,11 +82,14 @@ impl Site {
     }
 
     async fn connect_with(&self, credentials: Credentials) -> Client {
-        let connector = Connector { credentials, connect_timeout: WITHIN, ..Default::default() };
+        self.try_connect(Connector { credentials, connect_timeout: WITHIN, ..Default::default() }).await.unwrap()
+    }
+
+    async fn try_connect(&self, connector: Connector) -> Result<Client, LinkError> {
         let address = Address::parse(&format!("pulsar://{}", self.broker.address)).unwrap();
-        let mut connection = connector.connect(&address, None).await.unwrap();
+        let mut connection = connector.connect(&address, None).await?;
         connection.accept_entries(1 << 20);
-        Client(connection)
+        Ok(Client(connection))
     }
 
     /// Opens the producer "p", and returns it with its last sequence ID.
@@ -140,7 +149,11 @@ impl Client {
 
     /// Sends a message whose publish time is its sequence ID, and returns its ledger and entry ID.
     async fn send(&mut self, sequence_id: u64, bytes: usize) -> Result<(u64, u64), ServerError> {
-        let metadata = frame::Sender { producer_id: 1, name: "p", publish_time_ms: sequence_id }.metadata(sequence_id);
+        self.send_as("p", sequence_id, bytes).await
+    }
+
+    async fn send_as(&mut self, name: &str, sequence_id: u64, bytes: usize) -> Result<(u64, u64), ServerError> {
+        let metadata = frame::Sender { producer_id: 1, name, publish_time_ms: sequence_id }.metadata(sequence_id);
         let data = vec![0; bytes];
         frame::message(self.0.output(), CommandSend { producer_id: 1, sequence_id, ..Default::default() }, |out| {
             metadata.encode(out).unwrap();

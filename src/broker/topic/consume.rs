@@ -15,6 +15,7 @@ use crate::log::Log;
 use crate::name::check_length;
 use crate::peer::{Link, Peer, UNASKED};
 use crate::refusal::Refusal;
+use crate::roles::Permit;
 use crate::subscription::{Consumer, Subscription};
 
 /// Bytes that a subscription reads from disk at a time.
@@ -41,6 +42,8 @@ pub struct Subscriber {
     pub is_durable: bool,
     is_reading: bool,
     linger_ticks: u32,
+    /// The permit of a reader that is away after a seek. Otherwise a role could leave any number of them behind.
+    linger_permit: Option<Arc<Permit>>,
     /// Consumers up to this key have been told that the topic is terminated.
     told_end: u64,
 }
@@ -48,7 +51,7 @@ pub struct Subscriber {
 impl Subscriber {
     pub(super) fn new(cursor: Cursor, partition: i32, is_durable: bool) -> Self {
         let subscription = Subscription::new(cursor, partition);
-        Self { subscription, is_durable, is_reading: false, linger_ticks: 0, told_end: 0 }
+        Self { subscription, is_durable, is_reading: false, linger_ticks: 0, linger_permit: None, told_end: 0 }
     }
 
     /// Returns the first offset that the subscription still needs. Readers need not acknowledge.
@@ -109,7 +112,7 @@ impl Topic {
         let is_new = self.add_subscription(state, name, offset, is_durable)?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;
         subscriber.subscription.join(kind, consumer)?;
-        subscriber.linger_ticks = 0;
+        (subscriber.linger_ticks, subscriber.linger_permit) = (0, None);
         Ok(is_new)
     }
 
@@ -178,7 +181,10 @@ impl Topic {
     pub fn seek(&self, name: &str, offset: Offset) -> Result<(), Refusal> {
         let state = &mut *self.lock_existing()?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;
-        subscriber.subscription.seek(offset).into_iter().for_each(send_close);
+        for consumer in subscriber.subscription.seek(offset) {
+            subscriber.linger_permit = consumer.link.permit.clone().filter(|_| !subscriber.is_durable);
+            send_close(consumer);
+        }
         subscriber.linger_ticks = SEEK_TICKS;
         self.save_cursor(state, name);
         Ok(())
@@ -197,7 +203,7 @@ impl Topic {
         let Some(subscriber) = state.subscriptions.get_mut(name).filter(|s| s.is_durable) else { return false };
         if std::mem::take(&mut subscriber.subscription.is_dirty) && !state.is_deleted {
             let (catalog, cursor) = (&self.store.catalog, subscriber.subscription.cursor());
-            let saved = if catalog.has_room_for_gaps() { cursor.to_save() } else { Cursor::at(cursor.floor()) };
+            let saved = if catalog.has_room_for_details() { cursor.to_save() } else { Cursor::at(cursor.floor()) };
             catalog.change(vec![self.cursor_key(name).set(&saved)]);
         }
         true

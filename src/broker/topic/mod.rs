@@ -3,6 +3,7 @@
 mod consume;
 mod publish;
 mod retention;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -22,6 +23,7 @@ use crate::name::TopicName;
 use crate::peer::{Link, Peer};
 use crate::producers::Producers;
 use crate::refusal::Refusal;
+use crate::roles::Usage;
 use crate::store::{Store, lock};
 use publish::Pending;
 use tidegate_pulsar::provision::desired::Retention;
@@ -80,6 +82,8 @@ pub struct State {
     pub sent: (u64, u64),
     policies: Policies,
     dedup: Dedup,
+    /// The segments that count toward the shares of roles, by ledger.
+    usage: BTreeMap<u64, Usage>,
     /// Entries and responses for the next commit, in order.
     queue: Vec<Pending>,
     is_committing: bool,
@@ -101,6 +105,7 @@ impl Topic {
             sent: (0, 0),
             policies,
             dedup: Dedup::default(),
+            usage: usage::restore(&store, row.id),
             queue: Vec::new(),
             is_committing: false,
             needs_snapshot: false,
@@ -205,9 +210,10 @@ impl Topic {
     /// [`Self::purge`] once they are durable.
     pub fn delete(self: &Arc<Self>) -> Vec<Change> {
         self.lock().is_deleted = true;
+        self.lock().usage.clear();
         self.disconnect(|_, _| true);
         let id = self.id.to_string();
-        let mut changes = self.store.catalog.removals(&[Kind::Cursor], &id);
+        let mut changes = self.store.catalog.removals(&[Kind::Cursor, Kind::Usage], &id);
         changes.extend([Kind::Topic.of(self.name.path()).remove(), Kind::Trash.of(&id).set(&true)]);
         changes
     }

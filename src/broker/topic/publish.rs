@@ -67,9 +67,9 @@ impl Topic {
         if state.is_terminated {
             return Err(Refusal::new(ServerError::TopicTerminatedError, "Topic was already terminated"));
         }
-        let address = producer.link.peer.address.ip();
-        let room = self.store.space.check_for_producer(self.spare_bytes());
-        room.inspect_err(|_| refusals::report(Limit::BrokerDisk, address))?;
+        let (peer, space) = (&producer.link.peer, &self.store.space);
+        space.check_for_producer(self.spare_bytes()).inspect_err(|_| report_full(peer))?;
+        self.check_share(peer, space.segment_bytes() / 2)?;
         let last = state.dedup.last(&producer.name).filter(|_| state.policies.deduplicates);
         let mut success = CommandProducerSuccess {
             producer_name: producer.name.to_string(),
@@ -118,13 +118,19 @@ impl Topic {
         };
         let state = &mut *self.lock();
         let Some(Producer { name, link, .. }) = state.producers.get(key).cloned() else { return };
-        let work = metadata.and_then(|metadata| self.accept(state, &name, send, metadata, bytes));
+        let metadata = metadata.and_then(|(metadata, written_by)| {
+            // Deduplication ignores this name, but consumers see it, and `tidegate migrate` produces under it.
+            if link.peer.account.is_some() && written_by != name.as_bytes() {
+                return Err(Refusal::not_allowed(format!("the message's producer name is not {name}")));
+            }
+            Ok(metadata)
+        });
+        let work = metadata.and_then(|metadata| self.accept(state, (&name, &link.peer), send, metadata, bytes));
         let is_full = work.as_ref().is_err_and(|e| e.code == ServerError::ProducerBlockedQuotaExceededError);
         let work = work.unwrap_or_else(|refusal| Work::Respond(send_error(&send, refusal)));
         self.enqueue(state, Pending { peer: link.peer.clone(), work, _memory: Some(memory) });
         if is_full {
             // A later entry that fits would overtake this one, which would then count as a duplicate.
-            refusals::report(Limit::BrokerDisk, link.peer.address.ip());
             self.close_producers(state, |other| other.id == link.id && Arc::ptr_eq(&other.peer, &link.peer));
         }
     }
@@ -132,7 +138,7 @@ impl Topic {
     fn accept(
         &self,
         state: &mut State,
-        producer: &Arc<str>,
+        (producer, peer): (&Arc<str>, &Peer),
         send: CommandSend,
         metadata: Metadata,
         bytes: Bytes,
@@ -148,11 +154,19 @@ impl Topic {
             return Ok(Work::ConfirmDuplicate(send));
         }
         let entry = NewEntry { sequence: counts.then(|| (producer.clone(), highest(&send))), metadata, bytes };
-        self.store.space.reserve(entry.disk_bytes(), self.spare_bytes())?;
+        let disk_bytes = entry.disk_bytes();
+        self.check_share(peer, disk_bytes)?;
+        self.store.space.reserve(disk_bytes, self.spare_bytes()).inspect_err(|_| report_full(peer))?;
+        peer.account.iter().for_each(|account| account.reserve(disk_bytes));
         if counts {
             state.dedup.accept(producer, highest(&send));
         }
         Ok(Work::Store(send, entry))
+    }
+
+    fn check_share(&self, peer: &Peer, bytes: u64) -> Result<(), Refusal> {
+        let Some(account) = &peer.account else { return Ok(()) };
+        self.store.roles.check_disk(account, &self.store.space, bytes + self.spare_bytes())
     }
 
     /// Returns the disk space that this topic must leave free. Lanes are partitioned, and their backlog must not stop
@@ -247,7 +261,14 @@ impl Topic {
         let mut stored = Vec::new();
         for Pending { peer, work, .. } in batch {
             if let Work::Store(_, entry) = &work {
-                self.store.space.release(entry.disk_bytes());
+                let bytes = entry.disk_bytes();
+                self.store.space.release(bytes);
+                if let Some(account) = &peer.account {
+                    account.release(bytes);
+                    if result.is_ok() {
+                        state.usage.entry(ledger).or_default().add(account, bytes);
+                    }
+                }
             }
             match (work, result) {
                 (Work::Respond(frame), _) => peer.send_frame(&frame),
@@ -259,7 +280,12 @@ impl Topic {
                     let offset = state.log.end;
                     let entry = Entry { offset, id: (ledger, offset - base), metadata, bytes };
                     if let Some((producer, highest)) = sequence {
-                        state.dedup.store(&producer, highest, offset);
+                        state.dedup.store(
+                            &producer,
+                            highest,
+                            offset,
+                            peer.account.as_ref().map(|account| account.owner),
+                        );
                     }
                     (state.log.end, state.log.last) = (offset + 1, Some(LastEntry::of(&entry)));
                     state.received.0 += u64::from(metadata.messages().cast_unsigned());
@@ -277,6 +303,10 @@ impl Pending {
     fn entry(&self) -> Option<&NewEntry> {
         if let Work::Store(_, entry) = &self.work { Some(entry) } else { None }
     }
+}
+
+fn report_full(peer: &Peer) {
+    refusals::report(Limit::BrokerDisk, peer.address.ip());
 }
 
 fn highest(send: &CommandSend) -> u64 {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{State, Topic};
 use crate::refusal::Refusal;
+use crate::roles::PROTECTED_MS;
 use crate::store::lock;
 use tidegate_common::sys::files;
 
@@ -28,8 +29,9 @@ pub enum Trim {
 }
 
 impl State {
-    /// Returns whether the oldest segment may be deleted. For a topic that is not loaded, `true` means "maybe".
-    fn may_trim(&self, why: Trim, is_loaded: bool, now_ms: u64) -> bool {
+    /// Returns whether the oldest segment of `topic` may be deleted. If it is not loaded, `true` means "maybe".
+    fn may_trim(&self, topic: &Topic, why: Trim, now_ms: u64) -> bool {
+        let is_loaded = topic.loaded.initialized();
         let Some(oldest) = self.log.segments.first() else { return false };
         let (end, is_last) = (self.log.end_of(0), self.log.segments.len() == 1);
         let subscribers = self.subscriptions.values().filter(|s| s.is_durable || why == Trim::Expired);
@@ -43,8 +45,12 @@ impl State {
             Trim::Expired if is_last && self.log.open_since_ms.is_some() => false,
             Trim::Expired if time_ms == Some(0) => now_ms.saturating_sub(oldest.modified_ms) >= GRACE_MS,
             Trim::Expired => {
-                time_ms.is_some_and(|time_ms| now_ms.saturating_sub(oldest.modified_ms) >= time_ms)
-                    || bytes.is_some_and(|bytes| self.log.bytes() - oldest.bytes >= bytes)
+                let age_ms = now_ms.saturating_sub(oldest.modified_ms);
+                // One role must not push the recent events of others over a lane's size limit. Lanes are partitioned.
+                let is_protected =
+                    age_ms < PROTECTED_MS && topic.name.index() >= 0 && topic.store.roles.is_disk_shared();
+                time_ms.is_some_and(|time_ms| age_ms >= time_ms)
+                    || bytes.is_some_and(|bytes| !is_protected && self.log.bytes() - oldest.bytes >= bytes)
             }
             Trim::ForSpace => time_ms.is_some(),
             Trim::Truncated => true,
@@ -60,7 +66,7 @@ impl Topic {
             state.log.open_since_ms.take_if(|since_ms| now_ms.saturating_sub(*since_ms) > OPEN_MS_MAX);
         }
         let oldest = state.log.segments.first()?;
-        state.may_trim(why, self.loaded.initialized(), now_ms).then_some(oldest.modified_ms)
+        state.may_trim(self, why, now_ms).then_some(oldest.modified_ms)
     }
 
     /// Deletes the oldest segment if that is allowed, and returns whether it did.
@@ -78,7 +84,7 @@ impl Topic {
         let holds_snapshot = |state: &State| state.log.segments[0].ledger >= state.log.snapshot_ledger;
         let mut state = self.lock();
         // First save the deduplication state and the highest ledger ID in a newer segment.
-        let needs_snapshot = state.may_trim(why, true, now_ms) && holds_snapshot(&state);
+        let needs_snapshot = state.may_trim(self, why, now_ms) && holds_snapshot(&state);
         state.needs_snapshot |= needs_snapshot;
         drop(state);
         if needs_snapshot {
@@ -86,7 +92,7 @@ impl Topic {
         }
         let _files = lock(&self.files);
         let mut state = self.lock();
-        if !state.may_trim(why, true, now_ms) || holds_snapshot(&state) {
+        if !state.may_trim(self, why, now_ms) || holds_snapshot(&state) {
             return Ok(false);
         }
         let oldest = state.log.segments.remove(0);

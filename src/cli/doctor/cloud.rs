@@ -22,10 +22,10 @@ use tidegate_config::cloud::{PostgresSink, Sink};
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::names;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
+use tidegate_pulsar::{locked, names};
 
 /// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;
@@ -72,6 +72,10 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     }));
     checks.push(file_permissions(&config));
     checks.push(pulsar(&config, &clock));
+    if !config.is_embedded {
+        let config = config.clone();
+        checks.push(Check::blocking("topics", move || locked_topics(&config)));
+    }
     let name = target.name();
     checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
     checks
@@ -172,6 +176,15 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
         Sink::Files(files) => ConfiguredFile::of("sink.secret_key_file", files.secret_key_file.as_ref(), true),
     });
     named.into_iter().flatten().chain(tables).collect()
+}
+
+/// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.
+fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
+    let pulsar = &config.pulsar;
+    let admin = Admin::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref());
+    let locked = admin.and_then(|admin| locked::find(&admin, config)).unwrap_or_default();
+    let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
+    locked.iter().map(|topic| Finding::from_error("topics", topic, why, "")).collect()
 }
 
 /// Reports what `tidegate provision --dry-run` finds missing: deduplication, retention, topics and subscriptions.

@@ -98,6 +98,7 @@ pub(super) struct ApiContext {
     pub access: AccessControl,
     pub tls: Option<ServerTls>,
     pub operator_log: OperatorLog,
+    pub problems: tokio::sync::watch::Receiver<Vec<String>>,
 }
 
 /// The sources of the API's connections.
@@ -385,6 +386,8 @@ struct Status {
     listeners: usize,
     lanes: Vec<LaneStatus>,
     control: StatusView,
+    /// Topics that a client has locked with an exclusive producer, each with the remedy.
+    problems: Vec<String>,
     refused: Vec<RefusalSummary>,
 }
 
@@ -398,6 +401,7 @@ impl Status {
             listeners: shared.live.listeners(),
             lanes,
             control: shared.control.status(),
+            problems: shared.problems.borrow().clone(),
             refused: refusals::summaries(),
         }
     }

@@ -69,9 +69,7 @@ pub async fn first_unacknowledged(
 /// Finds the subscription's first unacknowledged entry through Pulsar's admin API. Unlike [`unacknowledged`], this does
 /// not need to read the topic's last message.
 async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: EntryId) -> Option<EntryId> {
-    let unset = cloud::Pulsar::default();
-    if pulsar.admin == unset.admin && pulsar.service != unset.service {
-        // The default admin address may belong to an unrelated server, which must not see the token.
+    if !pulsar.has_admin() {
         return None;
     }
     let (pulsar, path) = (pulsar.clone(), format!("{}/internalStats", topic.replacen("://", "/", 1)));

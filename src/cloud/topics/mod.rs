@@ -9,6 +9,7 @@ mod cut;
 mod entry_id;
 mod fanout_writer;
 mod leader_election;
+pub(crate) mod lock_watch;
 mod mirror_writer;
 mod permits;
 mod pipelined_writer;

@@ -155,6 +155,10 @@ limits! {
         "close idle connections, or move to a Pulsar cluster";
     BrokerDisk, Cloud, "broker.disk_max", "disk space for the embedded broker's messages",
         "let consumers catch up, free up disk space, or raise broker.disk_max";
+    BrokerRoleDisk, Cloud, "broker-role-disk", "one role's share of the embedded broker's disk space",
+        "let consumers catch up, raise broker.disk_max, or revoke the gateway if it was stolen";
+    BrokerRoleClients, Cloud, "broker-role-clients", "one role's connections, producers or consumers at the broker",
+        "give each gateway its own role, or revoke the gateway if it was stolen";
     BrokerMessage, Cloud, "broker.message_max", "the size of a message to the embedded broker",
         "send smaller messages, or raise broker.message_max";
 }

@@ -58,6 +58,13 @@ impl ConnectionLimit {
     }
 }
 
+impl ConnectionPermit {
+    /// Returns the number of the listener's slots that are free now.
+    pub fn free(&self) -> usize {
+        self.limit.free.available_permits()
+    }
+}
+
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let Some(source) = self.source else { return };

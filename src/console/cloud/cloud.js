@@ -21,7 +21,8 @@ const PAGES = { fleet, devices, nodes: node, rollouts: (view, parts, query) => (
 /** Shows the problems of this process and its Pulsar connection on every page, grouped by cause. */
 function troubles(s) {
   const lanes = s.lanes.flatMap(({ lane, problems }) => Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })));
-  const causes = groups([...lanes, ...s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }))], (p) => p.text);
+  const locked = s.problems.map((text) => ({ text, where: "Pulsar" }));
+  const causes = groups([...lanes, ...locked, ...s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }))], (p) => p.text);
   const found = [...causes].map(([text, all]) => {
     const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
     const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");

@@ -9,7 +9,7 @@ use pulsar::message::proto::ServerError;
 use super::resume::StateMismatch;
 use super::route::CopyTrace;
 use tidegate_common::net::Failure;
-use tidegate_pulsar::wire::error::is_limit;
+use tidegate_pulsar::wire::error::{is_exclusive, is_limit};
 use tidegate_pulsar::wire::{Address, LinkError};
 use tidegate_storage::outbox::{DeadLetterError, ReadError};
 
@@ -53,7 +53,10 @@ impl LaneError {
 
     /// Returns whether another connection holds the producer name: a copy's, or a dead one of this gateway.
     pub fn is_name_busy(&self) -> bool {
-        matches!(self, Self::Link(LinkError::Refused { code: ServerError::ProducerBusy, message, .. }) if !is_limit(message))
+        let Self::Link(LinkError::Refused { code: ServerError::ProducerBusy, message, .. }) = self else {
+            return false;
+        };
+        !is_limit(message) && !is_exclusive(message)
     }
 
     /// Returns the value of the `class` metric label.

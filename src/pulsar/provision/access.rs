@@ -100,7 +100,8 @@ fn permit(admin: &Admin, right: &Permission, role: &str, actions: &[String]) -> 
 
 /// Revokes all of `role`'s permissions on the resources that [`grant`] covers.
 ///
-/// The topics are then unloaded so that the change takes effect immediately. Other gateways reconnect within a second.
+/// On Pulsar, the topics are then unloaded so that the change takes effect immediately, also for a producer that waits
+/// for exclusive access. Other gateways reconnect within a second. The embedded broker closes only the role's clients.
 pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
     for_each_cluster(config, node, |admin, permissions| {
         let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
@@ -126,6 +127,7 @@ pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<RolePe
         for permission in &namespaces {
             needs_unload |= !actions(admin, permission, role)?.is_empty();
         }
+        let needs_unload = needs_unload && !admin.version()?.is_some_and(|version| version.starts_with("tidegate-"));
         for permission in topics.iter().filter(|_| needs_unload) {
             let unload = Change { verb: Verb::Put, path: format!("{}/unload", permission.path), body: None };
             ignore_missing(admin.change(&unload).map(drop))?;

@@ -118,10 +118,20 @@ pub fn is_limit(words: &str) -> bool {
     words.contains("reached max")
 }
 
+/// Returns whether a broker's error message reports that a client holds the topic as its exclusive producer.
+///
+/// The code is again that of a name in use. The message ends with a name that this client has chosen (Pulsar 4.0.7).
+pub fn is_exclusive(words: &str) -> bool {
+    words.contains("has an existing exclusive producer")
+}
+
 /// Returns the remedy for a broker error, starting with "; ", or an empty string if there is none.
 fn advice(code: ServerError, words: &str) -> &'static str {
     use ServerError as E;
     match code {
+        E::ProducerBusy if is_exclusive(words) => {
+            "; another client has locked this topic, perhaps a stolen gateway: run `tidegate doctor` on the server"
+        }
         E::ProducerBusy | E::ConsumerBusy if is_limit(words) => {
             "; raise maxProducersPerTopic or maxConsumersPerTopic (broker.conf, or the topic and namespace \
              policies), or, if gateways share an address, maxSameAddressProducersPerTopic or \
@@ -155,6 +165,9 @@ fn advice(code: ServerError, words: &str) -> &'static str {
             "; another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
              our previous connection yet, which takes seconds, or up to a minute on older brokers"
         }
+        E::ProducerBlockedQuotaExceededError if words.contains("its share") => {
+            "; delivery continues once the cloud has read the backlog and the hour has passed, or raise broker.disk_max"
+        }
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
             "; the topic's backlog quota is exceeded: check for a subscription that is not consuming"
         }
@@ -166,6 +179,7 @@ fn advice(code: ServerError, words: &str) -> &'static str {
             "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`. \
              Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot use"
         }
+        E::TooManyRequests if words.contains("its share") => "; too many gateways use this role: give each its own",
         E::TooManyRequests => "; the broker is overloaded, which is usually temporary",
         _ => "",
     }
@@ -186,7 +200,8 @@ impl LinkError {
             Self::Protocol { .. } | Self::Redirects { .. } => "protocol",
             Self::Closed { .. } | Self::Migrated { .. } | Self::MigratedWithoutAddress { .. } => "moved",
             Self::NoAssignment { .. } => "not-ours",
-            Self::Refused { code, .. } => match code {
+            Self::Refused { code, message, .. } => match code {
+                E::ProducerBusy if is_exclusive(message) => "refused",
                 E::AuthenticationError | E::AuthorizationError => "not-allowed",
                 E::ProducerBusy | E::ConsumerBusy => "busy",
                 E::TopicNotFound => "no-topic",
@@ -262,6 +277,7 @@ mod tests {
             (E::ProducerBusy, "Producer with name 'edge.1' is already connected to topic 't'", twin),
             (E::ProducerBusy, "Topic 't' reached max producers limit", "maxProducersPerTopic"),
             (E::ProducerBusy, "Topic 't' reached max same address producers limit", "share an address"),
+            (E::ProducerBusy, "Topic has an existing exclusive producer: reached max", "has locked this topic"),
             (E::ConsumerBusy, "Topic reached max consumers limit", "maxConsumersPerTopic"),
             (E::NotAllowedError, "Reached the maximum number of connections", "brokerMaxConnections"),
             (E::NotAllowedError, "Exceed maximum message size", "maxMessageSize"),
