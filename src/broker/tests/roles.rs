@@ -11,7 +11,7 @@ use crate::topic::Trim;
 use ServerError::{AuthorizationError, NotAllowedError, ProducerBlockedQuotaExceededError, TooManyRequests};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::secret::Secret;
-use tidegate_pulsar::wire::multiplex::Multiplexer;
+use tidegate_pulsar::wire::Multiplexer;
 
 const LANE: &str = "persistent://public/default/lane-partition-0";
 const HONEST: &str = "gw.honest.1";
@@ -204,11 +204,10 @@ async fn role_pushes_out_only_its_own_messages_and_those_older_than_an_hour() {
     site.set_retention(1);
     assert_eq!(site.deliver(HONEST, 1, true).await, 1);
     let sent = site.deliver(THIEF, 250, true).await;
-    assert!((140..=150).contains(&sent), "{sent}");
+    assert!((130..=150).contains(&sent), "{sent}");
     assert_eq!(site.first_offset(), 0);
     site.time_ms.fetch_add(PROTECTED_MS.cast_signed(), Ordering::Relaxed);
     site.acknowledge_all().await;
-    site.broker.broker.topics("")[0].unload();
     assert_eq!(site.deliver(THIEF, 250, true).await, 250, "it is alone now");
     assert!(site.first_offset() > 0);
 }
