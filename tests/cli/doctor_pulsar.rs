@@ -109,6 +109,8 @@ fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
     std::fs::copy(&secured.authority, &secured.ca).unwrap();
     secured.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
     std::fs::write(&secured.shown, token("gateway", 3600)).unwrap();
+    // The embedded broker would refuse even the connection of a role without any permission.
+    secured.broker.admin("POST", "namespaces/tidegate/models/permissions/gateway", r#"["consume"]"#);
     secured.look().has(
         "topics",
         "error",

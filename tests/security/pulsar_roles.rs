@@ -1,16 +1,24 @@
 //! Tests `tidegate access` on a broker with authentication and authorization. A gateway's role has only the permissions
-//! it needs, and revocation takes effect immediately.
+//! it needs, and revocation takes effect immediately, also on a client that has locked a lane.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
+use tidegate_config::secret::Secret;
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::{Address, Connector, requests};
+use tokio::sync::mpsc;
+
 use crate::security::access_table;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::process::{Tidegate, run};
 use crate::support::python::python;
+use crate::support::server::SecuredPulsar;
 use crate::support::setup;
 use crate::support::tokens::{authentication, token};
 
@@ -164,4 +172,73 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
 async fn production_configuration_grants_exactly_the_documented_access_rights() {
     let secured = Secured::shared();
     access_table::check_production(&secured.broker, &secured.ca).await;
+}
+
+/// Connects as `role`, and returns a queue for requests. The connection answers pings meanwhile.
+async fn connect_as(broker: &Broker, role: &str) -> mpsc::UnboundedSender<BaseCommand> {
+    let credentials = Credentials::Token(Secret::new(token(role, 3600)));
+    let connector = Connector { credentials, connect_timeout: WITHIN, ..Connector::default() };
+    let mut connection = connector.connect(&Address::parse(&broker.service_url()).unwrap(), None).await.unwrap();
+    let (requests, mut queue) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                Some(request) = queue.recv() => connection.queue(&request),
+                frame = connection.next() => if frame.is_err() { return },
+            }
+        }
+    });
+    requests
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Pulsar and Python"]
+async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation() {
+    const LANE: &str = "persistent://tidegate/telemetry/telemetry-partition-0";
+    let (dir, pulsar) = (tempfile::tempdir().unwrap(), SecuredPulsar::start());
+    let (broker, binary) = (&pulsar.broker, Path::new(BINARY));
+    let sink = format!("[[sink]]\nkind = \"files\"\ndir = {:?}\n", dir.path().join("events"));
+    let (file, config) = (dir.path().join("admin.toml"), setup::cloud_toml(broker, &["telemetry"], 1) + &sink);
+    std::fs::write(&file, &config).unwrap();
+    let tidegate =
+        |line: &str| run(binary, &line.split(' ').chain(["--config", file.to_str().unwrap()]).collect::<Vec<_>>());
+    for line in ["provision", "access grant press-7", "access grant thief --role gw.thief.1"] {
+        assert_eq!(tidegate(line).0, 0, "{line}");
+    }
+    let keys = format!("token = \"{}\"\nbusy_timeout = \"1s\"\nretry_max = \"1s\"\n", token("press-7", 3600));
+    let edge = setup::edge_toml_in(&dir.path().join("data"), "press-7", broker) + &keys;
+    let mut edge = Tidegate::start(binary, "edge", dir.path(), &edge);
+    edge.wait_ready(WITHIN);
+    post(&edge);
+    edge.wait_drained(WITHIN);
+
+    let thief = connect_as(broker, "gw.thief.1").await;
+    thief.send(requests::producer(LANE, 1, 1, "waiter", ProducerAccessMode::WaitForExclusive)).unwrap();
+    edge.wait_for("to be followed by the thief", WITHIN, |_| {
+        tidegate("doctor").1.contains("waits for exclusive access")
+    });
+
+    // The thief poses as its victim, which reads that inbox on another connection.
+    thief.send(requests::producer(LANE, 2, 2, "press-7.x", ProducerAccessMode::ExclusiveWithFencing)).unwrap();
+    edge.wait_for("to report the lock", WITHIN, |edge| edge.log().contains("another client has locked this topic"));
+    post(&edge);
+    let mut cloud = Tidegate::start(binary, "cloud", dir.path(), &config);
+    let problems = |cloud: &Tidegate| cloud.get("/v1/status").unwrap_or_default()["problems"].to_string();
+    cloud.wait_for("to name the address", WITHIN, |cloud| problems(cloud).contains("the client at /127.0.0.1:"));
+    assert!(!problems(&cloud).contains("press-7") && cloud.metric("tidegate_cloud_locked_topics") == 1.0);
+
+    let inbox = names::inbox_topic("tidegate", "thief");
+    thief.send(requests::reader(&inbox, "reader".to_owned(), 3, 3, requests::Start::Latest)).unwrap();
+    thief.send(requests::producer(LANE, 4, 4, "thief.x", ProducerAccessMode::ExclusiveWithFencing)).unwrap();
+    let named = format!("the role gw.thief.1 has locked {LANE}");
+    cloud
+        .wait_for("to name the role", WITHIN, |cloud| problems(cloud).contains(&named) && cloud.log().contains(&named));
+    assert!(tidegate("doctor").1.contains("tidegate nodes revoke thief"));
+    cloud.wait_ready(WITHIN);
+    assert_eq!(edge.backlog(), Some(1));
+
+    assert_eq!(tidegate("access revoke thief --role gw.thief.1").0, 0);
+    edge.wait_drained(WITHIN);
+    assert!(!edge.log().contains("duplicate identity"), "{}", edge.log());
+    cloud.wait_for("to see the end", WITHIN, |cloud| problems(cloud) == "[]");
 }

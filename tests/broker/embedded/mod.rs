@@ -2,3 +2,4 @@
 
 mod clients;
 mod rejections;
+mod shared_port;
