@@ -22,7 +22,8 @@ const PAGES = { fleet, devices, nodes: node, rollouts: (view, parts, query) => (
 function troubles(s) {
   const lanes = s.lanes.flatMap(({ lane, problems }) => Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })));
   const locked = s.problems.map((text) => ({ text, where: "Pulsar" }));
-  const causes = groups([...lanes, ...locked, ...s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }))], (p) => p.text);
+  const control = s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
+  const causes = groups([...lanes, ...locked, ...control], (p) => p.text);
   const found = [...causes].map(([text, all]) => {
     const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
     const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");
