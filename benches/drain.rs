@@ -2,7 +2,7 @@
 //! the same events to the same broker, in alternating runs.
 //!
 //! `deploy/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and runs
-//! this benchmark.
+//! this benchmark. Each pair also has a run of a gateway that tags its batches, as one that has joined does.
 
 #[path = "compare/builds.rs"]
 mod builds;
@@ -22,6 +22,7 @@ use support::process::Tidegate;
 use support::resource_usage::Usage;
 use support::setup;
 use support::uplink::{InProcessUplink, config, event};
+use tidegate_config::joined::{self, Joined};
 
 const BATCH: u64 = 1000;
 const SENDERS: u64 = 4;
@@ -59,12 +60,15 @@ fn main() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let broker = Broker::pulsar();
     setup::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);
-    let (mut ours, mut before, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
+    let [mut ours, mut tagged, mut before, mut theirs] = [(); 4].map(|()| Vec::new());
     for _ in 0..argument("--pairs", 3) {
-        ours.push(drain(&builds::current(), &broker, backlog));
-        before.extend(builds::before().map(|program| drain(&program, &broker, backlog)));
+        ours.push(drain(&builds::current(), &broker, backlog, false));
+        tagged.push(drain(&builds::current(), &broker, backlog, true));
+        before.extend(builds::before().map(|program| drain(&program, &broker, backlog, false)));
         theirs.push(official(&client, &broker, backlog));
     }
+    row("drain with tags against without: events/s", 0, &tagged, &ours, |result| result.events_per_s);
+    row("the same, CPU per event, µs", 2, &tagged, &ours, |result| result.cpu_us);
     for (name, others) in [("before", before), ("the official Go client", theirs)] {
         if !others.is_empty() {
             let what = format!("drain of {} events of {} B against {name}: events/s", backlog.events, backlog.bytes);
@@ -101,7 +105,7 @@ fn argument(name: &str, default: u64) -> u64 {
 }
 
 /// Fills an outbox without an uplink, starts the edge again with one, and times until all is confirmed.
-fn drain(program: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
+fn drain(program: &Path, broker: &Broker, backlog: Backlog, is_tagged: bool) -> DrainResult {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path();
     let node = format!("[node]\nid = \"bench\"\ndata_dir = {:?}\n{ROOM}", dir.join("data"));
@@ -110,6 +114,13 @@ fn drain(program: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
     fill(&edge.url(), backlog);
     assert_eq!(edge.backlog(), Some(backlog.events));
     edge.terminate(Duration::from_secs(30));
+    if is_tagged {
+        // Only the settings of a membership file, so the gateway contacts no cloud.
+        let tag_secrets = [("bench".to_owned(), "07".repeat(32))].into();
+        let settings = Joined { node: "bench".to_owned(), is_admitted: true, tag_secrets, ..Joined::default() };
+        let text = joined::file_text(&serde_json::json!({ "settings": settings }).to_string());
+        std::fs::write(dir.join("data").join(joined::FILES[0]), text).expect("the membership file");
+    }
     let with_uplink = setup::edge_toml_in(&dir.join("data"), "bench", broker) + ROOM;
     let mut edge = Tidegate::start(program, "edge", dir, &with_uplink);
     edge.wait_ready(Duration::from_secs(30));

@@ -138,6 +138,10 @@ mkdir "$work/without-service"
 exits 0 --root "$work/without-service" --service none --role edge --binary "$work/v1" --prefix '/opt/my apps' &&
   says "no service was created; start Tidegate as the user tidegate: '/opt/my apps/bin/tidegate' edge "
 exits 64 --role edge --binary "$work/v1" --purge && says 'requires --uninstall'
+token=tgjoin1.c2VjcmV0@fleet.example:443
+exits 64 --join "$token" --role cloud --binary "$work/v1" && says 'installs a gateway'
+exits 64 --join nonsense --binary "$work/v1" && says 'needs a join token'
+exits 64 "--join=$token" --binary "$work/v1" && says 'after --join and a space'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
 [ -z "$(ls -A "$root")" ] || no "a rejected invocation left files behind"
 deploy/install.sh --help | grep -q 'usage: install.sh --role edge|cloud --binary FILE' || no "--help does not print the usage"
@@ -153,6 +157,10 @@ grep -qx 'data_dir = "/var/lib/tidegate"' "$root/etc/tidegate/edge.toml" || no "
 grep -qx 'ExecStart=/usr/local/bin/tidegate edge --config /etc/tidegate/edge.toml' "$root/etc/systemd/system/tidegate-edge.service" || no "unit"
 "$tidegate" check --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
 ok "a staged installation has its files, permissions and configuration, and starts nothing"
+exits 0 --join - --binary "$work/v1" <<<"$token" && says 'joins at its next start'
+[ "$(cat "$root/var/lib/tidegate/join-token") $(stat -c %a "$root/var/lib/tidegate/join-token")" = "$token 600" ] || no "the stored token"
+! grep -qF "$token" "$work/out" || no "the installer printed the token"
+ok "--join stores the token in an image"
 exits 0 --role edge --uninstall --purge
 [ -z "$(find "$root" -type f)" ] || no "files are left after --purge"
 

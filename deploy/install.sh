@@ -12,6 +12,7 @@ usage() {
   cat <<'HELP'
 usage: install.sh --role edge|cloud --binary FILE [options]     install or upgrade a binary that you built
        install.sh --role edge|cloud --release FILE [options]    install or upgrade a downloaded release
+       install.sh --join TOKEN --binary FILE | --release FILE   install a gateway, and join a fleet
        install.sh --role edge|cloud --rollback [options]        restore the previous binary
        install.sh --role edge|cloud --uninstall [--purge]       uninstall; keeps data and configuration unless --purge
 
@@ -21,6 +22,8 @@ Running it again changes only what differs. An existing configuration is never m
   --role edge|cloud   edge: a gateway between devices and Pulsar; cloud: the cloud side
   --binary FILE       the tidegate binary to install
   --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; it must match the file SHA256SUMS in the same directory
+  --join TOKEN        join with a token from "tidegate join-token create"; - reads it from standard input. Implies --role edge.
+                      With --root, the token is stored, and each copy of the image joins at its first contact
   --root DIR          install under DIR, for packages and images; creates no user and starts nothing
   --prefix DIR        install the binary in DIR/bin (default: /usr/local)
   --service NAME      systemd, openrc or none (default: detected)
@@ -35,7 +38,7 @@ GET /readyz must succeed three times in a row within --wait seconds. Otherwise t
 code is 75. A cloud process that was not ready before the upgrade (Pulsar was down) only has to pass GET /healthz. A stopped service
 stays stopped. If an upgrade is interrupted, run it again to complete it or roll it back.
 
-After the first installation on a gateway:
+After the first installation on a gateway, without --join:
   nano /etc/tidegate/edge.toml && tidegate check /etc/tidegate/edge.toml && systemctl restart tidegate-edge
   curl -i -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events
 
@@ -58,14 +61,15 @@ fail() { warn "$*"; exit $EXIT_FAILED; }
 
 # --- arguments
 
-role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge=
+role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge='' joins=0
+unset token # an exported variable of this name would pass the token on to every child process
 while [ $# -gt 0 ]; do
   case $1 in
-    --role | --binary | --release | --root | --prefix | --service | --wait)
+    --role | --binary | --release | --root | --prefix | --service | --wait | --join)
       [ $# -ge 2 ] || refuse "$1 needs a value; see install.sh --help"
       case $1 in
         --role) role=$2 ;; --binary) binary=$2 ;; --release) release=$2 ;; --root) root=${2%/} ;;
-        --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;;
+        --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;; --join) token=$2 joins=1 ;;
       esac
       shift ;;
     --start) start=1 ;;
@@ -74,10 +78,16 @@ while [ $# -gt 0 ]; do
     --rollback) action=rollback ;;
     --purge) purge=1 ;;
     -h | --help) usage; exit 0 ;;
+    *tgjoin1.*) refuse "write the token after --join and a space; see install.sh --help" ;;
     *) refuse "unknown option $1; see install.sh --help" ;;
   esac
   shift
 done
+if [ $joins = 1 ]; then
+  [ "${role:=edge}-$action" = edge-install ] || refuse "--join installs a gateway; omit --role cloud, --rollback and --uninstall"
+  [ "$token" != - ] || read -r token || :
+  case $token in tgjoin1.*@*) ;; *) refuse "--join needs a join token; \"tidegate join-token create\" prints one" ;; esac
+fi
 case $role in edge | cloud) ;; *) refuse "missing or invalid --role; use --role edge (a gateway) or --role cloud" ;; esac
 case $service in '' | systemd | openrc | none) ;; *) refuse "--service must be systemd, openrc or none, not $service" ;; esac
 case $wait in '' | *[!0-9]*) refuse "--wait must be a number of seconds, not $wait" ;; esac
@@ -463,6 +473,21 @@ run() {
   fi
 }
 
+# printf is built into the shell, so the token appears in no child's arguments.
+join_fleet() {
+  if [ -n "$root" ]; then
+    # The binary may be for another machine.
+    rm -f "$root$data/join-token"
+    (umask 077 && printf '%s\n' "$token" >"$root$data/join-token") || fail "cannot write $root$data/join-token"
+    own "$user:$user" 0600 "$root$data/join-token"
+    say "stored the token in $root$data/join-token; the gateway joins at its next start"
+    return
+  fi
+  if [ $start = 1 ]; then set --; else set -- --no-start; fi
+  printf '%s\n' "$token" | with_variables "$program" join - --config "$config" "$@" ||
+    fail "$name is installed, but has not joined; correct the problem above, then run: tidegate join TOKEN"
+}
+
 rollback() {
   [ -e "$program.previous" ] || refuse "cannot roll back: $program.previous does not exist"
   binary=$program.wanted # the upgrade overwrites tidegate.previous
@@ -516,7 +541,8 @@ case $action in
     [ -z "$release" ] || unpack_release
     [ -n "$binary" ] || refuse "missing --binary FILE or --release FILE; specify what to install"
     [ -z "$unit" ] || [ -d "$here/$service" ] || refuse "$here/$service is missing; use --release FILE, or the install.sh in the repository"
-    install ;;
+    install
+    [ $joins = 0 ] || join_fleet ;;
   rollback) rollback ;;
   uninstall) uninstall ;;
 esac

@@ -173,11 +173,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.file }} expires in {{ $value | humanizeDuration }}"
           description: Replace this client certificate now. Once it expires, Pulsar or the bridged broker rejects the gateway. Events then wait on disk, and a fix cannot be pushed from the cloud.
-      # Excludes tokens that are renewed at least daily.
+      # Excludes tokens that are renewed at least daily, and joined gateways whose renewals work.
       - alert: TidegateTokenEnds
         expr: >-
           (tidegate_uplink_token_expiry_timestamp_seconds > 0) - time() < 14 * 86400
           unless changes(tidegate_uplink_token_expiry_timestamp_seconds[1d]) > 0
+          unless tidegate_credentials_renewed == 1
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the Pulsar token expires in {{ $value | humanizeDuration }}"

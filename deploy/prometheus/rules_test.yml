@@ -510,6 +510,9 @@ tests:
       - {series: 'tidegate_uplink_token_expiry_timestamp_seconds{instance="press-7"}', values: "864000x5"}
       - {series: 'tidegate_uplink_token_expiry_timestamp_seconds{instance="press-8"}', values: "86400000x5"}
       - {series: 'tidegate_uplink_token_expiry_timestamp_seconds{instance="press-9"}', values: "7200+3600x5"}
+      - {series: 'tidegate_uplink_token_expiry_timestamp_seconds{instance="press-10"}', values: "864000x5"}
+      - {series: 'tidegate_credentials_renewed{instance="press-10"}', values: "1x5"}
+      - {series: 'tidegate_credentials_renewed{instance="press-7"}', values: "0x5"}
     alert_rule_test:
       - alertname: TidegateTokenEnds
         eval_time: 2h

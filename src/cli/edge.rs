@@ -19,6 +19,9 @@ First steps, without a configuration file or a broker:
   tidegate doctor                     finds problems and suggests fixes
   tidegate command send sensor-1 reboot --wait 30s
 
+To deliver to a server that was set up with \"tidegate init\":
+  tidegate join TOKEN
+
 With a Pulsar cluster (config/edge.toml explains every key):
   tidegate edge --config edge.toml
 

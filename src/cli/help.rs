@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
     ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log"]),
     ("Change", &["config", "model", "rollout", "command", "devices"]),
-    ("Set up", &["init", "join-token", "login", "operators", "keys"]),
+    ("Set up", &["init", "join-token", "join", "login", "operators", "keys"]),
 ];
 
 /// Commands that few people need. They are only named, so that the overview fits on one screen.

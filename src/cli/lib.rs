@@ -23,6 +23,8 @@ mod edge;
 mod help;
 #[cfg(feature = "cloud")]
 mod init;
+#[cfg(feature = "edge")]
+mod join;
 mod join_token;
 mod keys;
 mod login;
@@ -84,6 +86,10 @@ enum Command {
     #[cfg(feature = "edge")]
     #[command(after_long_help = edge::AFTER)]
     Edge(edge::EdgeArgs),
+    /// Make this machine a gateway of a fleet
+    #[cfg(feature = "edge")]
+    #[command(after_long_help = join::AFTER)]
+    Join(join::JoinArgs),
     /// Store, audit and stream the events from Pulsar
     #[cfg(feature = "cloud")]
     #[command(after_long_help = cloud::AFTER)]
@@ -185,6 +191,8 @@ pub fn main() -> ExitCode {
         Command::Standalone(args) => standalone::run(&args),
         #[cfg(feature = "edge")]
         Command::Edge(args) => edge::run(&args),
+        #[cfg(feature = "edge")]
+        Command::Join(args) => join::run(&args),
         #[cfg(feature = "cloud")]
         Command::Cloud(args) => cloud::run(&args),
         #[cfg(feature = "cloud")]
@@ -248,6 +256,7 @@ mod tests {
     const STANDALONE: &[&str] = &[
         "standalone",
         "edge",
+        "join",
         "cloud",
         "broker",
         "init",

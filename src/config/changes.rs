@@ -54,7 +54,7 @@ impl Changes {
             bridges: running.bridges != new.bridges
                 || (!new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule()),
             inferences: running.inferences != new.inferences,
-            uplink: running.uplink != new.uplink,
+            uplink: running.uplink != new.uplink || running.joined != new.joined,
             limits: running.http != hot.http
                 || running.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..hot.mqtt.clone() },
             identity: running.identity != hot.identity,
@@ -129,8 +129,22 @@ impl EdgeConfig {
         let identity = Identity { audit_bytes: self.identity.audit_bytes, ..new.identity };
         let outbox = Outbox { max_bytes: new.outbox.max_bytes, ..self.outbox };
         let log = Log { level: new.log.level, ..self.log };
-        let Self { lanes, mappings, bridges, inferences, uplink, downlink, .. } = new;
-        Self { lanes, mappings, bridges, inferences, uplink, downlink, mqtt, http, identity, outbox, log, ..self }
+        let Self { lanes, mappings, bridges, inferences, uplink, downlink, joined, .. } = new;
+        Self {
+            lanes,
+            mappings,
+            bridges,
+            inferences,
+            uplink,
+            downlink,
+            joined,
+            mqtt,
+            http,
+            identity,
+            outbox,
+            log,
+            ..self
+        }
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::joined::Joined;
 use super::problem::{ConfigErrors, Problem, SourceLocation};
 use tidegate_common::sys::files;
 
@@ -34,6 +35,8 @@ pub(super) struct Document {
     ///
     /// Its byte offsets continue after the end of the local file, so an offset identifies the source.
     pushed: Option<Source>,
+    /// The settings from joining a fleet, and the data directory that they are from.
+    pub(super) joined: Option<(Joined, PathBuf)>,
 }
 
 struct OpenError {
@@ -51,7 +54,11 @@ struct Source {
 
 impl Document {
     pub(super) fn new(name: &str, text: String) -> Self {
-        Self { base: Source { name: Some(name.to_owned()), text }, pushed: None }
+        Self { base: Source { name: Some(name.to_owned()), text }, pushed: None, joined: None }
+    }
+
+    pub(super) fn with_joined(self, joined: (Joined, PathBuf)) -> Self {
+        Self { joined: Some(joined), ..self }
     }
 
     pub(super) fn with_overlay(self, name: &str, text: String) -> Self {
@@ -66,7 +73,7 @@ impl Document {
                 let problems = vec![Problem { location, key: String::new(), text }];
                 if is_transient { ConfigErrors::transient(problems) } else { ConfigErrors::new(problems) }
             }),
-            None => Ok(Self { base: Source { name: None, text: String::new() }, pushed: None }),
+            None => Ok(Self { base: Source { name: None, text: String::new() }, pushed: None, joined: None }),
         }
     }
 

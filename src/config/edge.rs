@@ -9,6 +9,7 @@ pub use super::devices::{
     Mapping, Mqtt, Payload, Precision, RetainedPolicy, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
 };
 pub use super::inference::Inference;
+use super::joined::Joined;
 use super::key_text::{RevokedId, TrustedKey};
 pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
@@ -96,6 +97,8 @@ pub struct EdgeConfig {
     pub model: Vec<Model>,
     pub trace: Trace,
     pub log: Log,
+    /// `None` unless the gateway has joined a fleet, or is about to.
+    pub joined: Option<Joined>,
 }
 
 section! {
@@ -103,11 +106,18 @@ section! {
     "node" => Node {
         /// Name of the gateway, unique within the Pulsar tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
         /// first event is delivered and do not change it. Events that are still buffered at a change keep the old
-        /// name.
+        /// name. A gateway that has joined keeps the name that the cloud knows.
         id: String = NODE_ID_FALLBACK.into(),
             key(NODE_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.
         data_dir: PathBuf = "./tidegate-data".into(), key(FilePath);
+        /// File with a join token. The gateway joins by itself, and then deletes the file if it may. A file named
+        /// `join-token` in `data_dir` needs no key. See docs/reference/joining.md.
+        join_token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/boot/firmware/tidegate-token\"");
+        /// ID of this machine, by which the cloud tells the clones of a disk apart. Set it where none is found, as in
+        /// containers, and never in an image that is copied.
+        hardware_id: Option<String> = None,
+            key(Optional(NODE_ID)).default_note("a hash of the board's serial number or MAC address").example("\"rack-3\"");
     }
 }
 
@@ -253,7 +263,8 @@ section! {
 }
 
 section! {
-    /// `[uplink]`: the connection that delivers events to Pulsar.
+    /// `[uplink]`: the connection that delivers events to Pulsar. A gateway that has joined gets the addresses, tenant,
+    /// cluster, token and CAs from the cloud, unless they are set here.
     "uplink" => Uplink {
         /// Service URLs of the Pulsar cluster (`pulsar://` or `pulsar+ssl://`), tried in turn. If the list is empty,
         /// events are only buffered on disk.
@@ -369,7 +380,7 @@ section! {
 section! {
     /// `[downlink]`: the signing keys that this gateway trusts for pushed configuration, and how a new configuration is
     /// tested before it is kept. Without keys, all pushed configuration is rejected. `tidegate config verify` checks a
-    /// signed file against these keys.
+    /// signed file against these keys. A gateway that has joined gets the keys from the cloud, unless they are set here.
     "downlink" => Downlink {
         /// Root public keys. Their owners can remotely add or revoke the other signing keys by signing a new key list
         /// (keyring).
@@ -472,6 +483,7 @@ impl Default for EdgeConfig {
             model: Vec::new(),
             trace: Trace::default(),
             log: Log::default(),
+            joined: None,
         }
     }
 }
@@ -498,6 +510,7 @@ impl EdgeConfig {
             model: reader.tables(Model::NAME, |fields| Some(Model::read(fields))).unwrap_or_default(),
             trace: reader.section(),
             log: reader.section(),
+            joined: reader.joined().cloned(),
         }
     }
 

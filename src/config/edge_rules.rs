@@ -6,17 +6,18 @@ use super::device_rules;
 use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Node, Outbox, Uplink};
 use super::env::Env;
 use super::inference;
+use super::names::is_common_host_name;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::units::format_size;
 
-/// Default host names shared by many machines, which are unsuitable as a node ID.
-const COMMON_HOST_NAMES: [&str; 9] =
-    ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
-
-/// Sets `node.id` from the host name if it is not configured, and warns if that name is unlikely to be unique.
+/// Sets `node.id` to the joined name. Otherwise takes the host name if the key is not set, and warns if that name is
+/// unlikely to be unique.
 pub(super) fn default_node_id(node: &mut Node, reader: &mut ConfigReader<'_>, env: &Env) {
     let key = KeyPath::of::<Node>("id");
+    if let Some(joined) = reader.joined() {
+        return node.id.clone_from(&joined.node);
+    }
     if reader.is_set(key) {
         return;
     }
@@ -24,7 +25,7 @@ pub(super) fn default_node_id(node: &mut Node, reader: &mut ConfigReader<'_>, en
         Some(id) => node.id = id,
         None => reader.warn(key, format!("is not set and this host has no name; {:?} is used", node.id)),
     }
-    if COMMON_HOST_NAMES.contains(&node.id.to_ascii_lowercase().trim_matches('-')) {
+    if is_common_host_name(&node.id) {
         let text = format!("is not set, and many hosts are called {:?}; write a name unique in the tenant", node.id);
         reader.warn(key, text);
     }
@@ -151,10 +152,12 @@ fn mqtt(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 }
 
 fn uplink(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
+    // The files from joining are not opened: the gateway repairs them, and root must not follow its links.
+    let is_set = |key| reader.is_set(KeyPath::of::<Uplink>(key));
     Credentials {
         token: uplink.token.as_ref(),
-        token_file: uplink.token_file.as_deref(),
-        ca_file: uplink.ca_file.as_deref(),
+        token_file: uplink.token_file.as_deref().filter(|_| is_set("token_file")),
+        ca_file: uplink.ca_file.as_deref().filter(|_| is_set("ca_file")),
         urls: uplink
             .pulsar
             .iter()

@@ -18,6 +18,7 @@ pub mod env;
 pub mod filter;
 pub mod generate;
 pub mod inference;
+pub mod joined;
 pub mod key_text;
 mod link;
 mod load;

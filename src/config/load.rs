@@ -1,21 +1,22 @@
 //! Loads `edge.toml` and `cloud.toml`: reads the keys, applies the rules, and reports keys of the other file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::cloud::{self, CloudConfig};
 use super::document::Document;
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping};
+use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Node};
 use super::env::{Env, with_cloud_prefix};
+use super::joined::{FILES, Joined, LocalNames};
 use super::overlay::{self, OverlaidConfig, PushedDocument};
-use super::problem::{ConfigErrors, Warning};
-use super::reader::{ConfigReader, FileChecks, OtherMode};
+use super::problem::{ConfigErrors, SourceLocation, Warning};
+use super::reader::{ConfigReader, FileChecks, KeyPath, OtherMode};
 use super::table::Section;
 use super::{cloud_rules, edge_rules, presets, profile, proxy};
 
 impl EdgeConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        Self::read(&Document::load(path)?, env)
+        Self::read(&Document::load(path)?.read_joined(env), env)
     }
 
     /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
@@ -25,7 +26,7 @@ impl EdgeConfig {
         document: PushedDocument<'_>,
         env: &Env,
     ) -> Result<OverlaidConfig, ConfigErrors> {
-        overlay::read(Document::load(path)?, document, env, FileChecks::Local)
+        overlay::read(Document::load(path)?.read_joined(env), document, env, FileChecks::Local)
     }
 
     pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
@@ -52,6 +53,9 @@ impl EdgeConfig {
         profile::apply(&mut config.uplink, reader);
         let first = reader.problem_count();
         edge_rules::check(&config, reader);
+        if config.joined.as_ref().is_some_and(|joined| !joined.is_admitted) {
+            (config.uplink.pulsar, config.uplink.standby) = Default::default();
+        }
         let tables = config.mappings.iter().enumerate();
         let expanded = tables.flat_map(|(index, table)| presets::expand(table, index, reader)).collect();
         config.mappings = presets::in_matching_order(expanded);
@@ -65,6 +69,44 @@ impl EdgeConfig {
             });
         }
         config
+    }
+}
+
+impl Joined {
+    /// Checks that a gateway can start with these settings.
+    pub fn check(&self) -> Result<(), String> {
+        let document = Document::new(FILES[0], String::new()).with_joined((self.clone(), PathBuf::from(".")));
+        let (_, warnings) = EdgeConfig::read(&document, &Env::empty()).map_err(|errors| errors.to_string())?;
+        let invalid = warnings.iter().find(|warning| warning.0.location == SourceLocation::Default);
+        invalid.map_or(Ok(()), |warning| Err(format!("{}: {}", warning.0.key, warning.0.text)))
+    }
+}
+
+impl Document {
+    /// Adds the settings in the data directory that this document and `env` name. Keeps the previous ones if none can
+    /// be read.
+    pub(super) fn read_joined(self, env: &Env) -> Self {
+        let Some((Node { data_dir, .. }, _)) = self.node(env) else { return self };
+        match Joined::read(&data_dir) {
+            Some(joined) => self.with_joined((joined, data_dir)),
+            None => self,
+        }
+    }
+
+    pub(super) fn local_names(&self, env: &Env) -> LocalNames {
+        let host = env.node_id();
+        LocalNames {
+            configured: self.node(env).and_then(|(node, has_id)| has_id.then_some(node.id)),
+            is_host_common: host.as_deref().is_some_and(super::names::is_common_host_name),
+            host,
+        }
+    }
+
+    /// Returns `[node]`, and whether it sets `id`. Errors are left to the reading of the whole document.
+    fn node(&self, env: &Env) -> Option<(Node, bool)> {
+        let root = self.parse().ok()?;
+        let mut reader = ConfigReader::new(self, &root, env);
+        Some((reader.section(), reader.is_set(KeyPath::of::<Node>("id"))))
     }
 }
 

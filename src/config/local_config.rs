@@ -5,6 +5,7 @@ use std::path::Path;
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
+use super::joined::LocalNames;
 use super::overlay::{self, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
 use super::reader::FileChecks;
@@ -29,8 +30,18 @@ impl LocalConfig {
     }
 
     pub(super) fn of(document: Document, env: Env) -> Result<Self, ConfigErrors> {
+        let document = document.read_joined(&env);
         let (config, warnings) = EdgeConfig::read(&document, &env)?;
         Ok(Self { document, env, config, warnings })
+    }
+
+    /// Returns the same file and variables with the current settings from joining. Blocks on disk I/O.
+    pub fn refreshed(&self) -> Result<Self, ConfigErrors> {
+        Self::of(self.document.clone(), self.env.clone())
+    }
+
+    pub fn names(&self) -> LocalNames {
+        self.document.local_names(&self.env)
     }
 
     /// Returns the local configuration without any pushed document.

@@ -7,6 +7,10 @@ use tidegate_common::event::topic::Filter;
 /// Maximum length of a node ID, which is part of topic, producer and file names.
 pub(super) const NODE_ID_MAX: usize = 64;
 
+/// Default host names shared by many machines, which are unsuitable as a node ID.
+const COMMON_HOST_NAMES: [&str; 9] =
+    ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
+
 /// Value type for a name with a maximum length, an allowed character set and reserved forms.
 pub(super) struct NameRule {
     pub(super) max_len: usize,
@@ -29,6 +33,10 @@ pub(super) const NODE_ID: NameRule = NameRule {
 /// Validates a node ID given on the command line. The error message states the naming rule.
 pub fn node_id(text: &str) -> Result<String, String> {
     NODE_ID.parse_text(text)
+}
+
+pub(super) fn is_common_host_name(name: &str) -> bool {
+    COMMON_HOST_NAMES.contains(&name.to_ascii_lowercase().trim_matches('-'))
 }
 
 /// Naming rule for lanes, whose names become part of topic and directory names.

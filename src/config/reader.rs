@@ -8,6 +8,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::document::Document;
 use super::env::Env;
+use super::joined::Joined;
 use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
@@ -124,6 +125,10 @@ impl<'d> ConfigReader<'d> {
     /// to them, so that all are reported together.
     pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
+    }
+
+    pub(super) fn joined(&self) -> Option<&'d Joined> {
+        self.document.joined.as_ref().map(|(joined, _)| joined)
     }
 
     pub(super) fn problem_count(&self) -> usize {
@@ -341,17 +346,28 @@ pub(super) struct TableReader<'r, 'd> {
 }
 
 impl<'d> TableReader<'_, 'd> {
-    /// Returns the value of `key` from the environment, or else from the table. Returns `None` if it is unset or
-    /// invalid.
+    /// Returns the value of `key` from the environment, or else from the table, or else from joining. Returns `None` if
+    /// it is unset or invalid.
     pub(super) fn take<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         self.known.push(key);
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let of_file = self.table_value(key, spec);
         let of_env = self.env_value(key, spec);
         let is_variable = of_env.is_some();
-        let value = of_env.or(of_file)?;
+        let value = of_env.or(of_file).or_else(|| self.joined_value(key, spec))?;
         self.record_references(key, spec.kind.resources(&value), is_variable);
         Some(value)
+    }
+
+    /// An invalid value is only a warning, because nobody could correct it in a file.
+    fn joined_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+        let (path, (joined, data_dir)) = (self.path(key), self.reader.document.joined.as_ref()?);
+        if key == "token_file" && self.reader.is_set(self.path("token")) {
+            return None;
+        }
+        let parsed = spec.kind.parse_text(&joined.value(data_dir, (self.section, key))?);
+        let warning = |text| Warning(Problem { location: SourceLocation::Default, key: path.to_string(), text });
+        parsed.map_err(|text| self.reader.warnings.push(warning(text))).ok()
     }
 
     fn record_references(&mut self, key: &'static str, resources: Vec<Resource>, is_variable: bool) {

@@ -34,7 +34,8 @@ use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
+use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, restart, run, setup, unavailable};
+use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
@@ -42,11 +43,12 @@ use tidegate_config::edge::Trace;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
+use tidegate_membership::Membership;
 use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore as Programs;
-use tidegate_uplink::Uplink;
+use tidegate_uplink::{LinkUser, Uplink};
 
 /// Time limit for finishing in-flight requests at shutdown.
 const STOP_INGEST_MAX: Duration = Duration::from_secs(10);
@@ -56,13 +58,21 @@ const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
+///
+/// When the gateway gets a new name or key by joining, it stops in the same way and executes the program again.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     let prepared = PreparedGateway::new(source, logs)?;
     run(async {
-        let stop = StopSignals::listen()?;
+        let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
         let gateway = prepared.start().await?;
-        stop.requested(&gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line())).await;
-        exit_result(&gateway.tasks(), gateway.stop().await)
+        let (tasks, service) = (gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line()));
+        tokio::select! {
+            biased;
+            () = stop.requested(&tasks, service) => return exit_result(&tasks, gateway.stop().await),
+            () = gateway.membership.restart_requested() => sd_notify::reloading(),
+        }
+        exit_result(&tasks, gateway.stop().await)?;
+        if stop_during_restart.has_arrived() { Ok(()) } else { Err(restart()) }
     })
 }
 
@@ -79,7 +89,7 @@ pub struct PreparedGateway {
 }
 
 impl PreparedGateway {
-    pub fn new(source: ConfigInput, logs: Logs) -> Result<Self, AppError> {
+    pub fn new(mut source: ConfigInput, logs: Logs) -> Result<Self, AppError> {
         // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
         // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a
         // failure here does not count as a start of a document on trial.
@@ -87,8 +97,12 @@ impl PreparedGateway {
         let http = Listener::bind(&local.http).map_err(unavailable)?;
         let mqtt = mqtt::Listener::bind(&local.mqtt, local.http.max_connections).map_err(unavailable)?;
         let http = http.with_other_connections(mqtt.connections_requested());
+        // A join token decides the name, which the first event already needs.
+        if tidegate_membership::prepare(&source.local) {
+            source.local = source.local.refreshed().map_err(unavailable)?;
+        }
         let plan = StartupPlan::load(&source)?;
-        if plan.startup.config.log != local.log {
+        if plan.startup.config.log != source.local.config().log {
             logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
         }
         Ok(Self { source, plan, http, mqtt, logs })
@@ -108,6 +122,7 @@ pub struct Gateway {
     uplink: Tasks,
     spans: Tasks,
     links: Links,
+    membership: Membership,
     outbox: Outbox,
     commands: Commands,
     state_store: Programs,
@@ -124,7 +139,10 @@ impl Gateway {
     /// Returns a function that formats the current status for the service manager.
     pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
         let (outbox, links) = (self.outbox.clone(), self.links.clone());
-        move || status_line::edge_line(&outbox.status(), &links.snapshot())
+        move || {
+            let line = status_line::edge_line(&outbox.status(), &links.snapshot());
+            status_line::with_membership(line, links.membership())
+        }
     }
 
     /// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the
@@ -142,10 +160,11 @@ impl Gateway {
     }
 }
 
-async fn start(PreparedGateway { source, plan, http, mqtt, logs }: PreparedGateway) -> Result<Gateway, AppError> {
+async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
+    let PreparedGateway { source, plan, http: listener, mqtt, logs } = prepared;
     let config = plan.startup.config.clone();
     plan.log();
-    let (hang_up, address) = (listen(SignalKind::hangup())?, http.local_addr());
+    let (hang_up, http) = (listen(SignalKind::hangup())?, listener.local_addr());
     let clock = Clock::system();
     known_time::restore(&config.node.data_dir, &clock);
     let metrics = Metrics::of_process(&clock);
@@ -178,7 +197,7 @@ async fn start(PreparedGateway { source, plan, http, mqtt, logs }: PreparedGatew
     };
     let mqtt_ctx = mqtt_context(&config, &edge, &commands, tls.clone());
     edge.start().await.map_err(setup)?;
-    log_started(&config, address);
+    log_started(&config, http);
     let gateway = HttpContext {
         node: config.node.id.clone(),
         scoring: Scoring::new(inference.clone(), router.clone()),
@@ -201,12 +220,14 @@ async fn start(PreparedGateway { source, plan, http, mqtt, logs }: PreparedGatew
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
-    plan.start_agents(source, agent_context(edge, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
+    let context = agent_context(edge, &source, status, clock, commands.clone(), &metrics);
+    let membership = context.membership.clone();
+    plan.start_agents(source, context, &metrics, hang_up)?;
     watch_routes(&uplink);
     inference.wait_until_loaded().await;
     mqtt.start(&ingest, mqtt_ctx, &metrics);
-    http.start(&ingest, gateway);
-    Ok(Gateway { http: address, ingest, uplink, spans, links, outbox, commands, state_store, broker, forwarder })
+    listener.start(&ingest, gateway);
+    Ok(Gateway { http, ingest, uplink, spans, links, membership, outbox, commands, state_store, broker, forwarder })
 }
 
 /// Makes failed links try again as soon as the machine has a new address or route.
@@ -251,6 +272,7 @@ fn mqtt_context<'c>(
 /// report.
 fn agent_context(
     mut edge: RunningEdge,
+    source: &ConfigInput,
     status: Status,
     clock: Clock,
     commands: Commands,
@@ -260,7 +282,9 @@ fn agent_context(
     let link = Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
-    AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher }
+    let link_use = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
+    let membership = Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), link_use, metrics);
+    AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher, membership }
 }
 
 struct Components {
@@ -313,7 +337,7 @@ impl Components {
 fn log_started(config: &EdgeConfig, http: SocketAddr) {
     let (version, dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
     tracing::info!(node = config.node.id, %http, data_dir = %dir, version, "edge started");
-    if config.uplink.pulsar.is_empty() {
+    if config.uplink.pulsar.is_empty() && config.joined.is_none() {
         tracing::warn!("no uplink is configured (uplink.pulsar); events are stored on disk but not delivered");
     }
 }

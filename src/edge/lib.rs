@@ -10,8 +10,8 @@
 //! Configuration, commands and models travel in the opposite direction. The [`agents`] apply configuration and models,
 //! and [`app`] wires all parts together.
 //!
-//! The directories `commands`, `decode`, `downlink`, `identity`, `models` and `uplink` are crates of their own, so that
-//! a change to ingest does not compile them again.
+//! The directories `commands`, `decode`, `downlink`, `identity`, `membership`, `models` and `uplink` are crates of
+//! their own, so that a change to ingest does not compile them again.
 
 pub mod agents;
 pub mod app;

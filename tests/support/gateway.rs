@@ -12,6 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_common::event::Event;
 use tidegate_common::sys::clock::Clock;
+use tidegate_config::{EdgeConfig, Env};
 
 use super::BINARY;
 use super::mqtt::{Client, Options};
@@ -41,7 +42,8 @@ pub struct Gateway {
 
 /// The local configuration of a gateway. By default it has only an HTTP listener, and no uplink.
 pub struct GatewayBuilder {
-    name: String,
+    name: Option<String>,
+    joining: Option<Joining>,
     dir: PathBuf,
     temporary: Option<TempDir>,
     https: SocketAddr,
@@ -55,6 +57,11 @@ pub struct GatewayBuilder {
     sections: String,
 }
 
+enum Joining {
+    Command(String),
+    File(String),
+}
+
 impl Gateway {
     /// Prepares a gateway in a temporary directory.
     pub fn builder() -> GatewayBuilder {
@@ -66,7 +73,8 @@ impl Gateway {
     /// Prepares a gateway in `dir`, which outlives it.
     pub fn builder_in(dir: &Path) -> GatewayBuilder {
         GatewayBuilder {
-            name: "edge-1".to_owned(),
+            name: None,
+            joining: None,
             dir: dir.to_owned(),
             temporary: None,
             https: OFF,
@@ -112,6 +120,15 @@ impl Gateway {
     /// Waits until the status page satisfies `done`.
     pub fn wait_status(&mut self, what: &str, done: impl Fn(&Value) -> bool) {
         self.wait_for(what, PATIENCE, |process| process.get("/v1/status").is_some_and(|status| done(&status)));
+    }
+
+    /// Waits until the gateway has joined and its lanes are up, and sets `name` to the name that it has then.
+    pub fn wait_joined(&mut self) {
+        self.wait_status("to join and connect", |status| {
+            let is_up = |lane: &Value| lane["link"]["state"] == "up";
+            status["membership"]["state"] == "joined" && status["lanes"].as_array().unwrap().iter().all(is_up)
+        });
+        self.name = self.status()["node"].as_str().unwrap().to_owned();
     }
 
     /// Connects an MQTT client over TCP and expects success.
@@ -183,7 +200,23 @@ impl GatewayBuilder {
 
     /// Sets `node.id`.
     pub fn name(self, name: &str) -> Self {
-        Self { name: name.to_owned(), ..self }
+        Self { name: Some(name.to_owned()), ..self }
+    }
+
+    /// Runs `tidegate join` with `token` before the start, and expects success. The gateway's name is that of the token,
+    /// or else of [`Self::name`], or else the one that the command chooses.
+    pub fn join(self, token: &str) -> Self {
+        Self { joining: Some(Joining::Command(token.trim().to_owned())), ..self }
+    }
+
+    /// Puts `token` into the data directory, as in an image. See [`Gateway::wait_joined`].
+    pub fn with_join_token(self, token: &str) -> Self {
+        Self { joining: Some(Joining::File(token.trim().to_owned())), ..self }
+    }
+
+    /// Sets `node.hardware_id`.
+    pub fn hardware(self, id: &str) -> Self {
+        Self { node_keys: format!("{}hardware_id = {id:?}\n", self.node_keys), ..self }
     }
 
     /// Sets keys of `[http]`.
@@ -232,16 +265,32 @@ impl GatewayBuilder {
 
     /// Starts the gateway without waiting for it.
     pub fn spawn(self) -> Gateway {
-        let Self { name, dir, temporary, https, mqtt, mqtts, ws, wss, http_keys, node_keys, mqtt_keys, sections } =
-            self;
+        let Self { name, joining, dir, temporary, https, mqtt, mqtts, ws, wss, .. } = self;
+        let Self { http_keys, node_keys, mqtt_keys, sections, .. } = self;
+        let name = name.or_else(|| joining.is_none().then(|| "edge-1".to_owned()));
+        let id = name.as_ref().map(|name| format!("id = {name:?}\n")).unwrap_or_default();
         let listen = |(key, address)| if address == OFF { String::new() } else { format!("{key} = \"{address}\"\n") };
         let mut toml = format!("{}{http_keys}\n", listen(("tls_listen", https)));
-        toml += &format!("[node]\nid = {name:?}\ndata_dir = {:?}\n{node_keys}", dir.join("data"));
+        toml += &format!("[node]\n{id}data_dir = {:?}\n{node_keys}", dir.join("data"));
         if mqtt != OFF {
             let listeners = [("listen", mqtt), ("tls_listen", mqtts), ("ws_listen", ws), ("wss_listen", wss)];
             toml += &format!("\n[mqtt]\n{}{mqtt_keys}\n", listeners.map(listen).concat());
         }
-        let process = Tidegate::start(Path::new(BINARY), "edge", &dir, &(toml + &sections));
+        let (file, http) = Tidegate::write_config("edge", &dir, &(toml + &sections));
+        let mut name = name.unwrap_or_default();
+        match joining {
+            Some(Joining::Command(token)) => {
+                let (code, out, err) = run(Path::new(BINARY), &["join", &token, "--config", file.to_str().unwrap()]);
+                assert_eq!(code, 0, "{out}{err}");
+                name = EdgeConfig::load(Some(&file), &Env::empty()).unwrap().0.node.id;
+            }
+            Some(Joining::File(token)) => {
+                fs::create_dir_all(dir.join("data")).unwrap();
+                fs::write(dir.join("data/join-token"), token).unwrap();
+            }
+            None => {}
+        }
+        let process = Tidegate::start_with_file(Path::new(BINARY), "edge", file, http);
         Gateway { process, name, https, mqtt, mqtts, ws, wss, dir, _temporary: temporary }
     }
 }

@@ -35,6 +35,12 @@ pub struct Tidegate {
 impl Tidegate {
     /// Writes `config` (TOML without its `[http]` section) to `dir/<mode>.toml` and starts the process.
     pub fn start(binary: &Path, mode: &'static str, dir: &Path, config: &str) -> Self {
+        let (path, http) = Self::write_config(mode, dir, config);
+        Self::start_with_file(binary, mode, path, http)
+    }
+
+    /// Writes the file as for [`Self::start`], and returns its path and HTTP address.
+    pub fn write_config(mode: &str, dir: &Path, config: &str) -> (PathBuf, SocketAddr) {
         fs::create_dir_all(dir).expect("test directory");
         let http = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let path = dir.join(format!("{mode}.toml"));
@@ -44,7 +50,7 @@ impl Tidegate {
         let models = if needs_dir { format!("[models]\ndir = {:?}\n\n", dir.join("models")) } else { String::new() };
         fs::write(&path, format!("{mqtt}{models}[http]\nlisten = \"{http}\"\n\n{config}"))
             .expect("write the configuration");
-        Self::start_with_file(binary, mode, path, http)
+        (path, http)
     }
 
     /// Starts the process with a complete configuration file, which makes it reachable at `http`.

@@ -161,6 +161,7 @@ impl SimulatedGateway {
             commands: self.place.commands.clone(),
             inference: Inference::new(&choice.startup.config, &metrics),
             publisher: Arc::new(NoBroker),
+            membership: Default::default(),
         };
         choice.start_agents(source, kept, &metrics, signal(SignalKind::hangup()).unwrap()).unwrap();
         self.process = Some(Process { tasks, link_tasks, link });

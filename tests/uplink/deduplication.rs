@@ -85,7 +85,7 @@ impl Raw {
         }
         let id = |seq| self.ids.as_ref().map_or(seq, |ids| ids.id(seq));
         let range = (id(lowest), id(highest), (highest - lowest + 1) as usize);
-        wire::batch(&mut out, &sender, "n/0/0", range, &entries, Compression::None);
+        wire::batch(&mut out, &sender, "n/0/0", range, &entries, Compression::None, None);
         self.receipt(out, range.0).await
     }
 

@@ -1,7 +1,7 @@
 //! Estimates a gateway's monthly traffic from its configuration. [pure]
 //!
 //! The constants are IP bytes in both directions, over TLS to the embedded broker, with events of 150 bytes.
-//! benches/costs/link.sh measures them. Reconnects, pushes and models come on top.
+//! benches/costs/link.sh measures them. Reconnects, renewals, pushes and models come on top.
 
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Compression;
@@ -31,6 +31,9 @@ const fn batch_bytes(compression: Compression) -> (f64, f64) {
     }
 }
 
+/// What the tag of a gateway that has joined adds to a batch.
+const TAG_BYTES: f64 = 32.0;
+
 const MONTH_SECONDS: f64 = 30.0 * 86_400.0;
 
 /// Describes the expected traffic of an idle gateway, and of one whose last lane gets events at a few rates.
@@ -48,6 +51,7 @@ fn month_bytes(config: &EdgeConfig, rate: f64) -> f64 {
     let linger = config.lanes.last().map_or(0.0, |lane| uplink.linger_of(lane).as_secs_f64());
     let batches = rate / (1.0 + (rate * linger).floor()).min(uplink.batch_events as f64);
     let (first, further) = batch_bytes(uplink.compression);
+    let first = first + if config.joined.is_some() { TAG_BYTES } else { 0.0 };
     let (interval, heartbeat) = match rate > 0.0 {
         true => (uplink.heartbeat_interval.min(uplink.progress_interval), HEARTBEAT_BYTES + PROGRESS_BYTES),
         false => (uplink.heartbeat_interval, HEARTBEAT_BYTES),

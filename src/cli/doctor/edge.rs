@@ -11,11 +11,12 @@ use super::finding::Finding;
 use super::gateway::{self, RunState};
 use super::link::{LaneTarget, OfflineLane, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, machine};
+use super::{certificates, clock, machine, membership};
 use crate::shared::effective_config::{self, EffectiveConfig};
 use crate::shared::target::Target;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
+use tidegate_config::joined::TOKEN_FILE;
 use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
@@ -49,6 +50,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
         move || look(&config, run_state)
     };
     checks.push(Check::blocking("gateway", each(gateway::check)));
+    checks.push(Check::blocking("joining", each(membership::check)));
     checks.push(Check::blocking("memory", each(|config, run_state| machine::check(config, run_state.pid()))));
     let (written, servers, here) = (reference_files(&config, target), servers(&config), clock.clone());
     checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
@@ -62,7 +64,9 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     checks.push(Check::blocking("permissions", move || permissions::check(&data, &files)));
     let (of_devices, here) = (config.clone(), clock.clone());
     checks.push(Check::blocking("certificates", move || certificates::devices(&of_devices, &here)));
-    checks.push(uplink(&config, run_state, &clock));
+    if config.joined.as_ref().is_none_or(|joined| joined.is_admitted) {
+        checks.push(uplink(&config, run_state, &clock));
+    }
     checks
 }
 
@@ -70,12 +74,14 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     let uplink = &config.uplink;
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
-        let remedy = "set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
+        let remedy = "run tidegate join TOKEN, or set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
         let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", remedy);
         return Check::new("pulsar", async move { vec![finding] });
     }
-    let mut known: Vec<Finding> =
-        certificates::token(&Credentials::from(uplink), "uplink", clock).into_iter().collect();
+    // The check of joining covers a token that renews itself.
+    let is_renewed = config.joined.is_some() && uplink.token_file == Some(config.node.data_dir.join(TOKEN_FILE));
+    let token = certificates::token(&Credentials::from(uplink), "uplink", clock).filter(|_| !is_renewed);
+    let mut known: Vec<Finding> = token.into_iter().collect();
     if let Some(file) = &uplink.ca_file {
         known.extend(certificates::certificate("uplink.ca_file", file, clock));
     }

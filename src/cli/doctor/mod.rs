@@ -18,6 +18,7 @@ mod inspection;
 mod limits;
 mod link;
 mod machine;
+mod membership;
 mod permissions;
 #[cfg(feature = "cloud")]
 mod server_keys;

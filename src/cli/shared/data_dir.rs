@@ -44,8 +44,10 @@ impl DataDirArgs {
     }
 
     fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
-        let (mut config, warnings) =
-            EdgeConfig::load(file, &service_env(file)).map_err(|e| load_error(file, Mode::Edge, e))?;
+        let mut env = service_env(file);
+        // The name of a gateway that has joined is in that directory.
+        self.data_dir.iter().for_each(|dir| env.set_default("TIDEGATE_NODE_DATA_DIR", dir));
+        let (mut config, warnings) = EdgeConfig::load(file, &env).map_err(|e| load_error(file, Mode::Edge, e))?;
         print_warnings(&warnings);
         if let Some(dir) = &self.data_dir {
             config.node.data_dir.clone_from(dir);

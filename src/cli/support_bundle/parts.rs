@@ -105,6 +105,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
         let _ = writeln!(text, "{} = {value}", change.key);
     }
     let mut secrets: Vec<String> = read_secret(&local.node.data_dir.join(local_token::FILE)).into_iter().collect();
+    secrets.extend(local.joined.iter().flat_map(|joined| joined.tag_secrets.values().cloned()));
     for config in [&running.config, local] {
         let uplink = &config.uplink;
         let bridges = config.bridges.iter().map(|bridge| (&bridge.password, &bridge.password_file));
@@ -157,7 +158,8 @@ fn secret(given: Option<&Secret>, file: Option<&Path>) -> Vec<String> {
 }
 
 fn read_secret(path: &Path) -> Option<String> {
-    let bytes = files::read_prefix(path, SECRET_BYTES_MAX).ok()?;
+    let mut bytes = Vec::new();
+    service_user::open(path).ok()?.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -12,11 +12,13 @@ const REMOVED: &str = "(removed)";
 const KNOWN_MIN: usize = 6;
 
 /// Regular expressions that match likely secrets, each with its replacement.
-const PATTERNS: [(&str, &str); 7] = [
+const PATTERNS: [(&str, &str); 8] = [
     // Private keys in PEM format.
     (r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\z)", REMOVED),
     // JSON web tokens.
     (r"\beyJ[A-Za-z0-9_-]{4,}\.[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]*)?", REMOVED),
+    // Join and login tokens.
+    (r"\btg(join|login)[0-9]+\.[A-Za-z0-9_-]+", REMOVED),
     // User names and passwords in URLs, and query strings.
     (r"(://)[^/\s@]+@", "${1}(removed)@"),
     (r#"(://[^\s?"'<>]+\?)[^\s"'<>]+"#, "${1}(removed)"),

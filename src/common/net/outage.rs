@@ -73,11 +73,16 @@ impl Outage {
 
     /// Records that the network or the configuration has changed. Returns `true` if the link should try now.
     pub fn hurry(&mut self, now: Instant) -> bool {
-        let lasted = self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        let lasted = self.lasted(now);
         if !self.is_hurried(now) && self.hurries < HURRIES_FREE + lasted.as_secs() / HURRY_EARNED_EVERY.as_secs() {
             (self.hurries, self.hurried_until) = (self.hurries + 1, Some(now + HURRY));
         }
         self.is_hurried(now)
+    }
+
+    /// Returns the time since the first failed attempt.
+    pub fn lasted(&self, now: Instant) -> Duration {
+        self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
     /// Records that the link has worked. A connection that opens and fails again does not count.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// State of one lane's link to Pulsar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -75,6 +75,31 @@ pub struct Traffic {
     pub wire_bytes_month: Option<u64>,
 }
 
+/// How a gateway that has a join token, or has joined, stands with its cloud.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct MembershipStatus {
+    /// "joining", "pending" (waits for approval), "joined", "revoked" or "refused".
+    pub state: &'static str,
+    /// ID of the gateway key.
+    pub key: String,
+    /// ID of the machine. Empty if it has none.
+    pub hardware: String,
+    /// Whether the key was registered on another machine.
+    pub is_clone: bool,
+    /// Why the gateway does not deliver or cannot renew its credentials, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// A failure of a lane that new credentials or a new trust bundle may end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BrokerFailure {
+    /// The token, a permission or a certificate was not accepted.
+    Denied,
+    LongOutage,
+}
+
 /// Provides the current traffic of one lane, or for `None` that of the whole link.
 pub trait TrafficSource: std::fmt::Debug + Send + Sync {
     fn traffic(&self, lane: Option<&str>) -> Traffic;
@@ -85,6 +110,8 @@ pub trait TrafficSource: std::fmt::Debug + Send + Sync {
 pub struct Links {
     lanes: Arc<Mutex<BTreeMap<String, LinkStatus>>>,
     duplicate_identity: Arc<Notify>,
+    failures: watch::Sender<Option<BrokerFailure>>,
+    membership: Arc<Mutex<Option<MembershipStatus>>>,
     traffic: Arc<Mutex<Option<Box<dyn TrafficSource>>>>,
 }
 
@@ -117,6 +144,23 @@ impl Links {
     pub fn traffic(&self, lane: Option<&str>) -> Traffic {
         let source = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
         source.as_ref().map(|source| source.traffic(lane)).unwrap_or_default()
+    }
+
+    pub fn report_failure(&self, failure: BrokerFailure) {
+        self.failures.send_replace(Some(failure));
+    }
+
+    /// Returns a receiver that changes with each [`Self::report_failure`].
+    pub fn failures(&self) -> watch::Receiver<Option<BrokerFailure>> {
+        self.failures.subscribe()
+    }
+
+    pub fn set_membership(&self, status: Option<MembershipStatus>) {
+        *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+
+    pub fn membership(&self) -> Option<MembershipStatus> {
+        self.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Completes when a lane has found a duplicate identity since this last completed. Only one task may wait.

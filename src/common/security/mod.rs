@@ -2,7 +2,7 @@
 //! and the defense against pages of other sites.
 
 pub mod certificates;
-mod clock_skew;
+pub mod clock_skew;
 pub mod connection_limit;
 pub mod cross_site;
 pub mod local_token;

@@ -17,6 +17,18 @@ pub fn read_prefix(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Like [`read_prefix`], for a file that another user controls. Fails for a link, a pipe or a device.
+pub fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let flags = (rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK).bits().cast_signed();
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// Like [`read_prefix`], but fails if the bytes are not UTF-8.
 pub fn read_text_prefix(path: &Path, bytes_max: u64) -> io::Result<String> {
     io::read_to_string(File::open(path)?.take(bytes_max))

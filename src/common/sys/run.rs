@@ -1,7 +1,9 @@
 //! Lifecycle of a long-running process: the tokio runtime, signal handling and the exit result.
 
+use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::sd_notify;
@@ -62,6 +64,19 @@ pub fn exit_result(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
     Ok(())
 }
 
+/// Replaces this process with a new run of the same program and arguments. Returns only if that fails.
+///
+/// The process ID stays the same, so this works with any service manager, and without one.
+pub fn restart() -> AppError {
+    // After an upgrade, the running program no longer has a path.
+    let program = std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
+    let mut arguments = std::env::args_os();
+    // The watchdog's time keeps running.
+    sd_notify::alive();
+    let error = std::process::Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+    AppError::Unavailable(format!("cannot restart: {error}; start the process again"))
+}
+
 pub fn listen(kind: SignalKind) -> Result<Signal, AppError> {
     signal(kind).map_err(|e| AppError::Unavailable(format!("cannot install the signal handler: {e}")))
 }
@@ -83,6 +98,11 @@ impl StopSignals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
+    }
+
+    /// Returns whether a signal has arrived since [`Self::listen`].
+    pub fn has_arrived(mut self) -> bool {
+        self.next().now_or_never().is_some()
     }
 
     /// Waits for a stop signal or for a task in `groups` to fail. Until then, `service` keeps sending status updates

@@ -49,8 +49,14 @@ function troubles(s) {
     const names = lanes.map((lane) => lane.name).join(", ");
     bad("No connection to Pulsar", ` for ${names}`, until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started", "; events are kept on disk", why && `: ${why}`);
   }
-  if (s.lanes.some((lane) => lane.link.state === "off")) {
-    warn("No uplink is configured", ": events are kept on disk and are not delivered. Set uplink.pulsar in edge.toml.");
+  const member = s.membership;
+  if (member?.is_clone) warn("This machine is a clone", ": its disk was copied from another gateway. Give it a name of its own with “tidegate nodes approve”.");
+  if (member?.state === "joined") {
+    if (member.problem) warn("The credentials were not renewed", `: ${member.problem}`);
+  } else if (member) {
+    bad("The gateway is not part of a fleet", "; events are kept on disk", member.problem ? `: ${member.problem}` : "");
+  } else if (s.lanes.some((lane) => lane.link.state === "off")) {
+    warn("No uplink is configured", ": events are kept on disk and are not delivered. Run “tidegate join”, or set uplink.pulsar in edge.toml.");
   }
   for (const lane of s.lanes) {
     if (lane.refusing) bad(`Lane ${lane.name} is rejecting events`, `: ${lane.refusing}`);

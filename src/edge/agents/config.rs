@@ -14,6 +14,7 @@ mod disk_jobs;
 mod fallback_link;
 pub mod gateway;
 mod heartbeat;
+mod joined;
 mod models;
 mod probe;
 mod reopen;
@@ -46,6 +47,7 @@ use tidegate_downlink::link::{self, CommandAck, Link, LinkEvent};
 use tidegate_downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
 use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
 use tidegate_fleet::report::ReportBody;
+use tidegate_membership::Membership;
 use tidegate_pulsar::wire::Address;
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
@@ -70,6 +72,9 @@ pub struct ConfigAgent<G: Reconfigurable> {
     tasks: Tasks,
     local: LocalConfig,
     reload: ReloadFn,
+    membership: Membership,
+    /// A change of the settings from joining that has not been applied yet.
+    joined_change: Option<joined::JoinedChange>,
     machine: trial::Machine,
     /// On-disk store for configuration pushed from the cloud. If it is `None`, pushed configuration is ignored.
     store: Option<Arc<ConfigStore>>,
@@ -168,7 +173,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         models: oneshot::Receiver<Option<Models>>,
         metrics: ConfigMetrics,
     ) -> (Self, AgentInputs) {
-        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, .. } = context;
+        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, membership, .. } = context;
         let StartupPlan { startup, store, ignore_pushed, origin } = plan;
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
         let jobs = disk_jobs::start(&tasks, store.clone(), results_tx.clone());
@@ -193,6 +198,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             tasks,
             local: input.local,
             reload: input.reload,
+            membership,
+            joined_change: None,
             machine,
             reopen: (store.is_none() && !ignore_pushed).then(reopen::first),
             store,
@@ -248,7 +255,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         for input in inputs.into_iter().chain([applied]) {
             self.handle(input).await;
         }
+        let membership = self.membership.clone();
         loop {
+            self.apply_joined_change().await;
             self.export_status();
             let tick = self.machine.deadline().map(|at| self.origin + Duration::from_millis(at));
             let present = self.reporter.next_presence();
@@ -266,9 +275,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
                 () = links.duplicate_identity_found() => self.reporter.request_presence(),
+                () = membership.changed() => self.joined_change = Some(joined::JoinedChange::Settings),
                 Some(()) = hang_up.recv() => {
                     sd_notify::reloading();
                     self.reload_local_config().await;
+                    self.membership.reloaded(&self.local);
                     sd_notify::ready();
                 }
                 () = sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => self.handle(Input::Tick).await,

@@ -16,13 +16,14 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::AppError;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, LocalConfig};
+use tidegate_downlink::agent::gateway_key::gateway_key;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
-use tidegate_downlink::agent::report_key::report_key;
 use tidegate_downlink::agent::store::StoreError;
 use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
 use tidegate_downlink::link::{Link, LinkEvent};
 use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
 use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_membership::Membership;
 use tidegate_uplink::{AddressAllowlist, Uplink};
 
 /// The local configuration, and how to read it again.
@@ -45,6 +46,7 @@ pub struct AgentContext<G> {
     pub commands: Commands,
     pub inference: Inference,
     pub publisher: Arc<dyn Publisher>,
+    pub membership: Membership,
 }
 
 /// The configuration that the gateway starts with, and the on-disk store for configuration pushed from the cloud.
@@ -129,7 +131,7 @@ impl StartupPlan {
         let inbox = self.inbox(&source.local)?;
         let (local, tasks, ignore_pushed) = (&source.local, context.tasks.clone(), self.ignore_pushed);
         let config_metrics = ConfigMetrics::new(metrics);
-        if let Some(key) = report_key(&local.config().node.data_dir) {
+        if let Some(key) = gateway_key(local.config()) {
             context.link.0.sign_with(key);
         }
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_common::observe::status::{LinkState, LinkStatus, MembershipStatus};
 use tidegate_storage::outbox::LaneStatus;
 
 /// Formats the status line: whether events are accepted, the size of the backlog, and the state of the uplink.
@@ -27,6 +27,12 @@ pub fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> 
         _ => format!("{events} events waiting ({} KiB)", bytes.div_ceil(1024)),
     };
     format!("{taking}; {waiting}; {link}")
+}
+
+/// Adds why the gateway cannot join or renew its credentials, if it cannot.
+pub fn with_membership(line: String, membership: Option<MembershipStatus>) -> String {
+    let Some(problem) = membership.and_then(|status| status.problem) else { return line };
+    format!("{}; {problem}", line.trim_end_matches("; no uplink is configured"))
 }
 
 #[cfg(test)]

@@ -102,6 +102,7 @@ impl BrokerConnection {
 #[derive(Default)]
 struct RunLabel {
     id: Option<RunId>,
+    node: String,
     stream: String,
     /// Where the run starts. Removed once an event has carried it.
     start: Option<String>,
@@ -377,7 +378,9 @@ impl<'a> DeliverySession<'a> {
         self.late = late;
         let span = spans::uplink(&event);
         let traceparent = span.as_ref().map(Span::traceparent);
-        self.label_run(seq);
+        if !self.label_run(seq) {
+            return Ok(SendOutcome::NoCapacity);
+        }
         let (stream, run_start) = (&self.run.stream, self.run.start.as_deref());
         let outgoing = OutgoingEvent { seq, late, stream, run_start, event, traceparent: traceparent.as_deref() };
         self.entry.clear();
@@ -415,15 +418,25 @@ impl<'a> DeliverySession<'a> {
         Ok(SendOutcome::Sent(bytes))
     }
 
-    fn label_run(&mut self, seq: Seq) {
+    /// Returns `false` if the open batch must be sent first, because its events have another name and tag.
+    fn label_run(&mut self, seq: Seq) -> bool {
         let runs = self.ids.runs();
         let run = runs.at(seq).unwrap_or(runs.current());
         if self.run.id != Some(run.id) {
+            if run.node != self.run.node && !self.entries.is_empty() {
+                return false;
+            }
             let stream = Stream { node: run.node.clone(), run: run.id.to_string(), lane: self.lane.name.clone() };
             let after = run.after.map(|id| id.to_string());
             let start = RunStart { first: run.first, after: after.as_deref() };
-            self.run = RunLabel { id: Some(run.id), stream: stream.to_string(), start: Some(start.to_string()) };
+            self.run = RunLabel {
+                id: Some(run.id),
+                start: Some(start.to_string()),
+                stream: stream.to_string(),
+                node: stream.node,
+            };
         }
+        true
     }
 
     fn handle(&mut self, input: Input) -> Result<(), LaneError> {
@@ -462,7 +475,8 @@ impl<'a> DeliverySession<'a> {
         let sender = Sender { producer_id: PRODUCER_ID, name: &self.producer, publish_time_ms };
         let (before, range) = (out.len(), (self.ids.id(batch.lowest), self.ids.id(batch.highest), batch.events));
         let node = &self.ids.runs().current().node;
-        self.core.written(wire::batch(out, &sender, node, range, &self.entries, lane.compression));
+        let secret = lane.tag_secrets.get(&self.run.node);
+        self.core.written(wire::batch(out, &sender, node, range, &self.entries, lane.compression, secret));
         let (now, bytes) = (Instant::now(), (out.len() - before) as u64);
         self.compression_ratio = bytes as f64 / self.entries.len().max(1) as f64;
         self.entries.clear();

@@ -51,6 +51,11 @@ impl LaneError {
         }
     }
 
+    /// Returns whether a token, a permission or a certificate is missing or was not accepted.
+    pub fn is_denial(&self) -> bool {
+        matches!(self.class(), "not-allowed" | "tls" | "configuration")
+    }
+
     /// Returns whether another connection holds the producer name: a copy's, or a dead one of this gateway.
     pub fn is_name_busy(&self) -> bool {
         let Self::Link(LinkError::Refused { code: ServerError::ProducerBusy, message, .. }) = self else {

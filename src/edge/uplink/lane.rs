@@ -3,6 +3,7 @@
 
 mod router;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
@@ -26,9 +27,10 @@ use super::shared_schedule::ScheduleHandle;
 use router::Router;
 use tidegate_common::net::{Failure, Outage, Retry, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
-use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::observe::status::{BrokerFailure, LinkState, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::{Cluster, Compression};
+use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, RoutesFile, StoredEvent};
 
@@ -51,6 +53,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Uptime after which a session without events ends an outage.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
+
+/// Length of an outage after which a joined gateway asks its cloud whether the broker has moved.
+const LONG_OUTAGE: Duration = Duration::from_secs(600);
 
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
@@ -83,6 +88,8 @@ pub struct LaneTask {
     pub limits: Limits,
     pub batch_bytes: u64,
     pub compression: Compression,
+    /// The secrets that tag batches, by the name that their events have.
+    pub tag_secrets: BTreeMap<String, SharedSecret>,
     pub receipt_timeout: Duration,
     /// Maximum wait for a producer name that another connection holds. The lane then takes a new name.
     pub busy_timeout: Duration,
@@ -193,6 +200,11 @@ async fn deliver_to(
             Some(SessionEnd::Paused | SessionEnd::Moving) => continue,
             Some(SessionEnd::Failed(error)) => {
                 lane.report_error(&error);
+                if error.is_denial() {
+                    lane.links.report_failure(BrokerFailure::Denied);
+                } else if retry.outage.lasted(Instant::now()) > LONG_OUTAGE {
+                    lane.links.report_failure(BrokerFailure::LongOutage);
+                }
                 error.failure()
             }
             // The next iteration connects to the successor.

@@ -14,6 +14,7 @@
 //! - If the broker's last event is below the confirmed position, the lane sends again what it still has. The cloud
 //!   never asks a gateway for events.
 //! - Every batch has the gateway's name as its ordering key, so that `Key_Shared` consumers keep each device in order.
+//! - All events of a batch have the same gateway name, and a joined gateway tags the batch with that name's secret.
 
 mod address_allowlist;
 mod ascii;
@@ -54,6 +55,7 @@ use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
+use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{Address, Connector, LinkError, Multiplexer};
@@ -89,6 +91,7 @@ pub struct Uplink {
     metrics: metrics::UplinkMetrics,
     running: BTreeMap<String, Tasks>,
     config: Option<edge::Uplink>,
+    tag_secrets: BTreeMap<String, SharedSecret>,
     schedule: SharedSchedule,
     lingers: Lingers,
     multiplexer: Option<Multiplexer>,
@@ -118,6 +121,7 @@ impl Uplink {
             metrics,
             running: BTreeMap::new(),
             config: None,
+            tag_secrets: BTreeMap::new(),
             schedule,
             lingers: Lingers::default(),
             multiplexer: None,
@@ -159,7 +163,8 @@ impl Uplink {
             self.saves_usage = true;
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
-        if fewer || self.config.as_ref() != Some(&links) {
+        let secrets = tag_secrets(config);
+        if fewer || self.config.as_ref() != Some(&links) || self.tag_secrets != secrets {
             let parts = self.running.values().chain(&self.cluster_monitor).chain(&self.token);
             let ended = join_all(parts.map(|part| part.stop(STOP_TIMEOUT))).await;
             if ended.contains(&false) {
@@ -174,7 +179,7 @@ impl Uplink {
             );
             self.cluster_changed = before.is_some() && before != name(&links, at);
             self.current_cluster.send_replace(at);
-            self.config = Some(links);
+            (self.config, self.tag_secrets) = (Some(links), secrets);
             // Use a new channel, so that a task that failed to stop never learns the new addresses.
             self.allowed = watch::Sender::new(allowed);
         } else {
@@ -284,6 +289,7 @@ impl Uplink {
             },
             batch_bytes: uplink.batch_bytes,
             compression: uplink.compression,
+            tag_secrets: tag_secrets(config),
             receipt_timeout: uplink.receipt_timeout,
             busy_timeout: uplink.busy_timeout,
             failover_resend: uplink.resend_window(),
@@ -300,6 +306,11 @@ impl Uplink {
             name: name.to_owned(),
         }
     }
+}
+
+fn tag_secrets(config: &EdgeConfig) -> BTreeMap<String, SharedSecret> {
+    let secrets = config.joined.iter().flat_map(|joined| joined.tag_secrets.clone());
+    secrets.filter_map(|(node, secret)| Some((node, secret.try_into().ok()?))).collect()
 }
 
 /// Returns a copy of the uplink settings with the limits reset, used to decide whether a configuration change requires

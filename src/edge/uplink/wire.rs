@@ -13,12 +13,13 @@ use std::cell::RefCell;
 use bytes::{BufMut, BytesMut};
 use prost::Message as _;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use pulsar::message::proto::{CommandSend, CompressionType};
+use pulsar::message::proto::{CommandSend, CompressionType, KeyValue};
 use zstd::bulk::Compressor;
 
 use super::ascii;
 use tidegate_common::event::{EventRef, trace};
 use tidegate_config::edge::Compression;
+use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::frame::{Sender, message};
 
@@ -72,6 +73,7 @@ pub fn batch(
     (lowest, highest, events): (u64, u64, usize),
     entries: &[u8],
     compression: Compression,
+    tag_secret: Option<&SharedSecret>,
 ) -> usize {
     let count = i32::try_from(events).unwrap_or(i32::MAX); // `batch_events` is far below `i32::MAX`
     let send = CommandSend {
@@ -90,9 +92,19 @@ pub fn batch(
         metadata.compression = Some(*kind as i32);
         metadata.uncompressed_size = u32::try_from(entries.len()).ok();
     }
+    let payload = compressed.as_ref().map_or(entries, |(_, bytes)| bytes);
+    if let Some(secret) = tag_secret {
+        let value = secret.tag(&BatchContent {
+            payload,
+            compression: metadata.compression.unwrap_or(0),
+            uncompressed_size: metadata.uncompressed_size.unwrap_or(0),
+            num_messages_in_batch: count,
+        });
+        metadata.properties.push(KeyValue { key: TAG_PROPERTY.to_owned(), value });
+    }
     message(out, send, |out| {
         let _ = metadata.encode(out);
-        compressed.as_ref().map_or(entries, |(_, bytes)| bytes)
+        payload
     })
 }
 

@@ -83,8 +83,23 @@ fn write_batch(events: &[(Event, bool)], compression: Compression) -> Message {
         );
     }
     let mut out = BytesMut::new();
-    batch(&mut out, &SENDER, "n/3/0", (7, 5 + 2 * events.len() as u64, events.len()), &entries, compression);
+    batch(&mut out, &SENDER, "n/3/0", (7, 5 + 2 * events.len() as u64, events.len()), &entries, compression, None);
     read(out)
+}
+
+#[test]
+fn batch_tag_adds_32_bytes_and_covers_the_compressed_payload() {
+    let (secret, entries) = (SharedSecret::new([7; 32]), [b'x'; 1000]);
+    let [plain, tagged] = [None, Some(&secret)].map(|secret| {
+        let mut out = BytesMut::new();
+        batch(&mut out, &SENDER, "n", (1, 3, 3), &entries, Compression::Lz4, secret);
+        out
+    });
+    assert_eq!(tagged.len(), plain.len() + 32);
+    let sent = Codec.decode(&mut tagged.clone()).unwrap().unwrap().payload.unwrap();
+    let compression = CompressionType::Lz4 as i32;
+    let content = BatchContent { payload: &sent.data, compression, uncompressed_size: 1000, num_messages_in_batch: 3 };
+    assert_eq!(pairs(&sent.metadata.properties), [(TAG_PROPERTY.to_owned(), secret.tag(&content))]);
 }
 
 fn check_entries(mut payload: &[u8], events: &[(Event, bool)]) -> Result<(), TestCaseError> {

@@ -11,7 +11,7 @@ use super::keys::KeyId;
 use super::lane::TOP_DEVICES;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
-use super::metadata::Identity;
+use super::metadata::{Identity, RoutesFile, read_runs};
 use super::segment::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
@@ -67,6 +67,14 @@ pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
         lanes.push(found);
     }
     Ok(Inspection { incarnation: Some(identity.incarnation), lanes, wear: Wear::of_last_run(data_dir) })
+}
+
+/// Returns the gateway's latest name if it was ever connected to a broker. The gateway may be running.
+pub fn delivered_as(data_dir: &Path) -> Option<String> {
+    let dir = data_dir.join(DIR);
+    let connected =
+        lane_names(&dir).into_iter().map(|name| dir.join(name)).filter(|lane| RoutesFile::in_lane(lane).exists());
+    connected.filter_map(|lane| read_runs(&lane).pop()).map(|run| run.node).next()
 }
 
 /// Locks `data_dir` against other processes. Returns `None` if no process is using it but this user cannot write to it,

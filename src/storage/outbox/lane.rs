@@ -55,6 +55,8 @@ pub struct Settings {
     pub tag: u64,
     /// The gateway's name.
     pub node: String,
+    /// Whether a lane that was never connected gives all its events that name, because the gateway has joined.
+    pub adopts_unsent: bool,
     /// The run assigned to events in blocks of formats 1 and 2. It equals the outbox's incarnation, which identified
     /// them.
     pub unnamed_run: RunId,

@@ -198,6 +198,11 @@ impl RoutesFile {
         Self(lane_dir.join("routes"))
     }
 
+    /// Returns whether the lane was ever connected. The uplink saves its route before it sends.
+    pub(super) fn exists(&self) -> bool {
+        self.0.try_exists().unwrap_or(true)
+    }
+
     /// Returns the saved value, or the default if the file is missing or damaged. Performs blocking I/O.
     pub fn read<T: Default + for<'a> Deserialize<'a>>(&self) -> T {
         fs::read(&self.0).ok().and_then(|bytes| unframe(&bytes)).unwrap_or_default()

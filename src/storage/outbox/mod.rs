@@ -109,7 +109,7 @@ pub use dead_letter_retry::SCAN_INTERVAL;
 pub use dead_letter_writer::{DeadLetterError, DeadLetterWriter};
 pub use dedup_window::RecoveredIds;
 pub use import::Import;
-pub use inspect::{InspectedLane, Inspection, inspect};
+pub use inspect::{InspectedLane, Inspection, delivered_as, inspect};
 pub use keys::{KeyId, Keys, add_key};
 pub use loss_log::{Loss, LossReason};
 pub use metadata::RoutesFile;
@@ -253,6 +253,7 @@ struct OutboxContext {
     dir: PathBuf,
     identity: Identity,
     node: String,
+    adopts_unsent: bool,
     durable: bool,
     record_bytes_max: u64,
     window: Duration,
@@ -287,6 +288,7 @@ impl Outbox {
         let context = OutboxContext {
             identity,
             node: config.node.id.clone(),
+            adopts_unsent: config.joined.is_some(),
             durable,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
             window: config.outbox.dedup_window,
@@ -448,6 +450,7 @@ impl OutboxContext {
             dir: self.dir.join(name),
             tag: self.identity.tag(name),
             node: self.node.clone(),
+            adopts_unsent: self.adopts_unsent,
             unnamed_run: RunId(u64::from_str_radix(&self.identity.incarnation, 16).unwrap_or_default()),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,

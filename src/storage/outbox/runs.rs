@@ -67,6 +67,21 @@ impl Runs {
         }
     }
 
+    /// Gives all runs the current name. Only for a lane that has never sent an event.
+    pub fn adopt(&mut self) {
+        let (node, mut before) = (self.current().node.clone(), None);
+        for run in &mut self.0 {
+            (run.node, run.after) = (node.clone(), run.after.or(before));
+            before = Some(run.id);
+        }
+    }
+
+    /// Returns whether a run with the name `node` holds the event `from` or a later one.
+    pub fn has_name_from(&self, node: &str, from: Seq) -> bool {
+        let start = self.0.partition_point(|run| run.first <= from).saturating_sub(1);
+        self.0[start..].iter().any(|run| run.node == node)
+    }
+
     /// Returns the run of the event `seq`, or `None` if the event is older than all known runs.
     pub fn at(&self, seq: Seq) -> Option<&Run> {
         self.0.get(self.0.partition_point(|run| run.first <= seq).checked_sub(1)?)
@@ -137,6 +152,15 @@ mod tests {
         let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
         assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().node), ["a", "b"]);
         assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
+        assert_eq!([60, 61].map(|from| runs.has_name_from("a", from)), [true, false]);
+    }
+
+    #[test]
+    fn adopted_runs_have_the_new_name_and_form_one_chain() {
+        let mut runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
+        runs.adopt();
+        assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2))]);
+        assert!(!runs.has_name_from("a", 1));
     }
 
     #[test]

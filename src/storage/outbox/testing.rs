@@ -45,6 +45,7 @@ impl HungLane {
         let (dir, config) = config(&[name]);
         let settings = Settings {
             node: String::new(),
+            adopts_unsent: false,
             unnamed_run: super::RunId::default(),
             dir: dir.path().join(name),
             tag: 1,

@@ -2,6 +2,7 @@
 //! file.
 
 use super::gateway::Reconfigurable;
+use super::joined::{JoinedChange, has_same_identity};
 use super::{ConfigAgent, RunningConfig, policy, probe, trial_of, verified_addresses};
 use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
 use tidegate_downlink::agent::store;
@@ -159,6 +160,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return;
         }
         own.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.apply_local(own).await;
+    }
+
+    /// Replaces the local configuration with `own`. If it has another joined name or key, requests a restart instead.
+    pub(super) async fn apply_local(&mut self, own: LocalConfig) {
+        if !has_same_identity(self.local.config(), own.config()) {
+            self.joined_change = Some(JoinedChange::Identity);
+            return;
+        }
         let (config, warnings) = match self.load(own.clone(), self.running.source).await {
             Ok(loaded) => loaded,
             Err(reason) => {

@@ -12,7 +12,7 @@ use super::gateway::Reconfigurable;
 use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_downlink::agent::report_key::report_key;
+use tidegate_downlink::agent::gateway_key::gateway_key;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
@@ -196,7 +196,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
         self.report_models();
         self.reporter.resend_rejections();
-        self.ensure_report_key();
+        self.ensure_gateway_key();
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
@@ -220,13 +220,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     /// Retries loading or creating the key that signs reports to the cloud, if it is missing. The disk may have been
     /// full or unreadable at startup.
-    fn ensure_report_key(&self) {
+    fn ensure_gateway_key(&self) {
         if self.link.has_signing_key() {
             return;
         }
-        let (link, data_dir) = (self.link.clone(), self.local.config().node.data_dir.clone());
-        self.tasks.spawn_contained("report key", async move {
-            if let Ok(Some(key)) = tokio::task::spawn_blocking(move || report_key(&data_dir)).await {
+        let (link, config) = (self.link.clone(), self.local.config().clone());
+        self.tasks.spawn_contained("gateway key", async move {
+            if let Ok(Some(key)) = tokio::task::spawn_blocking(move || gateway_key(&config)).await {
                 link.sign_with(key);
             }
         });

@@ -7,9 +7,9 @@
 //! ```
 
 pub mod command_receiver;
+pub mod gateway_key;
 pub mod inbox;
 pub mod metrics;
-pub mod report_key;
 pub mod startup;
 pub mod status;
 pub mod store;

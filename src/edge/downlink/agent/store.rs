@@ -263,6 +263,11 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
     Ok(Some((slots, found)))
 }
 
+/// Reads the keyring without locking the store, and without verifying it.
+pub fn peek_keyring(data_dir: &Path) -> Option<Envelope> {
+    Envelope::decode(&files::read_prefix(&data_dir.join(DIR).join("keyring"), ENVELOPE_BYTES_MAX as u64).ok()?).ok()
+}
+
 /// Reads a pushed configuration from disk and overlays it on the local one. Errors are single-line messages.
 pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };

@@ -24,7 +24,7 @@ use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
-use tidegate_common::observe::status::{LinkStatus, Traffic};
+use tidegate_common::observe::status::{LinkStatus, MembershipStatus, Traffic};
 use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_console::Page;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -190,6 +190,8 @@ pub struct Status<'a> {
     tls: Option<TlsStatus>,
     #[cfg_attr(test, schemars(with = "serde_json::Value"))]
     downlink: Snapshot,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    membership: Option<MembershipStatus>,
     limits: Limits,
     refused: Vec<RefusalSummary>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -305,6 +307,7 @@ fn status(shared: &ServerState) -> FullResponse {
             identity: gateway.authenticator.status(),
             tls: gateway.tls.as_ref().map(ServerTls::status),
             downlink: gateway.downlink.snapshot(),
+            membership: gateway.links.membership(),
             warnings: failing_journals(shared)
                 .map(|(what, why)| format!("the journal of {what} is failing: {why}"))
                 .collect(),

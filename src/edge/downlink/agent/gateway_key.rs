@@ -1,5 +1,5 @@
-//! The private key with which the gateway signs its reports. It is generated at the first start and never leaves the
-//! machine.
+//! The private key with which the gateway signs its reports and join requests. It is generated at the first start and
+//! never leaves the machine.
 //!
 //! The file is outside the `downlink` directory, so that deleting that directory to return to the local configuration
 //! keeps the gateway's identity.
@@ -11,34 +11,40 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use zeroize::Zeroizing;
 
 use tidegate_common::sys::files;
+use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::{SECRET_KEY_FILE_BYTES_MAX, SEED_BYTES};
 
 /// Key file in the data directory, in PKCS#8 PEM format.
-pub const FILE: &str = "report.key";
+pub const FILE: &str = "gateway.key";
 
 /// Permissions of the key file: readable only by its owner.
 const MODE: u32 = 0o600;
 
-/// Loads the key that signs this gateway's reports to the cloud, or generates one if the file is missing or corrupt.
-/// Blocks on disk I/O.
+/// Returns the key with which the gateway has joined. Otherwise loads the file, or generates a key if the file is missing
+/// or corrupt. Blocks on disk I/O.
 ///
 /// Returns `None` if no key is available now. The cloud ignores unsigned reports, so the caller should retry later.
-pub fn report_key(data_dir: &Path) -> Option<SecretKey> {
+pub fn gateway_key(config: &EdgeConfig) -> Option<SecretKey> {
+    let joined = config.joined.as_ref().and_then(|joined| SecretKey::from_pem(joined.key.as_bytes()).ok());
+    joined.or_else(|| load(&config.node.data_dir))
+}
+
+fn load(data_dir: &Path) -> Option<SecretKey> {
     let path = data_dir.join(FILE);
     let found = match read(&path) {
         Ok(found) => found,
         Err(error) => {
             // Do not generate a new key: the read may succeed later, and the cloud accepts a different key only after
             // an operator approves it.
-            tracing::error!(file = %path.display(), %error, "cannot read the gateway's report signing key; will retry");
+            tracing::error!(file = %path.display(), %error, "cannot read the gateway key; will retry");
             return None;
         }
     };
     match found.map(|pem| SecretKey::from_pem(&pem)) {
         Some(Ok(key)) => return Some(key),
         Some(Err(error)) => {
-            tracing::error!(file = %path.display(), %error, "the gateway's report signing key is corrupt and will be replaced; check the disk");
+            tracing::error!(file = %path.display(), %error, "the gateway key is corrupt and will be replaced; check the disk");
         }
         None => {}
     }
@@ -48,7 +54,7 @@ pub fn report_key(data_dir: &Path) -> Option<SecretKey> {
             Some(key)
         }
         Err(error) => {
-            tracing::error!(file = %path.display(), %error, "cannot create a report signing key; the cloud ignores this gateway's reports until one exists");
+            tracing::error!(file = %path.display(), %error, "cannot create the gateway key; the cloud ignores this gateway's reports until one exists");
             None
         }
     }
@@ -83,27 +89,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_key_persists_and_is_regenerated_when_damaged() {
+    fn gateway_key_persists_and_is_regenerated_when_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
-        assert!(report_key(&gone).is_none());
-        let key = report_key(dir.path()).unwrap();
-        assert_eq!(report_key(dir.path()).unwrap().public(), key.public());
+        assert!(load(&gone).is_none());
+        let key = load(dir.path()).unwrap();
+        assert_eq!(load(dir.path()).unwrap().public(), key.public());
         let file = dir.path().join(FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, MODE);
         fs::write(&file, "x").unwrap();
-        assert_ne!(report_key(dir.path()).unwrap().public(), key.public());
+        assert_ne!(load(dir.path()).unwrap().public(), key.public());
     }
     #[test]
-    fn temporarily_unreadable_report_key_is_not_replaced() {
+    fn temporarily_unreadable_gateway_key_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let key = report_key(dir.path()).unwrap();
+        let key = load(dir.path()).unwrap();
         let [file, kept] = [FILE, "kept"].map(|name| dir.path().join(name));
         fs::rename(&file, &kept).unwrap();
         // Address 0 is unmapped, so reading `/proc/self/mem` fails with EIO like a bad disk, even for root.
         std::os::unix::fs::symlink("/proc/self/mem", &file).unwrap();
-        assert!(report_key(dir.path()).is_none());
+        assert!(load(dir.path()).is_none());
         fs::rename(&kept, &file).unwrap();
-        assert_eq!(report_key(dir.path()).unwrap().public(), key.public());
+        assert_eq!(load(dir.path()).unwrap().public(), key.public());
     }
 }

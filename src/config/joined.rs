@@ -1,0 +1,211 @@
+//! The settings that a gateway got by joining a fleet. They fill the keys that the local configuration leaves unset.
+//!
+//! They are the member `settings` of the membership file in the data directory, which `tidegate_membership` writes. The
+//! service owns that directory, and root's commands read it too. So no link is followed, and no setting is a path.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+use tidegate_common::sys::crc32c::CRC32C;
+use tidegate_common::sys::files;
+
+/// The two copies of the membership file. Each has a line with a checksum, and a line of JSON.
+pub const FILES: [&str; 2] = ["membership", "membership.copy"];
+
+/// The files in the data directory that stand in for `uplink.token_file` and `uplink.ca_file`.
+pub const TOKEN_FILE: &str = "broker.token";
+pub const CA_FILE: &str = "broker-ca.pem";
+
+/// Enough for a trust bundle of the maximum size in both its signed and its parsed form.
+const FILE_BYTES_MAX: u64 = 512 << 10;
+
+/// The settings of a gateway that has joined, or is about to.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Joined {
+    /// The gateway's name, which also overrides a local `node.id`.
+    pub node: String,
+    /// The gateway key in PEM format.
+    pub key: String,
+    /// Whether the cloud accepts this gateway. If not, it connects to no broker and only buffers.
+    pub is_admitted: bool,
+    /// The secrets that tag batches in hexadecimal, by the gateway's current and former names.
+    pub tag_secrets: BTreeMap<String, String>,
+    pub pulsar: Vec<String>,
+    pub tenant: String,
+    pub cluster: String,
+    pub standby: Vec<String>,
+    pub has_token: bool,
+    pub has_ca: bool,
+    pub root_keys: Vec<String>,
+    pub artifact_keys: Vec<String>,
+    pub controller_keys: Vec<String>,
+}
+
+/// The names that the local configuration suggests for a gateway that joins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalNames {
+    /// `node.id`, if it is set.
+    pub configured: Option<String>,
+    /// The host name as a node ID.
+    pub host: Option<String>,
+    /// Whether many machines have that host name.
+    pub is_host_common: bool,
+}
+
+impl Joined {
+    /// Reads the settings in `data_dir`. Returns `None` if there are none, or if they cannot be read.
+    pub(super) fn read(data_dir: &Path) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct File {
+            settings: Joined,
+        }
+        let File { settings } = serde_json::from_str(&read_file(data_dir).ok()??).ok()?;
+        super::node_id(&settings.node).is_ok().then_some(settings)
+    }
+
+    /// Returns whether `other` has the same name and key. A running gateway cannot change them.
+    pub fn has_identity_of(&self, other: &Self) -> bool {
+        (&self.node, &self.key) == (&other.node, &other.key)
+    }
+
+    /// Returns the value for a section and key in the syntax of a variable.
+    pub(super) fn value(&self, data_dir: &Path, key: (&str, &str)) -> Option<String> {
+        let file = |name| data_dir.join(name).display().to_string();
+        let text = match key {
+            ("uplink", "pulsar") => self.pulsar.join(","),
+            ("uplink", "tenant") => self.tenant.clone(),
+            ("uplink", "cluster") => self.cluster.clone(),
+            ("uplink", "standby") => self.standby.join(","),
+            ("uplink", "token_file") if self.has_token => file(TOKEN_FILE),
+            ("uplink", "ca_file") if self.has_ca => file(CA_FILE),
+            ("downlink", "root_keys") => self.root_keys.join(","),
+            ("downlink", "artifact_keys") => self.artifact_keys.join(","),
+            ("downlink", "controller_keys") => self.controller_keys.join(","),
+            _ => return None,
+        };
+        (!text.is_empty()).then_some(text)
+    }
+}
+
+/// Omits the secrets.
+impl fmt::Debug for Joined {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Joined").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+/// Returns the JSON in the first intact copy of the membership file, or `None` if there is no such file.
+///
+/// The error has the kind `InvalidData` if the disk works but no copy is intact.
+pub fn read_file(data_dir: &Path) -> io::Result<Option<String>> {
+    let mut failure: Option<io::Error> = None;
+    for name in FILES {
+        match read_copy(&data_dir.join(name)) {
+            Ok(json) => return Ok(Some(json)),
+            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+            Err(e) => failure = failure.filter(|first| first.kind() != io::ErrorKind::InvalidData).or(Some(e)),
+        }
+    }
+    failure.map_or(Ok(None), Err)
+}
+
+/// Returns the JSON in one copy of the membership file.
+pub fn read_copy(path: &Path) -> io::Result<String> {
+    let bytes = files::read_regular(path, FILE_BYTES_MAX)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let json = text.lines().nth(1).filter(|json| text.starts_with(&file_text(json)));
+    json.map(str::to_owned).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is damaged"))
+}
+
+/// Returns the content of a membership file for one line of JSON.
+pub fn file_text(json: &str) -> String {
+    format!("tidegate membership {:08x}\n{json}\n", CRC32C.checksum(json.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::document::Document;
+    use crate::overlay::PushedDocument;
+    use crate::{Env, LocalConfig};
+
+    fn joined() -> Joined {
+        Joined {
+            node: "press-7".to_owned(),
+            is_admitted: true,
+            pulsar: vec!["pulsar+ssl://fleet:443".to_owned()],
+            tenant: "plant".to_owned(),
+            has_token: true,
+            has_ca: true,
+            ..Joined::default()
+        }
+    }
+
+    fn save(dir: &Path, name: &str, joined: &Joined) {
+        fs::write(dir.join(name), file_text(&serde_json::json!({ "settings": joined }).to_string())).unwrap();
+    }
+
+    fn load(dir: &Path, text: &str) -> LocalConfig {
+        let env = Env::of([("TIDEGATE_NODE_DATA_DIR", dir)]).on_host("raspberrypi");
+        LocalConfig::of(Document::new("edge.toml", text.to_owned()), env).unwrap()
+    }
+
+    #[test]
+    fn joined_settings_fill_unset_keys_and_override_only_the_name() {
+        let dir = tempfile::tempdir().unwrap();
+        save(dir.path(), FILES[0], &joined());
+        let plain = load(dir.path(), "");
+        let (node, uplink) = (&plain.config().node, &plain.config().uplink);
+        assert_eq!((&*node.id, &*uplink.tenant, &uplink.pulsar), ("press-7", "plant", &joined().pulsar));
+        assert_eq!(uplink.token_file, Some(dir.path().join(TOKEN_FILE)));
+        assert_eq!(plain.warnings(), [], "a missing token or CA file is left to the renewal");
+        let own = load(dir.path(), "[node]\nid = \"mine\"\n[uplink]\ntenant = \"own\"\ntoken = \"t\"");
+        let (node, uplink) = (&own.config().node, &own.config().uplink);
+        assert_eq!((&*node.id, &*uplink.tenant, &uplink.token_file), ("press-7", "own", &None));
+        assert_eq!(own.names().configured.as_deref(), Some("mine"));
+    }
+
+    #[test]
+    fn pushed_document_cannot_send_the_joined_token_elsewhere() {
+        let dir = tempfile::tempdir().unwrap();
+        save(dir.path(), FILES[0], &joined());
+        let push = |text| load(dir.path(), "").with(PushedDocument { name: "p", text });
+        assert_eq!(push("uplink.batch_events = 7").unwrap().config.uplink.pulsar, joined().pulsar);
+        let refused = push("uplink.pulsar = [\"pulsar+ssl://other\"]").unwrap_err().to_string();
+        assert!(refused.contains("would receive the gateway's secret in uplink.token_file"), "{refused}");
+    }
+
+    #[test]
+    fn gateway_that_is_not_admitted_has_no_uplink() {
+        let dir = tempfile::tempdir().unwrap();
+        save(dir.path(), FILES[0], &Joined { is_admitted: false, ..joined() });
+        assert_eq!(load(dir.path(), "uplink.pulsar = [\"pulsar://own\"]").config().uplink.pulsar, [""; 0]);
+    }
+
+    #[test]
+    fn membership_file_is_read_from_its_copy_but_never_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        save(dir.path(), FILES[1], &joined());
+        let text = fs::read_to_string(dir.path().join(FILES[1])).unwrap();
+        fs::write(dir.path().join(FILES[0]), text.replace("press-7", "press-8")).unwrap();
+        assert_eq!(load(dir.path(), "").config().node.id, "press-7");
+        fs::rename(dir.path().join(FILES[1]), dir.path().join("other")).unwrap();
+        std::os::unix::fs::symlink("other", dir.path().join(FILES[1])).unwrap();
+        assert_eq!(load(dir.path(), "").config().joined, None);
+    }
+
+    #[test]
+    fn invalid_joined_setting_fails_the_check_but_not_the_start() {
+        let (dir, wrong) = (tempfile::tempdir().unwrap(), Joined { pulsar: vec!["http://x".to_owned()], ..joined() });
+        assert_eq!(joined().check(), Ok(()));
+        assert!(wrong.check().unwrap_err().starts_with("uplink.pulsar"));
+        save(dir.path(), FILES[0], &wrong);
+        assert_eq!(load(dir.path(), "").warnings().len(), 1);
+    }
+}

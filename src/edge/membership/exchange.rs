@@ -1,0 +1,200 @@
+//! The TLS connection on which a gateway gets a greeting and sends one request.
+//!
+//! The handshake proves only that the server has the key of its certificate. Whether that certificate is the cloud's
+//! is checked after the greeting, whose trust bundle may name a new CA. Only a [`TrustedConnection`] can send a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Fuse};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Method, Request, header};
+use hyper_util::rt::TokioIo;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use tidegate_common::net::{ByteCounter, DialError};
+use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
+use tidegate_config::edge::Uplink;
+use tidegate_fleet::artifact::CaCertificate;
+use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::join::{Greeting, JoinReply, MESSAGE_BYTES_MAX, PATH};
+
+/// Time limit for one request with its response. The cloud may first have to create topics and permissions.
+const REQUEST_MAX: Duration = Duration::from_secs(60);
+
+/// An attempt that got no answer from the cloud.
+#[derive(Clone, Debug)]
+pub struct ContactError {
+    /// The problem and its remedy.
+    pub text: String,
+    /// Whether the server is not the one that the token or the trust bundle names.
+    pub is_untrusted: bool,
+    /// The server's `Retry-After`, or zero.
+    pub retry_after: Duration,
+}
+
+impl From<String> for ContactError {
+    fn from(text: String) -> Self {
+        Self { text, is_untrusted: false, retry_after: Duration::ZERO }
+    }
+}
+
+impl ContactError {
+    pub fn untrusted(text: String) -> Self {
+        Self { is_untrusted: true, ..text.into() }
+    }
+}
+
+/// A connection to a server that may be anybody.
+pub struct Connection {
+    address: String,
+    name: ServerName<'static>,
+    chain: Vec<CertificateDer<'static>>,
+    sender: SendRequest<Full<Bytes>>,
+    driver: Fuse<BoxFuture<'static, ()>>,
+}
+
+/// A connection to a server whose certificate a CA of the trust bundle has signed.
+pub struct TrustedConnection(Connection);
+
+impl Connection {
+    /// Connects to `address` (`host:port`) with the proxy and the time limit of `uplink`.
+    pub async fn open(address: &str, uplink: &Uplink, traffic: &ByteCounter) -> Result<Self, ContactError> {
+        let unreachable = |reason: String| {
+            format!("cannot connect to {address}: {reason}; check that the cloud runs there, or set uplink.proxy")
+        };
+        let (host, port) = split_address(address).ok_or_else(|| unreachable("invalid address".to_owned()))?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|e| unreachable(e.to_string()))?;
+        let (limit, config) = (uplink.connect_timeout, client_config().map_err(|e| unreachable(e.to_string()))?);
+        let connect = async {
+            let stream = uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await.map_err(|e| match e {
+                DialError::Proxy(error) => error.to_string(),
+                other => unreachable(other.to_string()),
+            })?;
+            let stream = TlsConnector::from(config).connect(name.clone(), stream).await;
+            stream.map_err(|e| format!("TLS handshake with {address} failed: {e}; check that this is the cloud's port"))
+        };
+        let stream = timeout(limit, connect).await;
+        let stream = stream.map_err(|_| unreachable(format!("no answer within {} ms", limit.as_millis())))??;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let handshake = http1::Builder::new().max_buf_size(MESSAGE_BYTES_MAX).handshake(TokioIo::new(stream));
+        let (sender, driver) = handshake.await.map_err(|e| unreachable(e.to_string()))?;
+        Ok(Self { address: address.to_owned(), name, chain, sender, driver: driver.map(drop).boxed().fuse() })
+    }
+
+    /// Requests a challenge, and the trust bundle if it is newer than `version`.
+    pub async fn greet(&mut self, version: u64) -> Result<Greeting, ContactError> {
+        self.call(Method::GET, &format!("{PATH}?bundle={version}"), String::new()).await
+    }
+
+    /// Checks the server's certificate and host name against `cas`.
+    pub fn verify(self, cas: &[CaCertificate]) -> Result<TrustedConnection, ContactError> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())));
+        let verify = || {
+            let provider = Arc::new(crypto::ring::default_provider());
+            let verifier = SkewTolerantServerVerifier::new(roots, provider).map_err(|e| e.to_string())?;
+            let (own, others) = self.chain.split_first().ok_or("it has none")?;
+            verifier.verify_server_cert(own, others, &self.name, &[], UnixTime::now()).map_err(|e| e.to_string())
+        };
+        match verify() {
+            Ok(_) => Ok(TrustedConnection(self)),
+            Err(reason) => Err(ContactError::untrusted(format!(
+                "the fleet's CA does not vouch for the certificate of {}: {reason}; check this machine's clock, the \
+                 server's certificate, and that no proxy inspects TLS",
+                self.address
+            ))),
+        }
+    }
+
+    async fn call<T: DeserializeOwned>(&mut self, method: Method, path: &str, body: String) -> Result<T, ContactError> {
+        let Self { address, sender, driver, .. } = self;
+        let request = Request::builder().method(method).uri(path).header(header::HOST, address.as_str());
+        let request = request.header(header::CONTENT_TYPE, "application/json").body(Full::from(body));
+        let exchange = async {
+            sender.ready().await?;
+            let (head, body) = sender.send_request(request?).await?.into_parts();
+            let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await?.to_bytes();
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
+        };
+        let driven = async {
+            let mut exchange = std::pin::pin!(exchange);
+            tokio::select! {
+                result = &mut exchange => result,
+                () = driver => exchange.await,
+            }
+        };
+        let lost = |reason: String| format!("{address} did not answer: {reason}; check the cloud's log");
+        let answer = timeout(REQUEST_MAX, driven).await.map_err(|_| lost("timeout".to_owned()))?;
+        let (head, body) = answer.map_err(|e| lost(e.to_string()))?;
+        serde_json::from_slice(&body).map_err(|_| {
+            let seconds = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+            let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+            let detail = problem["detail"].as_str().unwrap_or("no explanation; check that a Tidegate cloud runs there");
+            let text = format!("{address} responded with {}: {detail:.300}", head.status);
+            ContactError { retry_after: Duration::from_secs(seconds.unwrap_or(0)), ..text.into() }
+        })
+    }
+}
+
+impl TrustedConnection {
+    pub async fn send(mut self, request: String) -> Result<JoinReply, ContactError> {
+        self.0.call(Method::POST, PATH, request).await
+    }
+}
+
+/// Each connection gets its own configuration, so that no session is resumed without a certificate.
+fn client_config() -> Result<Arc<ClientConfig>, rustls::Error> {
+    let provider = Arc::new(crypto::ring::default_provider());
+    let verifier = Arc::new(DeferredVerifier(provider.signature_verification_algorithms));
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+}
+
+/// Verifies the handshake's signature, and leaves the certificate to [`Connection::verify`].
+#[derive(Debug)]
+struct DeferredVerifier(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for DeferredVerifier {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,84 @@
+//! Derives an ID of the machine that a copy of its disk does not share.
+//!
+//! Every source is readable by all users, so that the service and a command that root runs find the same ID.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::hex::to_hex;
+use tidegate_config::edge::Node;
+
+/// Returns `node.hardware_id`, or else the detected ID, which is empty if the machine has none.
+pub fn id(node: &Node) -> String {
+    static DETECTED: LazyLock<String> = LazyLock::new(|| detect(Path::new("/")));
+    node.hardware_id.clone().unwrap_or_else(|| DETECTED.clone())
+}
+
+fn detect(root: &Path) -> String {
+    let found = serial_number(root).or_else(|| built_in_address(root));
+    found.map(|text| to_hex(&sha256(format!("tidegate hardware {text}").as_bytes())[..8])).unwrap_or_default()
+}
+
+fn serial_number(root: &Path) -> Option<String> {
+    let cpu = read(root.join("proc/cpuinfo"));
+    let of_cpu = cpu.lines().find_map(|line| Some(line.strip_prefix("Serial")?.split_once(':')?.1.trim().to_owned()));
+    let mut found = [read(root.join("sys/firmware/devicetree/base/serial-number"))].into_iter().chain(of_cpu);
+    // Boards without a number show only zeros, or only "f".
+    found.find(|serial| serial.bytes().any(|byte| Some(byte) != serial.bytes().next()))
+}
+
+/// Returns the permanent MAC address of the first Ethernet port, or else Wi-Fi adapter, that is no modem and not on USB.
+fn built_in_address(root: &Path) -> Option<String> {
+    let describe = |interface: PathBuf| {
+        let (device, kind) = (interface.join("device").canonicalize().ok()?, read(interface.join("uevent")));
+        let is_usb = device.iter().any(|part| part.to_string_lossy().starts_with("usb"));
+        // ARPHRD_ETHER and NET_ADDR_PERM (Documentation/ABI/testing/sysfs-class-net).
+        let is_permanent = read(interface.join("type")) == "1" && read(interface.join("addr_assign_type")) == "0";
+        let is_built_in = is_permanent && !is_usb && !kind.contains("DEVTYPE=wwan");
+        is_built_in.then(|| (kind.contains("DEVTYPE=wlan"), device, read(interface.join("address"))))
+    };
+    let interfaces = fs::read_dir(root.join("sys/class/net")).ok()?.flatten();
+    interfaces.filter_map(|entry| describe(entry.path())).min().map(|(_, _, address)| address)
+}
+
+fn read(path: PathBuf) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim_matches(['\0', '\n', ' ']).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(root: &Path, path: &str, text: &str) {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(root.join(path), text).unwrap();
+    }
+
+    fn plug(root: &Path, name: &str, device: &str, (assigned, kind): (&str, &str)) {
+        for (file, text) in [("type", "1"), ("addr_assign_type", assigned), ("uevent", kind), ("address", name)] {
+            write(root, &format!("sys/class/net/{name}/{file}"), &format!("{text}\n"));
+        }
+        fs::create_dir_all(root.join(device)).unwrap();
+        std::os::unix::fs::symlink(root.join(device), root.join(format!("sys/class/net/{name}/device"))).unwrap();
+    }
+
+    #[test]
+    fn hardware_id_ignores_modems_random_addresses_and_empty_serial_numbers() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        write(root, "proc/cpuinfo", "Serial\t\t: 0000000000000000\n");
+        plug(root, "usb0", "pci0/usb1/1-1", ("0", ""));
+        plug(root, "wwan0", "pci1", ("0", "DEVTYPE=wwan"));
+        plug(root, "eth1", "pci2", ("1", ""));
+        assert_eq!(detect(root), "");
+        plug(root, "eth0", "pci5", ("0", ""));
+        let id = detect(root);
+        assert_eq!(id.len(), 16);
+        plug(root, "wlan0", "pci3", ("0", "DEVTYPE=wlan"));
+        assert_eq!(detect(root), id);
+        write(root, "sys/firmware/devicetree/base/serial-number", "10000000abcdef01\0");
+        assert_ne!(detect(root), id);
+    }
+}

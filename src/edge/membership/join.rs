@@ -1,0 +1,166 @@
+//! Joins at once, for `tidegate join`. A refusal leaves the gateway as it was.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::contact::Contact;
+use super::exchange::ContactError;
+use super::hardware;
+use super::state::{Applicant, NameChoice, Outcome, Standing, State};
+use super::store::{self, Store, new_key};
+use tidegate_common::net::ByteCounter;
+use tidegate_common::sys::files::LockHolder;
+use tidegate_config::LocalConfig;
+use tidegate_config::edge::Node;
+use tidegate_fleet::join::JoinToken;
+use tidegate_storage::outbox;
+
+/// How long the command waits for a running gateway that is in contact with the cloud.
+const LOCK_PATIENCE: Duration = Duration::from_secs(90);
+
+/// The longest `Retry-After` that the command waits for, and how often it does.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+const RETRIES_MAX: usize = 5;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JoinOptions {
+    /// Whether to join although the gateway has joined, or has events under another name.
+    pub force: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinResult {
+    Joined {
+        node: String,
+    },
+    /// The gateway had joined with the same token before.
+    Unchanged {
+        node: String,
+    },
+    Pending {
+        node: String,
+    },
+    /// The request got no answer, so the cloud may have registered the key. The gateway keeps it, and asks again.
+    Unanswered {
+        problem: String,
+    },
+}
+
+/// Nothing was changed. The text has the problem and its remedy.
+#[derive(Clone, Debug)]
+pub enum JoinError {
+    Refused(String),
+    /// The same command may succeed later.
+    Unavailable(String),
+}
+
+impl From<String> for JoinError {
+    fn from(text: String) -> Self {
+        Self::Unavailable(text)
+    }
+}
+
+/// Saves `token` for the gateway's next start or reload.
+pub fn store_token(node: &Node, token: &JoinToken) -> Result<(), String> {
+    Store::lock(&node.data_dir, LOCK_PATIENCE)?.save_join_token(token)
+}
+
+/// Joins with `token`, under the name in it if it has one. The gateway may be running, and must then be reloaded. Blocks
+/// its thread on disk I/O.
+pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<JoinResult, JoinError> {
+    let (config, traffic) = (local.config(), ByteCounter::default());
+    let (dir, hardware) = (&config.node.data_dir, hardware::id(&config.node));
+    let store = Arc::new(Store::lock(dir, LOCK_PATIENCE)?);
+    let mut contact = Contact { store: &store, config, hardware: &hardware, traffic: &traffic, has_sent: false };
+    let mut before = store::load(dir, true)?;
+    if let Some(state) = before.as_mut().filter(|state| state.has_joined() && !options.force) {
+        // Only the cloud knows whether the gateway was revoked meanwhile.
+        if run(&mut contact, state).await.is_ok() {
+            store.publish(state)?;
+        }
+        if !state.is_refused() {
+            return already_joined(state, token);
+        }
+    }
+    let delivered_as = outbox::delivered_as(dir);
+    let name = choose_name(local, token, delivered_as.clone(), options)?;
+    let used_key = delivered_as.and_then(|_| store.key());
+    let applicant = Applicant { name, names: &local.names(), hardware: &hardware, used_key, new_key: new_key() };
+    let mut state = State::apply(before.clone(), token, applicant);
+    contact.has_sent = false;
+    let result = run(&mut contact, &mut state).await;
+    let node = state.identity.node.clone();
+    let error = match result {
+        Ok(Outcome::Refused(detail)) => JoinError::Refused(detail),
+        Err(error) if !contact.has_sent && error.is_untrusted => JoinError::Refused(error.text),
+        Err(error) if !contact.has_sent => JoinError::Unavailable(error.text),
+        Err(error) => return Ok(JoinResult::Unanswered { problem: error.text }),
+        Ok(_) => {
+            store.publish(&state)?;
+            store::remove_used_tokens(&config.node, &state);
+            let is_joined = state.standing == Standing::Joined;
+            return Ok(if is_joined { JoinResult::Joined { node } } else { JoinResult::Pending { node } });
+        }
+    };
+    before.map_or_else(|| store.remove_state(), |before| store.save(&before))?;
+    Err(error)
+}
+
+/// Contacts the cloud, and waits briefly for one that is busy.
+async fn run(contact: &mut Contact<'_>, state: &mut State) -> Result<Outcome, ContactError> {
+    for _ in 0..RETRIES_MAX {
+        match contact.run(state).await {
+            Err(ContactError { retry_after, .. }) if !retry_after.is_zero() && retry_after <= RETRY_AFTER_MAX => {
+                tokio::time::sleep(retry_after).await;
+            }
+            result => return result,
+        }
+    }
+    contact.run(state).await
+}
+
+fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinError> {
+    let node = state.identity.node.clone();
+    if state.has_seen(token) {
+        return Ok(JoinResult::Unchanged { node });
+    }
+    let address = state.addresses().into_iter().next().unwrap_or_default();
+    Err(JoinError::Refused(format!(
+        "this gateway has already joined {address} as {node}; to join again with a new key, revoke it there first or \
+         add --force"
+    )))
+}
+
+/// Chooses the name, and refuses one that would cost events.
+fn choose_name(
+    local: &LocalConfig,
+    token: &JoinToken,
+    delivered_as: Option<String>,
+    options: JoinOptions,
+) -> Result<NameChoice, JoinError> {
+    let (names, config) = (local.names(), local.config());
+    let fixed = token.node.clone().or(names.configured);
+    let Some(old) = delivered_as else {
+        let host = names.host.filter(|_| !names.is_host_common).map(NameChoice::Preferred);
+        return Ok(fixed.map(NameChoice::Fixed).or(host).unwrap_or(NameChoice::Generated));
+    };
+    let is_running = !matches!(LockHolder::of(&config.node.data_dir), Ok(LockHolder::Nobody));
+    if is_running && config.joined.is_none() && !config.uplink.pulsar.is_empty() && !options.force {
+        return Err(JoinError::Refused(
+            "the gateway is running with an uplink of its own, and the cloud would reject its events until it restarts; \
+             stop it, and run this command again"
+                .to_owned(),
+        ));
+    }
+    let is_drained = outbox::inspect(&config.node.data_dir)
+        .is_ok_and(|found| found.lanes.iter().all(|lane| lane.status.backlog_events == 0));
+    match fixed {
+        None if is_drained || options.force => Ok(NameChoice::Preferred(old)),
+        None => Ok(NameChoice::Fixed(old)),
+        Some(name) if name == old || is_drained || options.force => Ok(NameChoice::Fixed(name)),
+        Some(name) => Err(JoinError::Refused(format!(
+            "events may still wait under the name {old}, and the cloud would not accept them from {name}; join with \
+             --id {old} or a token from \"tidegate nodes replace {old}\", or deliver them and stop the gateway first"
+        ))),
+    }
+}

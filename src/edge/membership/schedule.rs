@@ -1,0 +1,186 @@
+//! Decides when the gateway contacts its cloud next. [pure]
+//!
+//! A contact costs a TLS handshake, so nothing that lasts may cause more than a few contacts per day, except an
+//! unreachable cloud while the gateway cannot deliver.
+
+use std::time::{Duration, Instant};
+
+use super::state::Outcome;
+use tidegate_common::net::{Failure, Outage, RetrySchedule};
+use tidegate_common::observe::status::BrokerFailure;
+
+/// The limits for a time that the cloud names.
+const WAIT_MIN: Duration = Duration::from_millis(500);
+const WAIT_MAX: Duration = Duration::from_secs(128 * 86_400);
+
+/// The longest wait after a failed renewal while the broker still accepts the old token. It also limits `Retry-After`.
+const RELAXED_MAX: Duration = Duration::from_secs(3600);
+
+/// The first wait after a refusal, and between renewals that a lane requests. Each further one is twice as long.
+const REFUSED_FIRST: Duration = Duration::from_secs(60);
+const DENIED_FIRST: Duration = Duration::from_secs(2);
+const OUTAGE_FIRST: Duration = Duration::from_secs(600);
+const DOUBLED_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// Time without a failure of a lane after which the next one counts as new. Lanes retry at least once an hour.
+const QUIET: Duration = Duration::from_secs(2 * 3600);
+
+#[derive(Debug)]
+pub struct Schedule {
+    /// `None` if the gateway has neither joined nor a token.
+    pub due: Option<Instant>,
+    outage: Outage,
+    /// The server's `Retry-After`.
+    not_before: Instant,
+    /// Whether events wait for the next contact.
+    is_urgent: bool,
+    refused_wait: Duration,
+    denials: Pace,
+    outages: Pace,
+}
+
+/// Lets fewer and fewer of a series of failures through.
+#[derive(Debug)]
+struct Pace {
+    first: Duration,
+    wait: Duration,
+    next: Instant,
+    seen: Instant,
+}
+
+impl Schedule {
+    /// Creates a schedule whose first contact is due at once.
+    pub fn new(retry: RetrySchedule, now: Instant) -> Self {
+        let pace = |first| Pace { first, wait: first, next: now, seen: now };
+        Self {
+            due: Some(now),
+            outage: Outage::new(retry),
+            not_before: now,
+            is_urgent: false,
+            refused_wait: REFUSED_FIRST,
+            denials: pace(DENIED_FIRST),
+            outages: pace(OUTAGE_FIRST),
+        }
+    }
+
+    /// Records the cloud's answer. `random` shortens the wait by up to a tenth, which spreads a fleet.
+    pub fn answered(&mut self, outcome: &Outcome, now: Instant, random: u64) {
+        let wait = match outcome {
+            Outcome::Granted(wait) | Outcome::Pending(wait) => {
+                self.refused_wait = REFUSED_FIRST;
+                (*wait).clamp(WAIT_MIN, WAIT_MAX)
+            }
+            Outcome::Refused(_) => {
+                let wait = self.refused_wait;
+                self.refused_wait = (2 * wait).min(DOUBLED_MAX);
+                wait
+            }
+        };
+        self.outage.end();
+        (self.due, self.is_urgent) = (Some(now + wait - wait / 10_000 * (random % 1000) as u32), false);
+    }
+
+    /// Records an attempt without an answer. `retry` is the schedule of the lanes, and `is_waiting` says whether the
+    /// gateway waits for its first credentials.
+    pub fn failed(&mut self, retry: RetrySchedule, is_waiting: bool, retry_after: Duration, now: Instant) {
+        self.is_urgent |= is_waiting;
+        let max = if self.is_urgent { retry.max.max(WAIT_MIN) } else { RELAXED_MAX };
+        self.outage = self.outage.with_schedule(RetrySchedule { max, ..retry });
+        self.not_before = now + retry_after.min(RELAXED_MAX);
+        self.due = Some(self.outage.failed(Failure::Refused, self.not_before));
+    }
+
+    pub fn broker_failed(&mut self, failure: BrokerFailure, now: Instant) {
+        self.is_urgent |= failure == BrokerFailure::Denied;
+        let pace = if failure == BrokerFailure::Denied { &mut self.denials } else { &mut self.outages };
+        if pace.allows(now) {
+            self.advance(now);
+        }
+    }
+
+    /// Returns whether a new address or route is a reason to try again early.
+    pub fn awaits_network(&self) -> bool {
+        self.is_urgent
+    }
+
+    pub fn network_changed(&mut self, now: Instant) {
+        if self.outage.hurry(now) {
+            // The network may work only a moment later, so the waits start short again.
+            self.due = self.due.map(|due| due.min(self.outage.failed(Failure::Unreachable, self.not_before.max(now))));
+        }
+    }
+
+    fn advance(&mut self, now: Instant) {
+        self.due = self.due.map(|due| due.min(self.not_before.max(now)));
+    }
+}
+
+impl Pace {
+    fn allows(&mut self, now: Instant) -> bool {
+        if now > std::mem::replace(&mut self.seen, now) + QUIET {
+            (self.wait, self.next) = (self.first, now);
+        }
+        let is_due = now >= self.next;
+        if is_due {
+            (self.next, self.wait) = (now + self.wait, (2 * self.wait).min(DOUBLED_MAX));
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn retry(origin: Instant) -> RetrySchedule {
+        RetrySchedule { max: 5 * MINUTE, origin, phase: Duration::ZERO }
+    }
+
+    /// Counts the contacts on the second day, while a lane reports `failure` every five minutes.
+    fn contacts(failure: Option<BrokerFailure>, answer: Option<Outcome>) -> usize {
+        let start = Instant::now();
+        let (mut schedule, mut count) = (Schedule::new(retry(start), start), 0);
+        for minute in 0..2 * 1440 {
+            let now = start + minute * MINUTE;
+            failure.into_iter().filter(|_| minute % 5 == 0).for_each(|failure| schedule.broker_failed(failure, now));
+            if schedule.due.unwrap() <= now {
+                count += usize::from(minute >= 1440);
+                match &answer {
+                    Some(outcome) => schedule.answered(outcome, now, 0),
+                    None => schedule.failed(retry(start), false, Duration::ZERO, now),
+                }
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn lasting_failures_cause_few_contacts_with_the_cloud() {
+        let granted = Some(Outcome::Granted(10 * DAY));
+        assert_eq!(contacts(None, granted.clone()), 0);
+        assert_eq!(contacts(None, Some(Outcome::Refused(String::new()))), 4);
+        assert_eq!(contacts(Some(BrokerFailure::Denied), granted.clone()), 4);
+        assert_eq!(contacts(Some(BrokerFailure::LongOutage), granted), 4);
+        assert_eq!(contacts(None, None), 24);
+    }
+
+    #[test]
+    fn gateway_with_a_denied_token_retries_as_often_as_its_lanes() {
+        assert!((288..=292).contains(&contacts(Some(BrokerFailure::Denied), None)));
+    }
+
+    #[test]
+    fn denial_renews_at_once_but_not_before_retry_after() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(retry(now), now);
+        schedule.answered(&Outcome::Granted(Duration::MAX), now, 999);
+        schedule.broker_failed(BrokerFailure::Denied, now);
+        assert_eq!(schedule.due, Some(now));
+        schedule.failed(retry(now), false, 2 * MINUTE, now);
+        schedule.broker_failed(BrokerFailure::Denied, now + MINUTE);
+        assert_eq!(schedule.due, Some(now + 2 * MINUTE));
+    }
+}

@@ -1,0 +1,387 @@
+//! What a gateway knows about its membership, and how a token, a trust bundle or a reply changes it. [pure]
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use tidegate_common::observe::status::MembershipStatus;
+use tidegate_common::sys::text::truncate;
+use tidegate_config::edge::Downlink;
+use tidegate_config::joined::{Joined, LocalNames};
+use tidegate_config::node_id;
+use tidegate_fleet::artifact::{Envelope, PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustBundle, TrustStore};
+use tidegate_fleet::join::{
+    Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
+};
+
+/// Number of addresses that are kept besides those of the newest bundle. Each costs an attempt while the cloud is down.
+const FALLBACKS_MAX: usize = 3;
+
+/// Number of tokens that are remembered, so that a token file that cannot be deleted is used only once.
+const TOKENS_MAX: usize = 8;
+
+/// Maximum length of the cloud's explanation of a refusal, in bytes.
+const DETAIL_BYTES_MAX: usize = 512;
+
+/// The part of a generated name that the host name may take. The key ID adds 9 of at most 64 characters.
+const HOST_BYTES_MAX: usize = 55;
+
+/// The content of the membership file. It has secrets, and therefore no `Debug`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    pub identity: Identity,
+    pub standing: Standing,
+    /// Present until the first credentials arrive.
+    application: Option<Application>,
+    /// The identity that replaces this one after a rename, with its one-use secret, until the cloud has granted it.
+    successor: Option<(Identity, SharedSecret)>,
+    /// The tag secrets of earlier names whose events may still wait.
+    former: BTreeMap<String, SharedSecret>,
+    /// The digests of the latest tokens, oldest first.
+    tokens: Vec<Sha256Digest>,
+    pub fleet: Option<Fleet>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub node: String,
+    /// The gateway key in PEM format.
+    pub key: String,
+    grant: Option<Grant>,
+}
+
+/// The lasting part of [`Credentials`]. The broker token has a file of its own.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Grant {
+    tag_secret: SharedSecret,
+    receipt: String,
+    has_token: bool,
+    is_clone: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Standing {
+    Joining,
+    Pending,
+    Joined,
+    Refused { reason: JoinRefusal, detail: String },
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Application {
+    token: String,
+    /// The machine that the key belongs to. On another one, the disk is an image, which needs its own key.
+    hardware: String,
+    name: NameChoice,
+    host: String,
+    /// Whether the key is older than the token, and may have been revoked.
+    is_key_adopted: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NameChoice {
+    Fixed(String),
+    /// This name, or a generated one if it is taken.
+    Preferred(String),
+    /// The host name and the start of the key ID.
+    Generated,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fleet {
+    /// The root keys of the first bundle. Later bundles cannot change them.
+    roots: Vec<PublicKey>,
+    pub bundle: TrustBundle,
+    /// Earlier addresses, in case those of the bundle do not work here.
+    fallbacks: Vec<String>,
+}
+
+/// What a gateway brings along with a token.
+pub struct Applicant<'a> {
+    pub name: NameChoice,
+    pub names: &'a LocalNames,
+    pub hardware: &'a str,
+    /// The key with which a gateway that was set up by hand has reported. The cloud has pinned it.
+    pub used_key: Option<String>,
+    pub new_key: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The gateway should renew after this time.
+    Granted(Duration),
+    /// The gateway should ask again after this time.
+    Pending(Duration),
+    Refused(String),
+}
+
+impl State {
+    /// Starts to join with `token`. The key of `before` is kept if it is still waiting for its first credentials,
+    /// because the cloud may have registered it.
+    pub fn apply(before: Option<Self>, token: &JoinToken, applicant: Applicant<'_>) -> Self {
+        let Applicant { name, names, hardware, used_key, new_key } = applicant;
+        let (key, is_key_adopted) = match &before {
+            None => used_key.map(|key| (key, true)),
+            Some(before) => before.reusable_key(hardware),
+        }
+        .unwrap_or((new_key, false));
+        let host = names.host.clone().unwrap_or_else(|| "edge".to_owned());
+        let application =
+            Application { token: token.reveal(), hardware: hardware.to_owned(), name, host, is_key_adopted };
+        let (mut tokens, former, fleet) =
+            before.map(|before| (before.tokens.clone(), before.tag_secrets(), before.fleet)).unwrap_or_default();
+        tokens.retain(|digest| *digest != token.secret.digest());
+        tokens.push(token.secret.digest());
+        tokens.drain(..tokens.len().saturating_sub(TOKENS_MAX));
+        let fleet = fleet.filter(|fleet| fleet.roots.iter().any(|root| Fingerprint::of_key(root) == token.root));
+        let (identity, standing) = (application.identity(key), Standing::Joining);
+        Self { identity, standing, application: Some(application), successor: None, former, tokens, fleet }
+    }
+
+    fn reusable_key(&self, hardware: &str) -> Option<(String, bool)> {
+        let application = self.application.as_ref().filter(|application| application.is_for(hardware))?;
+        let is_revoked = matches!(self.standing, Standing::Refused { reason: JoinRefusal::Revoked, .. });
+        (!is_revoked).then(|| (self.identity.key.clone(), application.is_key_adopted))
+    }
+
+    /// Replaces a key that has not joined yet if it was made on another machine.
+    pub fn move_to(&mut self, hardware: &str, new_key: String) {
+        if let Some(application) = self.application.as_mut().filter(|application| !application.is_for(hardware)) {
+            (application.hardware, application.is_key_adopted) = (hardware.to_owned(), false);
+            (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
+        }
+    }
+
+    /// Returns whether the gateway got credentials since its last token.
+    pub fn has_joined(&self) -> bool {
+        self.application.is_none()
+    }
+
+    pub fn is_refused(&self) -> bool {
+        matches!(self.standing, Standing::Refused { .. })
+    }
+
+    pub fn has_seen(&self, token: &JoinToken) -> bool {
+        self.tokens.contains(&token.secret.digest())
+    }
+
+    /// Returns whether a gateway that finds `token` in a file starts to join with it.
+    pub fn needs(&self, token: &JoinToken) -> bool {
+        !self.has_seen(token) && (!self.has_joined() || self.is_refused())
+    }
+
+    fn token(&self) -> Option<JoinToken> {
+        JoinToken::parse(&self.application.as_ref()?.token, TokenKind::Gateway).ok()
+    }
+
+    /// Returns the addresses of the cloud in the order in which they are tried.
+    pub fn addresses(&self) -> Vec<String> {
+        let known = self.fleet.iter().flat_map(|fleet| fleet.bundle.addresses.iter().chain(&fleet.fallbacks)).cloned();
+        without_repeats(self.token().map(|token| token.address).into_iter().chain(known))
+    }
+
+    pub fn bundle_version(&self) -> u64 {
+        self.fleet.as_ref().map_or(0, |fleet| fleet.bundle.version)
+    }
+
+    /// Verifies the bundle that `address` has sent, and keeps it if it is newer. `local` and `keyring` may revoke root
+    /// keys.
+    pub fn accept_bundle(
+        &mut self,
+        text: &str,
+        address: &str,
+        (local, keyring): (&Downlink, Option<Envelope>),
+    ) -> Result<(), String> {
+        let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
+        let (roots, bundle) = match (&self.fleet, self.token()) {
+            (Some(fleet), _) => (fleet.roots.clone(), fleet.verify(envelope, local, keyring)?),
+            (None, Some(token)) => {
+                token.verify(&envelope).map(|b| (b.root_keys.clone(), b)).map_err(|e| e.to_string())?
+            }
+            (None, None) => return Err("the gateway has no root key; join again".to_owned()),
+        };
+        if bundle.version <= self.bundle_version() {
+            return Ok(());
+        }
+        let earlier = std::iter::once(address.to_owned()).chain(self.addresses());
+        let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
+        fallbacks.truncate(FALLBACKS_MAX);
+        let fleet = Fleet { roots, bundle, fallbacks };
+        let settings = Joined { node: self.identity.node.clone(), ..fleet.settings() };
+        settings.check().map_err(|problem| format!("the trust bundle is unusable: {problem}"))?;
+        self.fleet = Some(fleet);
+        Ok(())
+    }
+
+    /// Returns whether the next request names a key that the cloud may not know yet.
+    pub fn registers_key(&self) -> bool {
+        self.application.is_some() || self.successor.is_some()
+    }
+
+    /// Returns the signed body of the next request.
+    pub fn request(&self, challenge: String, hardware: &str) -> Result<String, String> {
+        let (identity, secret) = match &self.successor {
+            Some((successor, secret)) => (successor, Some(secret.clone())),
+            None => (&self.identity, self.token().map(|token| token.secret)),
+        };
+        let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
+        let (node, receipt) = (identity.node.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
+        let hardware = hardware.to_owned();
+        Ok(JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt }.signed_by(&key))
+    }
+
+    /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
+    pub fn handle(&mut self, reply: JoinReply, new_key: String) -> Option<Outcome> {
+        match reply {
+            JoinReply::Granted(Credentials { node, .. }) | JoinReply::Renamed { node, .. }
+                if node_id(&node).is_err() =>
+            {
+                Some(Outcome::Refused("the cloud sent an invalid name; check the server".to_owned()))
+            }
+            JoinReply::Granted(credentials) => Some(self.granted(credentials)),
+            JoinReply::Pending { retry_in_s } => {
+                if self.successor.is_none() {
+                    self.standing = Standing::Pending;
+                }
+                Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
+            }
+            JoinReply::Renamed { node, secret } => {
+                self.successor = Some((Identity { node, key: new_key, grant: None }, secret));
+                None
+            }
+            JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX), new_key),
+        }
+    }
+
+    fn granted(&mut self, credentials: Credentials) -> Outcome {
+        let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone } = credentials;
+        self.former = self.tag_secrets();
+        self.former.remove(&node);
+        let key = self.successor.take().map_or_else(|| self.identity.key.clone(), |(successor, _)| successor.key);
+        let grant = Some(Grant { tag_secret, receipt, has_token: token.is_some(), is_clone });
+        (self.identity, self.standing, self.application) = (Identity { node, key, grant }, Standing::Joined, None);
+        Outcome::Granted(Duration::from_secs(renew_in_s))
+    }
+
+    fn refused(&mut self, reason: JoinRefusal, detail: &str, new_key: String) -> Option<Outcome> {
+        // After a failed rename, the old key asks again. A reason of a later release does not stop delivery.
+        if self.successor.take().is_some() || reason == JoinRefusal::Other {
+            return Some(Outcome::Refused(detail.to_owned()));
+        }
+        match (reason, &mut self.application) {
+            (JoinRefusal::NameTaken, Some(application)) if matches!(application.name, NameChoice::Preferred(_)) => {
+                application.name = NameChoice::Generated;
+                self.identity = application.identity(self.identity.key.clone());
+                None
+            }
+            (JoinRefusal::Revoked, Some(application)) if application.is_key_adopted => {
+                application.is_key_adopted = false;
+                self.identity = application.identity(new_key);
+                None
+            }
+            _ => {
+                self.standing = Standing::Refused { reason, detail: detail.to_owned() };
+                Some(Outcome::Refused(detail.to_owned()))
+            }
+        }
+    }
+
+    /// Deletes the secrets of former names for which `has_backlog` is false.
+    pub fn forget_former(&mut self, has_backlog: impl Fn(&str) -> bool) {
+        self.former.retain(|node, _| has_backlog(node));
+    }
+
+    fn tag_secrets(&self) -> BTreeMap<String, SharedSecret> {
+        let current = self.identity.grant.iter().map(|grant| (self.identity.node.clone(), grant.tag_secret.clone()));
+        self.former.clone().into_iter().chain(current).collect()
+    }
+
+    /// Returns what the configuration takes from this state.
+    pub fn settings(&self) -> Joined {
+        Joined {
+            node: self.identity.node.clone(),
+            key: self.identity.key.clone(),
+            is_admitted: self.standing == Standing::Joined,
+            tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
+            has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
+            ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()
+        }
+    }
+
+    /// Returns the status. `failure` says why the last attempt failed, if it did.
+    pub fn status(&self, hardware: &str, failure: Option<String>) -> MembershipStatus {
+        let node = &self.identity.node;
+        let (state, problem) = match &self.standing {
+            Standing::Joining => ("joining", failure),
+            Standing::Joined => ("joined", failure),
+            Standing::Pending => {
+                ("pending", failure.or(Some(format!("{node} waits for approval; run: tidegate nodes approve {node}"))))
+            }
+            Standing::Refused { reason: JoinRefusal::Revoked, detail } => ("revoked", Some(detail.clone())),
+            Standing::Refused { detail, .. } => ("refused", Some(detail.clone())),
+        };
+        let is_clone = self.identity.grant.as_ref().is_some_and(|grant| grant.is_clone);
+        MembershipStatus { state, key: key_id(&self.identity.key), hardware: hardware.to_owned(), is_clone, problem }
+    }
+}
+
+impl Application {
+    /// An empty ID matches, because a driver that loads late may hide the ID for one start.
+    fn is_for(&self, hardware: &str) -> bool {
+        hardware.is_empty() || self.hardware == hardware
+    }
+
+    fn identity(&self, key: String) -> Identity {
+        let node = match &self.name {
+            NameChoice::Fixed(node) | NameChoice::Preferred(node) => node.clone(),
+            NameChoice::Generated => format!("{}-{:.8}", truncate(&self.host, HOST_BYTES_MAX), key_id(&key)),
+        };
+        Identity { node, key, grant: None }
+    }
+}
+
+impl Fleet {
+    fn verify(&self, envelope: Envelope, local: &Downlink, keyring: Option<Envelope>) -> Result<TrustBundle, String> {
+        let roots = Downlink { root_keys: texts(&self.roots), ..local.clone() };
+        let trust = TrustStore::new(&roots).map_err(|e| e.to_string())?;
+        let trust = keyring.and_then(|keyring| trust.with_keyring(keyring).ok()).unwrap_or(trust);
+        let verified = trust.verify(envelope, PayloadKind::TrustBundle);
+        verified.and_then(|payload| TrustBundle::of(&payload)).map_err(|e| e.to_string())
+    }
+
+    fn settings(&self) -> Joined {
+        let TrustBundle { broker, artifact_keys, controller_keys, .. } = &self.bundle;
+        Joined {
+            pulsar: broker.pulsar.clone(),
+            tenant: broker.tenant.clone(),
+            cluster: broker.cluster.clone(),
+            standby: broker.standby.clone(),
+            has_ca: !broker.cas.is_empty(),
+            root_keys: texts(&self.roots),
+            artifact_keys: texts(artifact_keys),
+            controller_keys: texts(controller_keys),
+            ..Joined::default()
+        }
+    }
+}
+
+fn texts(keys: &[PublicKey]) -> Vec<String> {
+    keys.iter().map(ToString::to_string).collect()
+}
+
+fn key_id(pem: &str) -> String {
+    SecretKey::from_pem(pem.as_bytes()).map(|key| key.public().id().to_string()).unwrap_or_default()
+}
+
+fn without_repeats(addresses: impl Iterator<Item = String>) -> Vec<String> {
+    let mut all = Vec::new();
+    for address in addresses {
+        if !all.contains(&address) {
+            all.push(address);
+        }
+    }
+    all
+}

@@ -1,0 +1,174 @@
+//! Keeps the membership in the data directory. All files have mode 0600, and all functions block on disk I/O.
+//!
+//! ```text
+//! membership, membership.copy    the state, and the settings that the configuration reads
+//! gateway.key, broker-ca.pem     written from the state, and repaired from it
+//! broker.token                   written at each renewal
+//! join-token                     written by an operator, and deleted after joining
+//! ```
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::state::State;
+use tidegate_common::sys::{files, random};
+use tidegate_config::edge::Node;
+use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
+use tidegate_downlink::agent::gateway_key;
+use tidegate_fleet::artifact::{CaCertificate, SecretKey};
+use tidegate_fleet::join::{JoinToken, TokenKind};
+
+pub const JOIN_TOKEN_FILE: &str = "join-token";
+
+/// The newest format of the membership file that this release reads.
+const FORMAT: u32 = 1;
+
+const MODE: u32 = 0o600;
+
+/// Read limit for comparing a file with its new content, and for a token or key.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+const LOCK_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Serialize, Deserialize)]
+struct Content<S> {
+    format: u32,
+    settings: Joined,
+    state: S,
+}
+
+/// The files of one gateway, locked against other processes for as long as this value lives.
+pub struct Store {
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl Store {
+    /// Creates the data directory if necessary, and waits up to `patience` for the lock.
+    pub fn lock(dir: &Path, patience: Duration) -> Result<Self, String> {
+        let failed = |e| cannot("use", dir, &e);
+        let lock = files::create_data_dir(dir).and_then(|()| File::open(dir)).map_err(failed)?;
+        let started = Instant::now();
+        loop {
+            match lock.try_lock() {
+                Ok(()) => return Ok(Self { dir: dir.to_owned(), _lock: lock }),
+                Err(TryLockError::Error(e)) => return Err(failed(e)),
+                Err(TryLockError::WouldBlock) if started.elapsed() < patience => std::thread::sleep(LOCK_POLL),
+                Err(TryLockError::WouldBlock) => {
+                    return Err(format!("another process is joining with {}; try again in a minute", dir.display()));
+                }
+            }
+        }
+    }
+
+    /// Writes each copy of the state that differs.
+    pub fn save(&self, state: &State) -> Result<(), String> {
+        // Serializing strings and numbers cannot fail.
+        let json = serde_json::to_string(&Content { format: FORMAT, settings: state.settings(), state });
+        let text = joined::file_text(&json.unwrap_or_default());
+        let mut names = FILES;
+        // A damaged copy comes first, so that one is intact at any time.
+        names.sort_by_cached_key(|name| joined::read_copy(&self.dir.join(name)).is_ok());
+        names.into_iter().try_for_each(|name| self.write(name, &text))
+    }
+
+    pub fn remove_state(&self) -> Result<(), String> {
+        let removed = FILES.iter().try_for_each(|name| files::remove_if_exists(&self.dir.join(name)));
+        removed.and_then(|()| files::sync_dir(&self.dir)).map_err(|e| cannot("clean up", &self.dir, &e))
+    }
+
+    /// Writes the files that follow from `state`, where they differ.
+    pub fn publish(&self, state: &State) -> Result<(), String> {
+        let cas = state.fleet.iter().flat_map(|fleet| &fleet.bundle.broker.cas);
+        let pem: String = cas.map(CaCertificate::to_pem).collect();
+        let key = self.write(gateway_key::FILE, &state.identity.key);
+        if pem.is_empty() { key } else { self.write(CA_FILE, &pem).and(key) }
+    }
+
+    pub fn save_broker_token(&self, token: &str) -> Result<(), String> {
+        self.write(TOKEN_FILE, &format!("{token}\n"))
+    }
+
+    pub fn save_join_token(&self, token: &JoinToken) -> Result<(), String> {
+        self.write(JOIN_TOKEN_FILE, &format!("{}\n", token.reveal()))
+    }
+
+    /// Returns the key in `gateway.key`, if it is valid.
+    pub fn key(&self) -> Option<String> {
+        let pem = files::read_regular(&self.dir.join(gateway_key::FILE), FILE_BYTES_MAX).ok()?;
+        String::from_utf8(pem).ok().filter(|pem| SecretKey::from_pem(pem.as_bytes()).is_ok())
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<(), String> {
+        let path = self.dir.join(name);
+        let old = files::read_regular(&path, FILE_BYTES_MAX).unwrap_or_default();
+        if old.trim_ascii_end() == text.trim_ascii_end().as_bytes() {
+            return Ok(());
+        }
+        let written = match files::replace_private(&path, text.as_bytes(), MODE) {
+            // A full disk drains only with a valid token. If a power cut tears this write, the file is repaired.
+            Err(e) if files::is_full(&e) && !old.is_empty() => {
+                let padding = "\n".repeat(old.len().saturating_sub(text.len()));
+                files::overwrite(&path, (text.to_owned() + &padding).as_bytes())
+            }
+            written => written,
+        };
+        written.map_err(|e| cannot("write", &path, &e))
+    }
+}
+
+/// Reads the state in `dir`, which needs no lock. If no copy is intact, a gateway that `has_token` starts over.
+pub fn load(dir: &Path, has_token: bool) -> Result<Option<State>, String> {
+    let path = dir.join(FILES[0]);
+    let damaged =
+        || format!("{} and its copy are damaged; restore one of them, or join with a new token", path.display());
+    let json = match joined::read_file(dir) {
+        Ok(Some(json)) => json,
+        Ok(None) => return Ok(None),
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => return if has_token { Ok(None) } else { Err(damaged()) },
+        Err(e) => return Err(cannot("read", &path, &e)),
+    };
+    match serde_json::from_str(&json) {
+        Ok(Content { format: ..=FORMAT, state, .. }) => Ok(Some(state)),
+        _ => Err(format!("{} was written by another version of Tidegate; install that version again", path.display())),
+    }
+}
+
+/// Returns the join token in each file that has one, or why it is unusable.
+pub fn join_tokens(node: &Node) -> Vec<(PathBuf, Result<JoinToken, String>)> {
+    let read = |path: PathBuf| {
+        let token = match files::read_text_prefix(&path, FILE_BYTES_MAX) {
+            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return None,
+            Err(e) => Err(cannot("read", &path, &e)),
+            Ok(text) if text.trim().is_empty() => return None,
+            Ok(text) => JoinToken::parse(&text, TokenKind::Gateway).map_err(|e| format!("{}: {e}", path.display())),
+        };
+        Some((path, token))
+    };
+    [node.data_dir.join(JOIN_TOKEN_FILE)].into_iter().chain(node.join_token_file.clone()).filter_map(read).collect()
+}
+
+/// Deletes the token files that `state`, which must be on disk, no longer needs.
+pub fn remove_used_tokens(node: &Node, state: &State) {
+    for (path, token) in join_tokens(node) {
+        if state.has_joined()
+            && token.is_ok_and(|token| state.has_seen(&token))
+            && let Err(error) = fs::remove_file(&path)
+        {
+            tracing::debug!(file = %path.display(), %error, "cannot delete the used join token");
+        }
+    }
+}
+
+/// Returns a new gateway key in PEM format.
+pub fn new_key() -> String {
+    SecretKey::pem_of_seed(&random::bytes()).to_string()
+}
+
+fn cannot(verb: &str, path: &Path, error: &io::Error) -> String {
+    format!("cannot {verb} {}: {error}; check the disk, and that the gateway's user owns the file", path.display())
+}

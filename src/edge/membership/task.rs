@@ -1,0 +1,263 @@
+//! The gateway's task that joins with a token file, and renews the credentials when that is due.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep_until;
+use tokio_util::sync::CancellationToken;
+
+use super::contact::{Contact, blocking};
+use super::exchange::ContactError;
+use super::hardware;
+use super::schedule::Schedule;
+use super::state::{Applicant, NameChoice, Outcome, State};
+use super::store::{self, Store, new_key};
+use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::status::{Links, MembershipStatus};
+use tidegate_common::sys::random;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::LocalConfig;
+use tidegate_config::edge::Node;
+use tidegate_storage::outbox::{self, Outbox};
+
+/// How long the gateway waits for a `tidegate join` that holds the lock. It tries again later.
+const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+
+tidegate_common::metrics! {
+    struct RenewalMetrics {
+        renewed: Gauge = "credentials_renewed", "1 if the gateway has joined, and its last renewal succeeded";
+    }
+}
+
+/// The running gateway's handle to the task. Cheap to clone. The default one has no task.
+#[derive(Clone, Default)]
+pub struct Membership {
+    local: watch::Sender<Option<LocalConfig>>,
+    changed: Arc<Notify>,
+    restart: CancellationToken,
+}
+
+impl Membership {
+    /// Starts the task. It shows its status in `links`, and counts its bytes in `traffic`.
+    pub fn start(
+        tasks: &Tasks,
+        local: &LocalConfig,
+        outbox: Outbox,
+        (links, traffic): (Links, ByteCounter),
+        metrics: &Metrics,
+    ) -> Self {
+        let (handle, stopping) = (Self::default(), tasks.stopping().clone());
+        let task = Task {
+            local: local.clone(),
+            changed: handle.changed.clone(),
+            schedule: Schedule::new(RetrySchedule::with_max(local.config().uplink.retry_max), Instant::now()),
+            outbox,
+            links,
+            traffic,
+            metrics: RenewalMetrics::new(metrics),
+            log_throttle: LogThrottle::default(),
+        };
+        let running = task.run(handle.local.subscribe());
+        tasks.spawn_contained("membership", async move { _ = stopping.run_until_cancelled(running).await });
+        handle
+    }
+
+    /// Makes the task read its files again, and contact the cloud.
+    pub fn reloaded(&self, local: &LocalConfig) {
+        self.local.send_replace(Some(local.clone()));
+    }
+
+    /// Completes when the settings on disk may have changed since this last completed. Only one task may wait.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub fn request_restart(&self) {
+        self.restart.cancel();
+    }
+
+    pub async fn restart_requested(&self) {
+        self.restart.cancelled().await;
+    }
+}
+
+/// Gives a gateway with a token its key and name, and repairs its files. Call it before the gateway starts. Blocks on
+/// disk I/O.
+///
+/// Returns whether the gateway has a membership, in which case `local` may be outdated. The task reports any error.
+pub fn prepare(local: &LocalConfig) -> bool {
+    matches!(open(local), Ok(Some(_)))
+}
+
+/// Returns the status according to the files, or `None` for a gateway that has not started to join. Blocks on disk I/O.
+pub fn status(node: &Node) -> Result<Option<MembershipStatus>, String> {
+    Ok(store::load(&node.data_dir, false)?.map(|state| state.status(&hardware::id(node), None)))
+}
+
+/// Locks and loads the state, after it has taken up a new token file. Returns `None` if there is neither.
+fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
+    let node = &local.config().node;
+    let tokens: Vec<_> = store::join_tokens(node).into_iter().map(|(_, token)| token).collect();
+    if tokens.is_empty() && store::load(&node.data_dir, false)?.is_none() {
+        return Ok(None);
+    }
+    let (store, hardware) = (Store::lock(&node.data_dir, LOCK_PATIENCE)?, hardware::id(node));
+    let before = store::load(&node.data_dir, tokens.iter().any(Result::is_ok))?;
+    let token = tokens.iter().flatten().find(|token| before.as_ref().is_none_or(|state| state.needs(token)));
+    let mut state = match (token, before.clone()) {
+        (Some(token), before) => {
+            let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
+            let fixed = token.node.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
+            let used_key = delivered_as.as_ref().and_then(|_| store.key());
+            let name = fixed.or(delivered_as.map(NameChoice::Preferred)).unwrap_or(NameChoice::Generated);
+            let applicant = Applicant { name, names: &names, hardware: &hardware, used_key, new_key: new_key() };
+            State::apply(before, token, applicant)
+        }
+        (None, Some(state)) => state,
+        (None, None) => return tokens.into_iter().find_map(Result::err).map_or(Ok(None), Err),
+    };
+    state.move_to(&hardware, new_key());
+    match store.save(&state) {
+        Err(error) if before.as_ref() == Some(&state) => tracing::warn!(error, "cannot repair the membership file"),
+        saved => saved?,
+    }
+    publish(&store, node, &state);
+    Ok(Some((Arc::new(store), state)))
+}
+
+/// Brings the other files in line with `state`, which is on disk.
+fn publish(store: &Store, node: &Node, state: &State) {
+    if let Err(error) = store.publish(state) {
+        tracing::warn!(error, "cannot write a file from joining");
+    }
+    store::remove_used_tokens(node, state);
+}
+
+struct Task {
+    local: LocalConfig,
+    changed: Arc<Notify>,
+    schedule: Schedule,
+    outbox: Outbox,
+    links: Links,
+    traffic: ByteCounter,
+    metrics: RenewalMetrics,
+    log_throttle: LogThrottle,
+}
+
+impl Task {
+    async fn run(mut self, mut reloads: watch::Receiver<Option<LocalConfig>>) {
+        let mut failures = self.links.failures();
+        loop {
+            self.step().await;
+            // Those failures had the old credentials. A lane that still fails reports it again.
+            failures.mark_unchanged();
+            let mut network = Changes::default();
+            loop {
+                let due = self.schedule.due;
+                tokio::select! {
+                    () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => break,
+                    Ok(()) = reloads.changed() => {
+                        self.local = reloads.borrow_and_update().clone().unwrap_or(self.local);
+                        break;
+                    }
+                    Ok(()) = failures.changed(), if due.is_some() => {
+                        let failure = *failures.borrow_and_update();
+                        failure.into_iter().for_each(|failure| self.schedule.broker_failed(failure, Instant::now()));
+                    }
+                    () = network.next(), if self.schedule.awaits_network() => self.schedule.network_changed(Instant::now()),
+                    else => return,
+                }
+            }
+        }
+    }
+
+    async fn step(&mut self) {
+        let local = self.local.clone();
+        let (store, mut state) = match blocking(move || open(&local)).await {
+            Ok(Some(opened)) => opened,
+            Ok(None) => {
+                self.schedule.due = None;
+                return self.links.set_membership(None);
+            }
+            Err(error) => return self.failed(None, error.into()),
+        };
+        // A new token or `tidegate join` may have changed the name, which must not wait for the network.
+        self.changed.notify_one();
+        let (config, had_joined) = (self.local.config(), state.has_joined());
+        let hardware = hardware::id(&config.node);
+        if self.links.membership().is_none() {
+            self.links.set_membership(Some(state.status(&hardware, None)));
+        }
+        let readers = self.outbox.readers();
+        state.forget_former(|node| readers.iter().any(|lane| lane.runs().has_name_from(node, lane.read_start())));
+        let mut contact =
+            Contact { store: &store, config, hardware: &hardware, traffic: &self.traffic, has_sent: false };
+        let result = contact.run(&mut state).await;
+        let (node, saved) = (config.node.clone(), state.clone());
+        let has_token = blocking(move || {
+            store.save(&saved)?;
+            publish(&store, &node, &saved);
+            Ok(store::join_tokens(&node).iter().any(|(_, token)| token.as_ref().is_ok_and(|token| saved.needs(token))))
+        });
+        let has_token = has_token.await.unwrap_or(false);
+        self.changed.notify_one();
+        match result {
+            Ok(outcome) => self.answered(&state, &outcome, had_joined),
+            Err(error) => return self.failed(Some(&state), error),
+        }
+        if has_token {
+            self.schedule.due = Some(Instant::now());
+        }
+    }
+
+    fn answered(&mut self, state: &State, outcome: &Outcome, had_joined: bool) {
+        self.schedule.answered(outcome, Instant::now(), random::bits());
+        let refusal = if let Outcome::Refused(detail) = outcome { Some(detail.clone()) } else { None };
+        let status = state.status(&hardware::id(&self.local.config().node), refusal);
+        if matches!(outcome, Outcome::Granted(_)) {
+            let (node, before) = (&state.identity.node, self.links.membership().unwrap_or_default());
+            match had_joined {
+                true => tracing::info!(node, "renewed the credentials"),
+                false => tracing::info!(node, key = status.key, "joined the fleet"),
+            }
+            if status.is_clone && !before.is_clone {
+                tracing::warn!(node, "this machine is a clone; give it a name of its own with tidegate nodes approve");
+            }
+            self.log_throttle.reset();
+            net::announce_change();
+        }
+        self.export(status);
+    }
+
+    fn failed(&mut self, state: Option<&State>, error: ContactError) {
+        let config = self.local.config();
+        let is_waiting = state.is_none_or(|state| !state.has_joined() && !state.is_refused());
+        let retry = RetrySchedule::with_max(config.uplink.retry_max);
+        self.schedule.failed(retry, is_waiting, error.retry_after, Instant::now());
+        let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
+        let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted);
+        let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
+        let known = self.links.membership().unwrap_or(unread);
+        self.export(match state {
+            Some(state) => state.status(&hardware, problem),
+            None => MembershipStatus { problem, ..known },
+        });
+    }
+
+    fn export(&self, status: MembershipStatus) {
+        let is_joined = status.state == "joined";
+        self.metrics.renewed.set(i64::from(is_joined && status.problem.is_none()));
+        match status.problem.as_ref().filter(|problem| self.log_throttle.should_log(problem)) {
+            Some(problem) if is_joined => tracing::warn!("cannot renew the credentials: {problem}"),
+            Some(problem) => {
+                tracing::warn!(state = status.state, "events stay on disk until the gateway is admitted: {problem}")
+            }
+            None => {}
+        }
+        self.links.set_membership(Some(status));
+    }
+}

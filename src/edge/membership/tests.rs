@@ -1,0 +1,203 @@
+//! Tests the state's transitions, the files, and what an impostor gets to see.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::state::{Applicant, NameChoice, Outcome, State};
+use super::store::{self, Store, new_key};
+use super::{JoinError, JoinOptions, join, prepare, store_token};
+use tidegate_config::edge::Downlink;
+use tidegate_config::joined::{FILES, LocalNames};
+use tidegate_config::{Env, LocalConfig};
+use tidegate_fleet::artifact::{BrokerAccess, CaCertificate, SecretKey, TrustBundle};
+use tidegate_fleet::join::{
+    Credentials, Fingerprint, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
+};
+
+fn root(number: u8) -> SecretKey {
+    SecretKey::from_seed(&[number; 32]).unwrap()
+}
+
+fn token(number: u8) -> JoinToken {
+    JoinToken {
+        kind: TokenKind::Gateway,
+        address: "first:443".to_owned(),
+        ca: Fingerprint::of(b"ca"),
+        root: Fingerprint::of_key(root(1).public()),
+        secret: SharedSecret::new([number; 32]),
+        node: None,
+    }
+}
+
+fn bundle(version: u64, address: &str) -> TrustBundle {
+    let keys = |numbers: &[u8]| numbers.iter().map(|number| root(*number).public().clone()).collect();
+    let (pulsar, name) = (vec![format!("pulsar+ssl://{address}")], "t".to_owned());
+    TrustBundle {
+        version,
+        addresses: vec![address.to_owned()],
+        cas: vec![CaCertificate(b"ca".to_vec())],
+        former_cas: Vec::new(),
+        broker: BrokerAccess { pulsar, tenant: name.clone(), cluster: name, standby: Vec::new(), cas: Vec::new() },
+        root_keys: keys(&[1, 2]),
+        artifact_keys: keys(&[8]),
+        controller_keys: keys(&[9]),
+    }
+}
+
+fn signed(bundle: &TrustBundle, signer: u8) -> String {
+    bundle.to_envelope().signed_by(&root(signer)).encode()
+}
+
+fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
+    let names = LocalNames { host: Some("pi".to_owned()), ..LocalNames::default() };
+    State::apply(before, token, Applicant { name, names: &names, hardware: "a", used_key: None, new_key: new_key() })
+}
+
+fn granted(node: &str, secret: u8) -> JoinReply {
+    let (node, tag_secret, receipt) = (node.to_owned(), SharedSecret::new([secret; 32]), "receipt".to_owned());
+    JoinReply::Granted(Credentials { node, token: None, tag_secret, receipt, renew_in_s: 60, is_clone: false })
+}
+
+fn refused(reason: JoinRefusal) -> JoinReply {
+    JoinReply::Refused { reason, detail: "no".to_owned() }
+}
+
+fn joined() -> State {
+    let mut state = apply(None, &token(1), NameChoice::Fixed("a".to_owned()));
+    state.accept_bundle(&signed(&bundle(1, "first:443"), 1), "first:443", (&Downlink::default(), None)).unwrap();
+    assert_eq!(state.handle(granted("a", 1), new_key()), Some(Outcome::Granted(Duration::from_secs(60))));
+    state
+}
+
+fn request(state: &State) -> JoinRequest {
+    JoinRequest::verify(state.request("c".to_owned(), "a").unwrap().as_bytes()).unwrap()
+}
+
+fn local(dir: &std::path::Path, hardware: &str) -> LocalConfig {
+    let variables = [("TIDEGATE_NODE_DATA_DIR", dir.to_str().unwrap()), ("TIDEGATE_NODE_HARDWARE_ID", hardware)];
+    LocalConfig::load(None, Env::of(variables).on_host("pi")).unwrap()
+}
+
+#[test]
+fn newer_bundle_needs_an_unrevoked_first_root_and_keeps_the_old_address() {
+    let mut state = joined();
+    let local = Downlink { revoked: vec![root(1).public().id().to_string()], ..Downlink::default() };
+    let mut offer = |bundle: &TrustBundle, signer| {
+        let _ = state.accept_bundle(&signed(bundle, signer), "first:443", (&local, None));
+        (state.bundle_version(), state.addresses().join(" "))
+    };
+    let other_roots = TrustBundle { root_keys: vec![root(3).public().clone()], ..bundle(3, "second:443") };
+    assert_eq!(offer(&other_roots, 1).0, 1, "a revoked root");
+    assert_eq!(offer(&other_roots, 2), (3, "second:443 first:443".to_owned()));
+    assert_eq!(offer(&bundle(4, "x:1"), 3).0, 3, "a root of a later bundle");
+    assert_eq!(offer(&bundle(2, "x:1"), 2).0, 3, "an older bundle");
+    let mut unusable = bundle(5, "x:1");
+    unusable.broker.tenant = "a/b".to_owned();
+    assert_eq!(offer(&unusable, 2).0, 3);
+}
+
+#[test]
+fn taken_name_is_replaced_only_if_nobody_chose_it() {
+    let mut fixed = apply(None, &token(1), NameChoice::Fixed("a".to_owned()));
+    assert!(fixed.handle(refused(JoinRefusal::NameTaken), new_key()).is_some() && fixed.is_refused());
+    let mut preferred = apply(None, &token(1), NameChoice::Preferred("pi".to_owned()));
+    let key = request(&preferred).key;
+    assert_eq!(preferred.handle(refused(JoinRefusal::NameTaken), new_key()), None);
+    assert_eq!((request(&preferred).node, request(&preferred).key), (format!("pi-{:.8}", key.id().to_string()), key));
+}
+
+#[test]
+fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
+    let (mut state, secret) = (joined(), SharedSecret::new([5; 32]));
+    let (old, rename) = (request(&state), JoinReply::Renamed { node: "b".to_owned(), secret: secret.clone() });
+    assert_eq!((&old.secret, old.receipt.as_deref()), (&None, Some("receipt")));
+    state.handle(rename.clone(), new_key());
+    state.handle(refused(JoinRefusal::Token), new_key());
+    assert!(request(&state) == old && state.settings().is_admitted);
+    assert_eq!(state.handle(rename, new_key()), None);
+    let new = request(&state);
+    assert!(new.key != old.key && new.secret == Some(secret) && state.settings().node == "a");
+    state.handle(granted("b", 2), new_key());
+    assert_eq!((request(&state).key, state.settings().tag_secrets.len()), (new.key, 2));
+    state.forget_former(|_| false);
+    assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["b"]);
+}
+
+#[test]
+fn revoked_gateway_joins_again_only_with_a_new_token_and_a_new_key() {
+    let mut state = joined();
+    assert!(!state.needs(&token(2)));
+    state.handle(refused(JoinRefusal::Revoked), new_key());
+    assert!(!state.settings().is_admitted && !state.needs(&token(1)) && state.needs(&token(2)));
+    let again = apply(Some(state.clone()), &token(2), NameChoice::Generated);
+    assert_ne!(request(&again).key, request(&state).key);
+    assert_eq!(request(&apply(Some(again.clone()), &token(3), NameChoice::Generated)).key, request(&again).key);
+}
+
+#[test]
+fn image_taken_after_a_first_start_gets_its_own_key_and_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |hardware| {
+        assert!(prepare(&local(dir.path(), hardware)));
+        local(dir.path(), hardware).config().joined.clone().unwrap()
+    };
+    assert!(!prepare(&local(dir.path(), "a")) && fs::read_dir(dir.path()).unwrap().count() == 0);
+    store_token(&local(dir.path(), "a").config().node, &token(1)).unwrap();
+    let (first, again, other) = (start("a"), start("a"), start("b"));
+    assert!(first == again && first.node != other.node && first.key != other.key && !other.is_admitted);
+}
+
+#[test]
+fn start_repairs_one_damaged_file_and_otherwise_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = joined();
+    Store::lock(dir.path(), Duration::ZERO).unwrap().save(&state).unwrap();
+    let (names, config) = ([FILES[0], FILES[1], "gateway.key"], local(dir.path(), "b"));
+    prepare(&config);
+    let inodes =
+        || names.map(|name| std::os::unix::fs::MetadataExt::ino(&fs::metadata(dir.path().join(name)).unwrap()));
+    let (contents, before) = (names.map(|name| fs::read(dir.path().join(name)).unwrap()), inodes());
+    prepare(&config);
+    assert_eq!(inodes(), before);
+    for (name, content) in names.iter().zip(&contents) {
+        fs::write(dir.path().join(name), [0; 100]).unwrap();
+        prepare(&config);
+        assert_eq!(fs::read(dir.path().join(name)).unwrap(), *content, "{name}");
+    }
+    FILES.iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
+    assert!(store::load(dir.path(), false).err().unwrap().contains("are damaged"));
+}
+
+/// Anybody can fetch the real bundle and pass it on.
+#[tokio::test]
+async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
+    let [real, own] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let tls = Arc::new(tls.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, ca) = (listener.local_addr().unwrap().to_string(), CaCertificate(real.cert.der().to_vec()));
+    let token = JoinToken { address: address.clone(), ca: ca.fingerprint(), ..token(1) };
+    let bundle = Some(signed(&TrustBundle { cas: vec![ca], ..bundle(1, &address) }, 1));
+    let greeting = serde_json::to_string(&Greeting { challenge: "c".to_owned(), bundle }).unwrap();
+    let impostor = async {
+        let mut stream = tokio_rustls::TlsAcceptor::from(tls).accept(listener.accept().await.unwrap().0).await.unwrap();
+        let mut seen = Vec::new();
+        while !seen.ends_with(b"\r\n\r\n") {
+            seen.push(stream.read_u8().await.unwrap());
+        }
+        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{greeting}", greeting.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+        stream.read_u8().await.ok()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let local = local(dir.path(), "a");
+    let (result, more) = tokio::join!(join(&local, &token, JoinOptions::default()), impostor);
+    assert!(matches!(&result, Err(JoinError::Refused(text)) if text.contains("does not vouch")), "{result:?}");
+    assert_eq!((more, fs::read_dir(dir.path()).unwrap().count()), (None, 0));
+}
