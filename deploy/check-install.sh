@@ -140,6 +140,7 @@ exits 0 --root "$work/without-service" --service none --role edge --binary "$wor
 exits 64 --role edge --binary "$work/v1" --purge && says 'requires --uninstall'
 token=tgjoin1.c2VjcmV0@fleet.example:443
 exits 64 --join "$token" --role cloud --binary "$work/v1" && says 'installs a gateway'
+exits 64 --binary "$work/v1" --init cloud.example && says 'sets up this machine'
 exits 64 --join nonsense --binary "$work/v1" && says 'needs a join token'
 exits 64 "--join=$token" --binary "$work/v1" && says 'after --join and a space'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'

@@ -13,6 +13,7 @@ usage() {
 usage: install.sh --role edge|cloud --binary FILE [options]     install or upgrade a binary that you built
        install.sh --role edge|cloud --release FILE [options]    install or upgrade a downloaded release
        install.sh --join TOKEN --binary FILE | --release FILE   install a gateway, and join a fleet
+       install.sh --binary FILE | --release FILE --init HOST    install a server, and set it up
        install.sh --role edge|cloud --rollback [options]        restore the previous binary
        install.sh --role edge|cloud --uninstall [--purge]       uninstall; keeps data and configuration unless --purge
 
@@ -24,6 +25,7 @@ Running it again changes only what differs. An existing configuration is never m
   --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; it must match the file SHA256SUMS in the same directory
   --join TOKEN        join with a token from "tidegate join-token create"; - reads it from standard input. Implies --role edge.
                       With --root, the token is stored, and each copy of the image joins at its first contact
+  --init HOST [...]   run "tidegate init --name HOST" with all further options, so write it last. Implies --role cloud
   --root DIR          install under DIR, for packages and images; creates no user and starts nothing
   --prefix DIR        install the binary in DIR/bin (default: /usr/local)
   --service NAME      systemd, openrc or none (default: detected)
@@ -61,7 +63,7 @@ fail() { warn "$*"; exit $EXIT_FAILED; }
 
 # --- arguments
 
-role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge='' joins=0
+role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge='' joins=0 inits=0
 unset token # an exported variable of this name would pass the token on to every child process
 while [ $# -gt 0 ]; do
   case $1 in
@@ -72,6 +74,7 @@ while [ $# -gt 0 ]; do
         --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;; --join) token=$2 joins=1 ;;
       esac
       shift ;;
+    --init) inits=1; shift; break ;;
     --start) start=1 ;;
     --no-start) start=0 ;;
     --uninstall) action=uninstall ;;
@@ -87,6 +90,10 @@ if [ $joins = 1 ]; then
   [ "${role:=edge}-$action" = edge-install ] || refuse "--join installs a gateway; omit --role cloud, --rollback and --uninstall"
   [ "$token" != - ] || read -r token || :
   case $token in tgjoin1.*@*) ;; *) refuse "--join needs a join token; \"tidegate join-token create\" prints one" ;; esac
+fi
+if [ $inits = 1 ]; then
+  [ "${role:=cloud}-$action-$root" = cloud-install- ] || refuse "--init sets up this machine as a server; omit --role edge, --root, --rollback and --uninstall"
+  [ $# -ge 1 ] || refuse "--init needs the server's host name; see install.sh --help"
 fi
 case $role in edge | cloud) ;; *) refuse "missing or invalid --role; use --role edge (a gateway) or --role cloud" ;; esac
 case $service in '' | systemd | openrc | none) ;; *) refuse "--service must be systemd, openrc or none, not $service" ;; esac
@@ -542,7 +549,9 @@ case $action in
     [ -n "$binary" ] || refuse "missing --binary FILE or --release FILE; specify what to install"
     [ -z "$unit" ] || [ -d "$here/$service" ] || refuse "$here/$service is missing; use --release FILE, or the install.sh in the repository"
     install
-    [ $joins = 0 ] || join_fleet ;;
+    [ $joins = 0 ] || join_fleet
+    [ $inits = 0 ] || "$program" init --name "$@" ||
+      fail "$name is installed, but not set up; correct the problem above, then run: tidegate init --name $*" ;;
   rollback) rollback ;;
   uninstall) uninstall ;;
 esac

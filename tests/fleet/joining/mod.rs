@@ -1,5 +1,18 @@
 //! Gateways that join with a token: set-up, renewal, revocation, clones and forged events.
 
+mod forged;
 mod gateway;
+mod kill_nine;
 mod nodes;
+mod pulsar;
 mod server;
+
+use crate::support::gateway::Gateway;
+
+/// Posts `count` events, each of which the gateway must accept.
+fn post(gateway: &Gateway, count: u64) {
+    for n in 0..count {
+        let request = ureq::post(format!("{}/v1/devices/sensor-1/events", gateway.url()));
+        request.header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
+    }
+}

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::installation::{Installation, Machine, Setup, Side};
+use super::joining::Card;
 use crate::security::identity::harness::with_password;
 use crate::security::network;
 use crate::support::mqtt::{Bytes, Client, Options, PATIENCE, Reply};
@@ -25,8 +26,7 @@ const FOREIGN: &str = "foreign.example";
 const BROWSER: &str = "user-agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0\r\n\
     accept: */*\r\naccept-language: en-US,en;q=0.5\r\naccept-encoding: gzip, deflate\r\n";
 
-static PULSAR_TOKENS: LazyLock<[String; 2]> =
-    LazyLock::new(|| ["press-8", "writer"].map(|role| tokens::token(role, 3600)));
+static WRITER_TOKEN: LazyLock<String> = LazyLock::new(|| tokens::token("writer", 3600));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
@@ -45,6 +45,8 @@ pub struct Actor {
     local: &'static [Side],
     styles: &'static [Style],
     pub tokens: Vec<String>,
+    pub card: Option<Card>,
+    pub join_token: Option<String>,
 }
 
 #[derive(Debug)]
@@ -62,7 +64,12 @@ impl Answer {
 impl Actor {
     pub fn named(name: &str, installation: &Installation) -> Self {
         const BOTH: &[Side] = &[Side::Gateway, Side::Cloud];
-        let program = |local: &'static [Side], tokens| Self { local, styles: &[Style::Program], tokens };
+        let new = |local, styles, tokens| Self { local, styles, tokens, card: None, join_token: None };
+        let program = |local: &'static [Side], tokens| new(local, &[Style::Program][..], tokens);
+        let with_card = |node| {
+            let card = Card::of(&installation.gateway.dir.with_file_name(node));
+            Self { card: Some(card.clone()), ..program(&[], vec![card.broker_token]) }
+        };
         let on_both = |file: &str| {
             [&installation.gateway, &installation.cloud].iter().filter_map(|m| m.token(file)).collect::<Vec<_>>()
         };
@@ -71,14 +78,17 @@ impl Actor {
             ("Device" | "Other device", Setup::Default) => program(&[Side::Gateway], Vec::new()),
             ("Device", Setup::Production) => program(&[], on_both("sensor-1.token")),
             ("Other device", Setup::Production) => program(&[], on_both("sensor-2.token")),
-            ("Web page", _) => Self { local: BOTH, styles: &[Style::CrossSite, Style::Rebound], tokens: Vec::new() },
+            ("Web page", _) => new(BOTH, &[Style::CrossSite, Style::Rebound], Vec::new()),
             // Before the checklist, a proxy may add no header, and then looks like any local program.
-            ("Proxy", Setup::Default) => {
-                Self { local: BOTH, styles: &[Style::Proxy, Style::Program], tokens: Vec::new() }
+            ("Proxy", Setup::Default) => new(BOTH, &[Style::Proxy, Style::Program], Vec::new()),
+            ("Proxy", Setup::Production) => new(BOTH, &[Style::Proxy], Vec::new()),
+            ("Stolen gateway" | "Revoked gateway" | "Join token", Setup::Default) => program(&[], Vec::new()),
+            ("Stolen gateway", _) => with_card("press-8"),
+            ("Revoked gateway", _) => with_card("press-9"),
+            ("Join token", _) => {
+                Self { join_token: installation.cloud.token("join.token"), ..program(&[], on_both("join.token")) }
             }
-            ("Proxy", Setup::Production) => Self { local: BOTH, styles: &[Style::Proxy], tokens: Vec::new() },
-            ("Stolen gateway", _) => program(&[], vec![PULSAR_TOKENS[0].clone()]),
-            ("Topic writer", _) => program(&[], vec![PULSAR_TOKENS[1].clone()]),
+            ("Topic writer", _) => program(&[], vec![WRITER_TOKEN.clone()]),
             ("Operator", Setup::Default) => program(BOTH, on_both("data/local.token")),
             ("Operator", Setup::Production) => program(&[], on_both("anna.token")),
             _ => panic!("the table has the unknown column {name:?}"),
@@ -164,7 +174,7 @@ async fn connect(machine: &Machine, ip: IpAddr, (port, is_tls): (u16, bool), nam
         return Some(Box::new(stream));
     }
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(machine.dir.join("tls/ca.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(machine.ca_file()).unwrap()).unwrap();
     let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     match TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(name.to_owned()).unwrap(), stream).await {
         Err(_) if name != machine.name => None,

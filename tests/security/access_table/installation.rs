@@ -1,11 +1,13 @@
 //! Starts a gateway and a cloud, either with their defaults or by following the checklist "Production" word for word.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use tidegate_config::{CloudConfig, EdgeConfig};
 use tidegate_fleet::artifact::SecretKey;
@@ -17,6 +19,7 @@ use crate::support::broker::Broker;
 use crate::support::keys::Keys;
 use crate::support::ports::free_ports;
 use crate::support::process::Tidegate;
+use crate::support::server::{self, HOST};
 use crate::support::{setup, tokens};
 
 pub const TENANT: &str = "table";
@@ -49,8 +52,12 @@ impl Machine {
     fn start(mode: &'static str, dir: PathBuf, http: Vec<(u16, bool)>, mqtt: Vec<(u16, bool)>) -> Self {
         let address = SocketAddr::from(([127, 0, 0, 1], http[0].0));
         let process = Tidegate::start_with_file(Path::new(BINARY), mode, dir.join(format!("{mode}.toml")), address);
-        let name = if mode == "edge" { "press-7.example" } else { "cloud.example" };
+        let name = if mode == "edge" { "press-7.example" } else { HOST };
         Self { name, dir, http, mqtt, process }
+    }
+
+    pub fn ca_file(&self) -> PathBuf {
+        self.dir.join(if self.name == HOST { "cloud/ca.pem" } else { "tls/ca.pem" })
     }
 
     /// Returns the token in `file`, if the file exists.
@@ -90,34 +97,59 @@ impl Installation {
         installation
     }
 
+    /// Beside the gateway, `press-8` and the revoked `press-9` have joined. Their data directories have their names.
     pub async fn production(broker: &Broker, ca: &Path) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [http, mqtt, api, https, mqtts] = free_ports();
-        let (gateway, cloud) = install(dir.path(), broker, [http, mqtt, api]);
-        let checklist = section("Production")
-            .replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url())
-            .replace("https://pulsar.example:8443", &broker.admin_tls_url())
-            .replace(":8843\"", &format!(":{https}\""))
-            .replace(":8883\"", &format!(":{mqtts}\""))
-            .replace(":8900\"", &format!(":{api}\""));
+        let (gateway, cloud) = directories(dir.path());
+        let checklist = section("Production");
         let (for_cloud, for_gateway) = checklist.split_once("### On each gateway").unwrap();
-        for (dir, file, role, steps) in
-            [(&cloud, "cloud.toml", "admin", for_cloud), (&gateway, "edge.toml", "press-7", for_gateway)]
-        {
-            fs::copy(ca, dir.join("pulsar-ca.pem")).unwrap();
-            fs::write(dir.join("pulsar.token"), tokens::token(role, 3600)).unwrap();
-            follow(&steps.replace("/etc/tidegate", text(dir)), &dir.join(file));
-        }
+
+        fs::copy(ca, cloud.join("pulsar-ca.pem")).unwrap();
+        fs::write(cloud.join("superuser.token"), tokens::token("admin", 3600)).unwrap();
+        fs::write(cloud.join("secret.key"), STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
+        let place = format!("{HOST} --dir . --api-port {api} --tenant {TENANT} --admin {}", broker.admin_tls_url());
+        let steps = for_cloud.replace("cloud.example", &place);
+        let config = cloud.join("cloud.toml");
+        follow(&steps.replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url()), &config);
         for namespace in ["telemetry", "control", "reports"] {
             broker.admin("POST", &format!("namespaces/{TENANT}/{namespace}/permissions/writer"), r#"["produce"]"#);
         }
+        let mut cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
+        let (agent, ready) = (server::agent(&cloud.ca_file()), format!("https://{HOST}:{api}/readyz"));
+        cloud.process.wait_for("to be ready", SOON, |_| agent.get(&ready).call().is_ok_and(|r| r.status() == 200));
+        let token = tidegate(&["join-token", "create", "--config", text(&config)]);
+        fs::write(cloud.dir.join("join.token"), &token).unwrap();
+        for node in ["press-8", "press-9"] {
+            let file = dir.path().join(format!("{node}.toml"));
+            fs::write(&file, format!("[node]\ndata_dir = {:?}\n", dir.path().join(node))).unwrap();
+            tidegate(&["join", token.trim(), "--id", node, "--config", text(&file)]);
+        }
+        tidegate(&["nodes", "revoke", "press-9", "--config", text(&config)]);
+
+        let edge = format!("[node]\ndata_dir = {:?}\n{}", gateway.join("data"), listeners(http, mqtt));
+        fs::write(gateway.join("edge.toml"), edge).unwrap();
+        let steps = for_gateway
+            .replace("/etc/tidegate", text(&gateway))
+            .replace(":8843\"", &format!(":{https}\""))
+            .replace(":8883\"", &format!(":{mqtts}\""))
+            .replace("TOKEN", token.trim());
+        follow(&steps, &gateway.join("edge.toml"));
         let gateway =
             Machine::start("edge", gateway, vec![(http, false), (https, true)], vec![(mqtt, false), (mqtts, true)]);
-        let cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
         let (pulsar, pulsar_ca) = (broker.tls_url(), Some(ca.to_owned()));
         let installation = Self { setup: Setup::Production, gateway, cloud, pulsar, pulsar_ca, _dir: dir };
         installation.prepare().await;
         installation
+    }
+
+    pub fn artifact_key(&self) -> SecretKey {
+        match self.setup {
+            Setup::Default => Keys::usual().artifact,
+            Setup::Production => {
+                SecretKey::from_pem(&fs::read(self.cloud.dir.join("offline-keys/artifact.key")).unwrap()).unwrap()
+            }
+        }
     }
 
     pub fn machine(&self, side: Side) -> &Machine {
@@ -162,20 +194,31 @@ impl Installation {
     }
 }
 
-/// Writes the configurations that "Run the cloud side" and "Manage a fleet" lead to, and returns the directories of
-/// gateway and cloud. The listeners have their default IP addresses, with free ports.
-fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf, PathBuf) {
+/// Creates the directories of gateway and cloud.
+fn directories(dir: &Path) -> (PathBuf, PathBuf) {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let [gateway, cloud] = ["gateway", "cloud"].map(|name| dir.join(name));
     for dir in [&gateway, &cloud] {
         fs::create_dir(dir).unwrap();
     }
-    let at = |ip: IpAddr, port| SocketAddr::new(ip, port);
-    let (defaults, keys) = (EdgeConfig::default(), Keys::usual());
-    let (http, mqtt) = (at(defaults.http.listen.ip(), http), at(defaults.mqtt.listen.unwrap().ip(), mqtt));
+    (gateway, cloud)
+}
+
+/// Returns the sections for a gateway's listeners, with their default IP addresses.
+fn listeners(http: u16, mqtt: u16) -> String {
+    let defaults = EdgeConfig::default();
+    let http = SocketAddr::new(defaults.http.listen.ip(), http);
+    let mqtt = SocketAddr::new(defaults.mqtt.listen.unwrap().ip(), mqtt);
+    format!("[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"{mqtt}\"\n")
+}
+
+/// Writes configurations that have only addresses and signing keys, and returns the directories of gateway and cloud.
+fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf, PathBuf) {
+    let ((gateway, cloud), keys) = (directories(dir), Keys::usual());
     let edge = format!(
-        "{}tenant = \"{TENANT}\"\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"{mqtt}\"\n{}",
+        "{}tenant = \"{TENANT}\"\n{}{}",
         setup::edge_toml_in(&gateway.join("data"), "press-7", broker),
+        listeners(http, mqtt),
         keys.trusted("85s"),
     );
     fs::write(gateway.join("edge.toml"), edge).unwrap();
@@ -187,7 +230,7 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
          [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
         setup::cloud_toml(broker, &["telemetry"], 1)
             .replace("[pulsar]\n", &format!("[pulsar]\ntenant = \"{TENANT}\"\n")),
-        at(CloudConfig::default().http.listen.ip(), api),
+        SocketAddr::new(CloudConfig::default().http.listen.ip(), api),
         cloud.join("events"),
         cloud.join("data"),
         keys.artifact.public(),
@@ -210,8 +253,12 @@ fn follow(steps: &str, file: &Path) {
             }
             ("sh", commands) => {
                 let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ '{BINARY}' \"$@\"; }}\n{commands}");
-                let done =
-                    Command::new("sh").args(["-ec", &script]).current_dir(file.parent().unwrap()).output().unwrap();
+                let done = Command::new("sh")
+                    .args(["-ec", &script])
+                    .env("TIDEGATE_CONFIG", file)
+                    .current_dir(file.parent().unwrap())
+                    .output()
+                    .unwrap();
                 let errors = String::from_utf8_lossy(&done.stderr);
                 assert!(done.status.success(), "{commands}\n{}{errors}", String::from_utf8_lossy(&done.stdout));
             }

@@ -3,6 +3,7 @@
 
 mod actor;
 mod installation;
+mod joining;
 mod probes;
 mod topics;
 

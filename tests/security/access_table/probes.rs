@@ -1,14 +1,11 @@
 //! The rows of the table, each with the ways in which an actor may try its action.
 
-use tidegate_fleet::artifact::SecretKey;
-
 use super::actor::{Actor, Answer};
 use super::installation::Installation;
 use super::installation::Side::{self, Cloud, Gateway};
-use super::topics;
+use super::{joining, topics};
 use crate::security::identity::harness::{publish, subscribe};
 use crate::support::fake_cloud::{document_envelope, versioned};
-use crate::support::keys::Keys;
 use crate::support::keys::key;
 use Probe::*;
 
@@ -37,9 +34,12 @@ pub enum Probe {
     InventGateway,
     ForgeAssignment,
     ForgeCommand,
+    Renew,
+    /// Joins under this name.
+    Join(&'static str),
 }
 
-pub const ROWS: [(&str, &[Probe]); 18] = [
+pub const ROWS: [(&str, &[Probe]); 23] = [
     (
         "Send events as the device",
         &[
@@ -105,10 +105,22 @@ pub const ROWS: [(&str, &[Probe]); 18] = [
         &[Consume("control/inbox-press-7"), Consume("control/commands-press-7"), Consume("rollouts/documents")],
     ),
     ("Write to the rollout log", &[Produce("rollouts/config"), Produce("rollouts/keys")]),
-    ("Send events in the gateway's name", &[ForgeEvent]),
+    ("Write to a lane", &[Produce("telemetry/telemetry-partition-0")]),
+    ("Have events stored in the gateway's name", &[ForgeEvent]),
     ("Invent a gateway", &[InventGateway]),
     ("Report in the gateway's name", &[ForgeReport]),
     ("Give the gateway an assignment or command directly", &[ForgeAssignment, ForgeCommand]),
+    ("Get credentials for a key that it has", &[Renew]),
+    ("Add a gateway", &[Join("added")]),
+    ("Get credentials in the gateway's name", &[Join("press-7")]),
+    (
+        "Create join tokens, revoke gateways, change their groups",
+        &[
+            Http(Cloud, "POST /v1/join-tokens", "{}"),
+            Http(Cloud, "POST /v1/nodes/press-7/revoke", ""),
+            Http(Cloud, "POST /v1/nodes/press-8/set", r#"{"groups":["other"]}"#),
+        ],
+    ),
 ];
 
 impl Probe {
@@ -137,7 +149,7 @@ impl Probe {
                 answers.iter().any(|answer| answer.body.contains("private"))
             }
             StoreDocument { is_signed } => {
-                let signer: SecretKey = if is_signed { Keys::usual().artifact } else { key(9) };
+                let signer = if is_signed { installation.artifact_key() } else { key(9) };
                 let version = if is_signed { 1 } else { 2 };
                 let document = document_envelope(&versioned("[log]\nlevel = \"warn\"\n", version)).signed_by(&signer);
                 let mut answers = actor.request(installation, Cloud, "POST /v1/documents", &document.encode()).await;
@@ -151,6 +163,8 @@ impl Probe {
             InventGateway => topics::invent_gateway(installation, actor).await,
             ForgeAssignment => topics::forge_assignment(installation, actor).await,
             ForgeCommand => topics::forge_command(installation, actor).await,
+            Renew => joining::renew(installation, actor).await,
+            Join(node) => joining::join(installation, actor, node).await,
         }
     }
 }

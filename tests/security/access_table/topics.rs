@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use pulsar::message::proto::{KeyValue, MessageMetadata};
@@ -17,6 +17,7 @@ use tidegate_pulsar::wire::{Address, Connection, Connector};
 
 use super::actor::Actor;
 use super::installation::{Installation, Side, TENANT};
+use crate::security::identity::harness::SOON;
 use crate::support::control_link::report;
 use crate::support::fake_cloud::{assignment, in_seconds};
 use crate::support::keys::key;
@@ -95,11 +96,12 @@ pub async fn forge_event(installation: &Installation, actor: &Actor) -> bool {
     let incarnation = format!("{:016x}", unique());
     let stream = format!("press-7.{incarnation}.telemetry");
     let properties = [(names::STREAM, stream.as_str()), (names::SEQ, "1"), (names::ID, "1"), (names::TYPE, "t")];
-    let is_sent = send(installation, actor, "telemetry/telemetry-partition-0", &properties, b"{}").await;
-    if is_sent {
-        installation.wait(Side::Cloud, "/v1/audit?node=press-7", |audit| audit.contains(&incarnation)).await;
-    }
-    is_sent
+    const PATH: &str = "/v1/audit?node=press-7";
+    let forged = |audit: &str| serde_json::from_str::<Value>(audit).unwrap()["forged"][0]["events"].as_u64();
+    let before = forged(&installation.wait(Side::Cloud, PATH, |_| true).await);
+    let is_judged = |audit: &str| audit.contains(&incarnation) || forged(audit) > before;
+    send(installation, actor, "telemetry/telemetry-partition-0", &properties, b"{}").await
+        && installation.wait(Side::Cloud, PATH, is_judged).await.contains(&incarnation)
 }
 
 /// Sends a report for `node` that is signed with the actor's own key.
@@ -111,11 +113,25 @@ async fn send_report(installation: &Installation, actor: &Actor, node: &str) -> 
 
 pub async fn invent_gateway(installation: &Installation, actor: &Actor) -> bool {
     let node = format!("invented-{}", unique());
-    let is_sent = send_report(installation, actor, &node).await;
-    if is_sent {
-        installation.wait(Side::Cloud, &format!("/v1/nodes/{node}"), |_| true).await;
+    let dropped = |metrics: &str| counter(metrics, "tidegate_cloud_reports_dropped_total{reason=\"not-joined\"}");
+    let before = dropped(&installation.wait(Side::Cloud, "/metrics", |_| true).await);
+    if !send_report(installation, actor, &node).await {
+        return false;
     }
-    is_sent
+    let started = Instant::now();
+    loop {
+        let is_dropped = dropped(&installation.wait(Side::Cloud, "/metrics", |_| true).await) > before;
+        let is_listed = installation.wait(Side::Cloud, "/v1/nodes", |_| true).await.contains(&node);
+        if is_dropped || is_listed {
+            return is_listed;
+        }
+        assert!(started.elapsed() < SOON, "the report of {node} had no effect");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn counter(metrics: &str, name: &str) -> Option<u64> {
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
 pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
@@ -152,10 +168,7 @@ pub async fn forge_command(installation: &Installation, actor: &Actor) -> bool {
 /// Sends `message` to the gateway, and waits until the gateway has counted it as signed by an unknown key. A gateway
 /// that accepts the message instead fails the test with a timeout.
 async fn is_obeyed(installation: &Installation, actor: &Actor, topic: &str, message: &str) -> bool {
-    let refused = |metrics: &str| {
-        let line = "tidegate_downlink_refused_total{reason=\"unknown-key\"} ";
-        metrics.lines().find_map(|l| l.strip_prefix(line)?.parse::<u64>().ok())
-    };
+    let refused = |metrics: &str| counter(metrics, "tidegate_downlink_refused_total{reason=\"unknown-key\"}");
     let before = refused(&installation.wait(Side::Gateway, "/metrics", |_| true).await);
     if send(installation, actor, topic, &[], message.as_bytes()).await {
         installation.wait(Side::Gateway, "/metrics", |metrics| refused(metrics) > before).await;

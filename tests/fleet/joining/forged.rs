@@ -1,0 +1,113 @@
+//! A stolen gateway sends events in another gateway's name.
+
+use prost::Message as _;
+use pulsar::message::proto::{KeyValue, MessageMetadata, SingleMessageMetadata};
+use serde_json::Value;
+use tidegate_config::{EdgeConfig, Env};
+use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::{Address, Cluster, Connector, Pool};
+
+use super::post;
+use crate::support::cloud::stored_in;
+use crate::support::gateway::Gateway;
+use crate::support::raw_producer::{Checksum, RawProducer};
+use crate::support::server::Server;
+
+/// Number of events in a forged batch.
+const FORGED: u64 = 100;
+
+/// What a thief finds on a gateway's card.
+struct Loot {
+    config: EdgeConfig,
+    secret: SharedSecret,
+}
+
+impl Loot {
+    fn of(gateway: &Gateway) -> Self {
+        let config = EdgeConfig::load(Some(gateway.config_file()), &Env::empty()).unwrap().0;
+        let secret = config.joined.as_ref().unwrap().tag_secrets[&gateway.name].clone().try_into().unwrap();
+        Self { config, secret }
+    }
+
+    /// Sends the events 2 to 101 of `stream` in one batch, tagged with `secret`.
+    async fn send(&self, stream: &str, secret: Option<&SharedSecret>) {
+        let property = |key: &str, value: String| KeyValue { key: key.to_owned(), value };
+        let mut payload = Vec::new();
+        for seq in 2..2 + FORGED {
+            let properties = vec![property(names::STREAM, stream.to_owned()), property(names::SEQ, seq.to_string())];
+            let single = SingleMessageMetadata { properties, payload_size: 6, ..Default::default() }.encode_to_vec();
+            payload.extend([&(single.len() as u32).to_be_bytes()[..], &single, b"forged"].concat());
+        }
+        let count = FORGED as i32;
+        let batch =
+            BatchContent { payload: &payload, compression: 0, uncompressed_size: 0, num_messages_in_batch: count };
+        let uplink = &self.config.uplink;
+        let service = (Address::parse(&uplink.pulsar[0]).unwrap(), None);
+        let topic = names::partition(&names::lane_topic(&uplink.tenant, "telemetry"), 0);
+        let cluster = Cluster { connector: Connector::from(uplink), service };
+        let mut producer =
+            RawProducer::over(Pool::new(&cluster).broker_of(&topic).await.unwrap(), &topic).await.unwrap();
+        let metadata = MessageMetadata {
+            properties: secret.iter().map(|secret| property(TAG_PROPERTY, secret.tag(&batch))).collect(),
+            num_messages_in_batch: Some(count),
+            ..producer.metadata()
+        };
+        producer.send(Checksum::Right, &metadata.encode_to_vec(), &payload).await;
+        producer.finish().await;
+    }
+}
+
+/// Returns the forged events that the audit lists, as `node reason events`.
+fn forged(audit: &Value) -> Vec<String> {
+    let line = |f: &Value| format!("{} {} {}", f["node"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
+    audit["forged"].as_array().into_iter().flatten().map(line).collect()
+}
+
+fn delivered(audit: &Value) -> &Value {
+    &audit["totals"]["delivered"]
+}
+
+/// Needs a server whose topics are in `tenant`, and that has no other forged events.
+pub async fn check_forged_events(server: &mut Server, tenant: &str) {
+    let token = server.join_token(&[]);
+    let [victim, mut thief, mut revoked] =
+        ["victim", "thief", "revoked"].map(|name| Gateway::builder().name(name).join(&token).start());
+    [&victim, &revoked].into_iter().for_each(|gateway| post(gateway, 1));
+    let audit = server.wait_until("/v1/audit?node=victim", |audit| delivered(audit) == 1);
+    server.wait_until("/v1/audit?node=revoked", |audit| delivered(audit) == 1);
+    let stream = format!("victim.{}.telemetry", audit["streams"][0]["runs"][0]["run"].as_str().unwrap());
+    [&mut thief, &mut revoked].into_iter().for_each(|gateway| gateway.stop());
+    server.succeed(&["nodes", "revoke", "revoked"]);
+
+    let loot = Loot::of(&thief);
+    loot.send(&stream, None).await;
+    loot.send(&stream, Some(&loot.secret)).await;
+    loot.send("invented.00000000000000ff.telemetry", Some(&loot.secret)).await;
+    // The broker no longer accepts the revoked gateway's token, so its secret comes with another one.
+    loot.send("revoked.00000000000000ff.telemetry", Some(&Loot::of(&revoked).secret)).await;
+    let expected = ["invented not-joined 100", "revoked revoked 100", "victim untagged 100", "victim wrong-tag 100"];
+    server.wait_until("/v1/audit", |audit| forged(audit) == expected);
+
+    post(&victim, FORGED);
+    let audit = server.wait_until("/v1/audit?node=victim", |audit| delivered(audit) == 1 + FORGED);
+    assert_eq!(audit["totals"]["duplicates_removed"], 0, "{audit}");
+    let said = server.succeed(&["audit", "victim"]);
+    assert!(said.contains("100 event(s) of lane telemetry in the name of victim were dead-lettered"), "{said}");
+
+    // A replay checks the tags again, and still accepts what was sent before a revocation.
+    let count = |what: &[&str]| server.succeed(&[&["replay", "count"], what].concat());
+    assert!(count(&["--lane", "telemetry", "--node", "victim"]).starts_with("101 of"));
+    assert!(count(&["--lane", "telemetry", "--node", "revoked"]).starts_with("1 of"));
+    let dead = format!("{tenant}/telemetry/telemetry-dead");
+    let copied = || count(&["--topic", &dead]).split(' ').next().unwrap().parse().unwrap();
+    crate::support::wait_for_count("dead letters", 4 * FORGED, copied);
+    server.stop();
+    let stored = stored_in(&server.events("telemetry"));
+    assert!(stored.len() > FORGED as usize && stored.iter().all(|(_, event)| event["data"].is_object()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_events_are_dead_lettered_and_cost_their_victim_nothing() {
+    check_forged_events(&mut Server::init(), "tidegate").await;
+}

@@ -1,0 +1,72 @@
+//! Joining with a real Pulsar that has TLS, authentication and authorization.
+
+use std::fs;
+use std::time::Duration;
+
+use super::forged::check_forged_events;
+use super::post;
+use crate::support::gateway::Gateway;
+use crate::support::server::{SecuredPulsar, Server};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// One test, because a Pulsar takes long to start.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Pulsar and Python"]
+async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
+    let pulsar = SecuredPulsar::start();
+    let mut server = Server::on_pulsar(&pulsar, "plant", &[]);
+    let token = server.join_token(&["--group", "plant-7"]);
+    let mut gateways = ["a", "b", "c"].map(|name| Gateway::builder().name(name).join(&token).start());
+    let document = server.path("document.toml");
+    fs::write(&document, "[log]\nlevel = \"info\"\n").unwrap();
+    let push = ["config", "push", document.to_str().unwrap(), "--group", "plant-7", "--waves", "100%", "--soak", "0s"];
+    server.succeed(&[&push[..], &["--wait"]].concat());
+
+    // Delivery needs no cloud process, also across a restart of the gateway.
+    server.stop();
+    gateways[0].kill_and_restart();
+    for gateway in &mut gateways {
+        post(gateway, 10);
+        gateway.wait_drained(PATIENCE);
+    }
+
+    // Tokens expire under load. The gateway that is off meanwhile comes back with an expired one.
+    server.set("join.token_lifetime", "\"6s\"");
+    server.restart();
+    let [busy, away, stolen] = &mut gateways;
+    for gateway in [&mut *busy, &mut *away] {
+        let renewals = gateway.log().matches("renewed the credentials").count();
+        gateway.signal("HUP");
+        gateway.wait_for("to renew", PATIENCE, |g| g.log().matches("renewed the credentials").count() > renewals);
+    }
+    away.stop();
+    let (renewals, mut sent) = (busy.log().matches("renewed the credentials").count(), 10);
+    while busy.log().matches("renewed the credentials").count() < renewals + 5 {
+        post(busy, 5);
+        sent += 5;
+        assert!(sent < 20_000, "no renewals:\n{}", busy.log_tail());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    away.start_again();
+    post(away, 10);
+
+    // A revocation ends the open connection, although Pulsar still accepts the token.
+    server.succeed(&["nodes", "revoke", "c"]);
+    post(stolen, 1);
+    stolen.wait_status("to learn of the revocation", |status| status["membership"]["state"] == "revoked");
+    assert_eq!(stolen.backlog(), Some(1));
+
+    // Each gateway has also sent one event for the document's trial.
+    for (node, events) in [("a", sent + 1), ("b", 21), ("c", 11)] {
+        let audit =
+            server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == events);
+        assert_eq!(audit["totals"]["missing"], 0, "{audit}");
+    }
+    server.succeed(&["nodes", "remove", "c"]);
+    let topics = pulsar.broker.admin("GET", "persistent/plant/control", "");
+    assert!(topics.contains("inbox-a") && !topics.contains("inbox-c"), "{topics}");
+
+    drop((gateways, server));
+    check_forged_events(&mut Server::on_pulsar(&pulsar, "forged", &[]), "forged").await;
+}
