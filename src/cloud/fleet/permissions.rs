@@ -188,7 +188,9 @@ impl Control {
             let Some(node) = names::node_of_role(&role).map(NodeId::from) else { continue };
             if self.is_stale(&node, &role) {
                 let turn = permissions.turn(TURNS).await?;
-                permissions.call(turn, move |config| withdraw(config, node.as_str(), &role)).await?;
+                let stale = role.clone();
+                permissions.call(turn, move |config| withdraw(config, node.as_str(), &stale)).await?;
+                tracing::info!(role, "withdrew the permissions of a key that does not have its name");
             }
         }
         Ok(())

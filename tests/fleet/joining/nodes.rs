@@ -1,1 +1,265 @@
-//! Join tokens, and what operators do with joined gateways.
+//! Join tokens, approval, clones, and how operators revoke, replace and remove gateways.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tidegate_fleet::join::{JoinToken, SharedSecret, TokenKind};
+use tidegate_pulsar::names;
+
+use crate::support::BINARY;
+use crate::support::gateway::{Gateway, GatewayBuilder};
+use crate::support::process::run;
+use crate::support::server::Server;
+use crate::support::site::PATIENCE;
+
+const PRESS: &str = "/v1/nodes/press-7";
+
+fn machine(hardware: &str) -> GatewayBuilder {
+    let uplink = "[uplink]\nretry_max = \"200ms\"\nbusy_timeout = \"1s\"\nprogress_interval = \"1s\"\n";
+    Gateway::builder().hardware(hardware).sections(uplink)
+}
+
+fn start(builder: GatewayBuilder) -> Gateway {
+    let mut gateway = builder.start();
+    gateway.wait_joined();
+    gateway
+}
+
+fn post(gateway: &Gateway, events: usize) {
+    for _ in 0..events {
+        let url = format!("{}/v1/devices/sensor-1/events", gateway.url());
+        assert_eq!(ureq::post(url).send_json(json!({})).unwrap().status(), 202);
+    }
+}
+
+fn wait_state(gateway: &mut Gateway, state: &str) {
+    gateway.wait_status(state, |status| status["membership"]["state"] == state);
+}
+
+fn copy(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+impl Server {
+    /// Pushes a document to the group `plant`, and waits until its gateways run it.
+    fn push_to_plant(&mut self) {
+        self.wait_until(PRESS, |node| node["present"] == true);
+        let file = self.path("press.toml");
+        fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
+        let file = file.to_str().unwrap();
+        self.succeed(&["config", "push", file, "--group", "plant", "--waves", "100%", "--soak", "0s", "--wait"]);
+    }
+
+    /// Returns the broker role of the gateway `node`.
+    fn role_of(&self, node: &str) -> String {
+        names::gateway_role(node, self.get(&format!("/v1/nodes/{node}")).unwrap()["key"].as_str().unwrap())
+    }
+
+    fn has_permissions(&self, node: &str, role: &str) -> bool {
+        self.succeed(&["access", "grant", node, "--role", role, "--dry-run"]).contains("already has")
+    }
+
+    fn names(&self) -> Vec<String> {
+        let name = |line: &str| serde_json::from_str::<Value>(line).unwrap()["node"].as_str().unwrap().to_owned();
+        self.succeed(&["nodes", "--json"]).lines().map(name).collect()
+    }
+
+    /// Waits for an audit with `delivered` events, in which none is missing, waiting or set aside.
+    fn wait_exact(&mut self, delivered: u64) {
+        let audit = self.wait_until("/v1/audit", |audit| {
+            ["delivered", "missing", "waiting"].map(|key| audit["totals"][key].as_u64()) == [delivered, 0, 0].map(Some)
+        });
+        assert_eq!(audit["forged"], json!([]));
+    }
+}
+
+#[test]
+fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
+    let mut server = Server::init();
+    let [expired, once, revoked, valid] =
+        [&["--expires", "1ms"][..], &["--uses", "1"], &[], &[]].map(|options| server.join_token(options));
+    let parsed = JoinToken::parse(&revoked, TokenKind::Gateway).unwrap();
+    server.succeed(&["join-token", "revoke", &parsed.secret.digest().to_string()[..12]]);
+    let unknown = JoinToken { secret: SharedSecret::new([7; 32]), ..parsed.clone() }.reveal();
+    let _first = start(machine("a").name("press-7").join(&once));
+    let tokens = server.succeed(&["join-token", "list"]);
+
+    let (dir, config) = (server.path("second"), server.path("edge.toml"));
+    fs::write(&config, format!("[node]\ndata_dir = {dir:?}\n")).unwrap();
+    for (token, name, problem) in [
+        (&expired, "press-8", "has expired"),
+        (&once, "press-8", "is used up"),
+        (&revoked, "press-8", "was revoked"),
+        (&unknown, "press-8", "is unknown"),
+        (&valid, "press-7", "press-7 is taken"),
+    ] {
+        let (code, _, err) =
+            run(Path::new(BINARY), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
+        assert!(code == 64 && err.contains(problem), "{problem}: {code} {err}");
+    }
+    assert_eq!((server.names(), server.succeed(&["join-token", "list"])), (vec!["press-7".to_owned()], tokens));
+    let log = server.wait_until("/v1/operator-log", |log| log["items"].as_array().is_some_and(|all| all.len() == 5));
+    let texts = log.to_string() + &server.log();
+    assert!(!texts.contains(TokenKind::Gateway.prefix()) && !texts.contains(&parsed.secret.reveal()), "{texts}");
+}
+
+#[test]
+fn gateway_buffers_until_it_is_approved() {
+    let mut server = Server::init();
+    let token = server.join_token(&["--require-approval", "--group", "plant", "--label", "line=2"]);
+    let mut gateway = machine("a").name("press-7").with_join_token(&token).start();
+    post(&gateway, 3);
+    wait_state(&mut gateway, "pending");
+    let listed = server.succeed(&["nodes"]);
+    assert!(["plant", "line=2", "tidegate nodes approve press-7"].iter().all(|part| listed.contains(part)), "{listed}");
+    assert!(!server.has_permissions("press-7", &server.role_of("press-7")));
+    server.succeed(&["nodes", "approve", "press-7"]);
+    server.wait_exact(3);
+}
+
+#[test]
+fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
+    let mut server = Server::init();
+    let mut stolen = start(machine("a").name("press-7").join(&server.join_token(&["--group", "plant"])));
+    server.push_to_plant();
+    post(&stolen, 2);
+    server.wait_exact(2);
+    let old_role = server.role_of("press-7");
+    server.succeed(&["nodes", "revoke", "press-7"]);
+    // The broker has closed its connection, and the cloud refuses its renewal.
+    wait_state(&mut stolen, "revoked");
+    post(&stolen, 5);
+    stolen.stop();
+
+    let replacement = start(machine("b").join(&server.succeed(&["nodes", "replace", "press-7"])));
+    post(&replacement, 3);
+    let key = replacement.status()["membership"]["key"].clone();
+    let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    assert_eq!((&node["groups"], &node["key"]), (&json!(["plant"]), &key));
+
+    // As if a process had granted the role during the revocation, and had crashed.
+    server.succeed(&["access", "grant", "press-7", "--role", &old_role]);
+    server.kill9();
+    server.restart();
+    server.process.wait_for("to withdraw the role", PATIENCE, |cloud| cloud.log().contains("withdrew"));
+    assert!(!server.has_permissions("press-7", &old_role));
+    stolen.start_again();
+    server
+        .process
+        .wait_for("to refuse the key", PATIENCE, |cloud| cloud.log().matches("refused a gateway").count() > 1);
+    post(&replacement, 1);
+    server.wait_exact(6);
+    assert_eq!((&server.get(PRESS).unwrap()["key"], stolen.backlog()), (&key, Some(5)));
+}
+
+#[test]
+fn spare_takes_the_name_and_document_of_the_gateway_that_it_replaces() {
+    let mut server = Server::init();
+    let mut broken = start(machine("a").name("press-7").join(&server.join_token(&["--group", "plant"])));
+    server.push_to_plant();
+    broken.kill9();
+    let mut spare = start(machine("b").name("spare").join(&server.join_token(&[])));
+    post(&spare, 2);
+    server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
+    spare.wait_status("its new name", |status| status["node"] == "press-7");
+    post(&spare, 3);
+    let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    assert_eq!((&node["groups"], &node["machines"][0]["hardware"]), (&json!(["plant"]), &json!("b")));
+    server.wait_exact(5);
+    assert_eq!(server.names(), ["press-7"]);
+}
+
+#[test]
+fn clone_delivers_beside_the_original_until_it_gets_its_own_name() {
+    let mut server = Server::init();
+    let mut original = start(machine("a").name("press-7").join(&server.join_token(&["--group", "plant"])));
+    post(&original, 2);
+    original.stop();
+    let builder = machine("b");
+    copy(&original.data_dir(), &builder.dir().join("data"));
+    original.start_again();
+    let mut clone = start(builder.name("press-7"));
+    post(&original, 3);
+    post(&clone, 4);
+    server.wait_delivered(9);
+    server.wait_until(PRESS, |node| node["machines"][1]["hardware"] == "b");
+    let listed = server.succeed(&["nodes"]);
+    assert!(listed.contains("tidegate nodes approve press-7 --machine b --as NEW"), "{listed}");
+
+    server.succeed(&["nodes", "approve", "press-7", "--machine", "b", "--as", "press-8"]);
+    clone.wait_status("its new name", |status| status["node"] == "press-8");
+    post(&original, 5);
+    post(&clone, 6);
+    server.wait_exact(20);
+    assert_eq!(server.get("/v1/audit?node=press-8").unwrap()["totals"]["delivered"], 6);
+    let [first, second] =
+        [PRESS, "/v1/nodes/press-8"].map(|path| server.wait_until(path, |node| node["present"] == true));
+    assert!(first["key"] != second["key"] && first["machines"][1].is_null(), "{first:#}{second:#}");
+    assert_eq!(second["groups"], json!(["plant"]));
+}
+
+#[test]
+fn card_restored_on_the_same_hardware_needs_no_operator() {
+    let mut server = Server::init();
+    let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&["--uses", "1"])));
+    gateway.stop();
+    copy(&gateway.data_dir(), &gateway.path("backup"));
+    gateway.start_again();
+    post(&gateway, 2);
+    server.wait_exact(2);
+    gateway.stop();
+    copy(&gateway.path("backup"), &gateway.data_dir());
+    gateway.start_again();
+    post(&gateway, 3);
+    server.wait_exact(5);
+    server.wait_until(PRESS, |node| node["present"] == true);
+    let listed = server.succeed(&["nodes"]);
+    assert!(listed.lines().count() == 2 && listed.ends_with("ok\n"), "{listed}");
+}
+
+#[test]
+fn restored_cloud_takes_back_later_gateways_unless_they_are_revoked_again() {
+    let mut server = Server::init();
+    server.stop();
+    copy(&server.path("data"), &server.path("backup"));
+    server.restart();
+    let token = server.join_token(&["--group", "plant"]);
+    let [honest, mut stolen] = ["press-7", "press-8"].map(|name| start(machine(name).name(name).join(&token)));
+    let key = honest.status()["membership"]["key"].clone();
+    stolen.stop();
+    server.stop();
+    copy(&server.path("backup"), &server.path("data"));
+    server.restart();
+    server.succeed(&["nodes", "revoke", "press-8"]);
+    stolen.start_again();
+    wait_state(&mut stolen, "revoked");
+    post(&stolen, 5);
+    post(&honest, 3);
+    server.wait_exact(3);
+    let node = server.get(PRESS).unwrap();
+    assert_eq!((&node["key"], &node["groups"]), (&key, &json!(["plant"])));
+}
+
+#[test]
+fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
+    let mut server = Server::init();
+    let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&["--group", "plant"])));
+    server.push_to_plant();
+    let (role, superuser) = (server.role_of("press-7"), server.succeed(&["access", "token", "admin"]));
+    let topics = |server: &Server| {
+        let url = format!("http://127.0.0.1:{}/admin/v2/persistent/tidegate/control", server.local_port);
+        let request = ureq::get(url).header("authorization", format!("Bearer {}", superuser.trim()));
+        request.call().unwrap().body_mut().read_json::<Vec<String>>().unwrap().len()
+    };
+    assert_eq!((topics(&server), server.has_permissions("press-7", &role)), (2, true));
+    server.succeed(&["nodes", "remove", "press-7"]);
+    wait_state(&mut gateway, "revoked");
+    assert_eq!((topics(&server), server.has_permissions("press-7", &role), server.names()), (0, false, vec![]));
+
+    let _next = start(machine("b").name("press-7").join(&server.join_token(&[])));
+    let node = server.wait_until(PRESS, |node| node["present"] == true);
+    assert_eq!((&node["groups"], &node["assignment"]), (&json!([]), &Value::Null));
+}
