@@ -273,6 +273,13 @@ impl Fleet {
         self.fresh = self.nodes.keys().cloned().collect();
     }
 
+    /// Keeps a node online although one of its machines has stopped.
+    pub fn ignore_stop(&mut self, node: &NodeId) {
+        if let Some(seen) = self.nodes.get_mut(node) {
+            seen.stopped = false;
+        }
+    }
+
     /// Marks a known node as having just reported.
     pub fn mark_fresh(&mut self, node: &NodeId) {
         if self.nodes.contains_key(node) {

@@ -173,7 +173,11 @@ impl ControlState {
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
         let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
         self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
-        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })
+        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
+        if self.members.is_shared(&node, received_ms) {
+            self.fleet.ignore_stop(&node);
+        }
+        Ok(())
     }
 
     /// Returns the next rollout steps for the leader to record, such as starting a new wave.

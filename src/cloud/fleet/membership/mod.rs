@@ -118,6 +118,12 @@ impl Members {
         self.get(node).is_none_or(is_unpinned)
     }
 
+    /// Returns whether several machines report under this name, or did until a recent rename.
+    pub fn is_shared(&self, node: &NodeId, now_ms: u64) -> bool {
+        let registration = self.get(node).and_then(|gateway| gateway.registration.as_ref());
+        registration.is_some_and(|own| own.machines.len() > 1 || self.renames(own, now_ms).next().is_some())
+    }
+
     pub fn is_full(&self) -> bool {
         self.gateways.len() >= NODES_MAX
     }
