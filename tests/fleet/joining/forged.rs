@@ -13,6 +13,7 @@ use crate::support::cloud::stored_in;
 use crate::support::gateway::Gateway;
 use crate::support::raw_producer::{Checksum, RawProducer};
 use crate::support::server::Server;
+use crate::support::wait_for_count;
 
 /// Number of events in a forged batch.
 const FORGED: u64 = 100;
@@ -101,7 +102,8 @@ pub async fn check_forged_events(server: &mut Server, tenant: &str) {
     assert!(count(&["--lane", "telemetry", "--node", "revoked"]).starts_with("1 of"));
     let dead = format!("{tenant}/telemetry/telemetry-dead");
     let copied = || count(&["--topic", &dead]).split(' ').next().unwrap().parse().unwrap();
-    crate::support::wait_for_count("dead letters", 4 * FORGED, copied);
+    wait_for_count("dead letters", 4 * FORGED - 1, copied);
+    assert_eq!(copied(), 4 * FORGED);
     server.stop();
     let stored = stored_in(&server.events("telemetry"));
     assert!(stored.len() > FORGED as usize && stored.iter().all(|(_, event)| event["data"].is_object()));
