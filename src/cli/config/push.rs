@@ -84,7 +84,7 @@ fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
     let Some(key) = args.sign.clone().or(args.at.offline_key(ARTIFACT_KEY)?) else {
         let name = args.file.display();
         return Err(CliError::usage(format!(
-            "{name} is not signed; pass a key with --sign FILE (`tidegate keys signing` creates one)"
+            "{name} is not signed; pass an artifact key with --sign FILE, such as the artifact.key of `tidegate init`"
         )));
     };
     let key = secret_key(&key)?;

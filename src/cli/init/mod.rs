@@ -1,6 +1,7 @@
 //! `tidegate init`: sets up a server for production, with its keys, its trust bundle and its `cloud.toml`.
 
 mod cloud_toml;
+mod pulsar;
 mod staging;
 
 #[cfg(test)]
@@ -14,18 +15,17 @@ use std::process::Command;
 use clap::{ArgGroup, Args};
 
 use self::staging::{Place, Staging};
-use crate::provision::{self, ProvisionArgs};
 use crate::shared::authority::{self, CertificateAuthority, CertificateFiles, DAYS_DEFAULT, server_params};
 use crate::shared::bundle::{self, Changes, SignedBundle};
 use crate::shared::error::CliError;
-use crate::shared::files::{create_secret_key, read, replace};
+use crate::shared::files::{create_secret_key, replace};
 use crate::shared::operators;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS};
 use crate::shared::terminal::print;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::{CloudConfig, Env, cloud};
+use tidegate_config::{CloudConfig, Env};
 use tidegate_fleet::artifact::bundle::split_address;
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::wire::Address;
@@ -60,9 +60,6 @@ const SERVICE: &str = "tidegate-cloud";
 
 const BROKER_PORT: u16 = 6651;
 const API_PORT: u16 = 8900;
-
-/// Maximum size of a token, key or CA file that is copied.
-const COPY_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("issuer").args(["token_key_file", "token_command"]).requires("token_file"))]
@@ -150,7 +147,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliEr
     let staging = Staging::start(place)?;
     check_ports(args, place)?;
     let (dir, own) = (staging.dir(), staging.dir().join(SERVICE_DIR));
-    let pulsar = args.pulsar.as_ref().map(|service| copy_pulsar_files(args, service, &own)).transpose()?;
+    let pulsar = args.pulsar.as_ref().map(|service| pulsar::copy_files(args, service, &own)).transpose()?;
     // Commands on the server verify the certificate at the loopback address.
     let mut hosts = vec![args.name.clone(), if args.is_ipv6() { "::1" } else { "127.0.0.1" }.to_owned()];
     hosts.dedup();
@@ -183,8 +180,8 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliEr
     replace(&dir.join(OPERATORS_FILE), listed.as_bytes(), 0o640)?;
     replace(&dir.join(ADMIN_TOKEN), format!("{login}\n").as_bytes(), 0o600)?;
 
-    if pulsar.is_some() {
-        provision_pulsar(&config)?;
+    if let Some(service) = &args.pulsar {
+        pulsar::provision(&config, service, clock)?;
     }
     staging.commit()?;
     Ok(login)
@@ -204,40 +201,6 @@ fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
         }
     }
     Ok(())
-}
-
-/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` with the original paths.
-fn copy_pulsar_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud::Pulsar, CliError> {
-    let source = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
-    let pulsar = args.of_pulsar.section(service, &source)?;
-    if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
-        return Err(CliError::usage(
-            "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
-             makes tokens with --token-command",
-        ));
-    }
-    if let Some(program) = args.token_command.as_ref().filter(|program| !program.is_absolute() || !program.is_file()) {
-        return Err(CliError::usage(format!("--token-command {}: pass a program's absolute path", program.display())));
-    }
-    for (file, name) in [
-        (&pulsar.token_file, cloud_toml::PULSAR_TOKEN),
-        (&pulsar.ca_file, cloud_toml::PULSAR_CA),
-        (&args.token_key_file, cloud_toml::PULSAR_KEY),
-    ] {
-        let Some(file) = file else { continue };
-        replace(&to.join(name), &read(file, COPY_BYTES_MAX)?, 0o600)?;
-    }
-    Ok(pulsar)
-}
-
-/// Provisions the cluster, and prints only the warnings.
-fn provision_pulsar(config: &CloudConfig) -> Result<(), CliError> {
-    eprintln!("provisioning {} …", config.pulsar.admin);
-    let mut out = Vec::new();
-    let done = provision::run(&ProvisionArgs { config: None, dry_run: false, wait: 0 }, config, &mut out);
-    let out = String::from_utf8_lossy(&out);
-    out.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| eprintln!("tidegate: {line}"));
-    done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
 fn start_service() -> Result<(), CliError> {
@@ -273,23 +236,6 @@ fn summary(args: &InitArgs, place: &Place, login: &str, is_started: bool) -> Str
          tidegate login {login}\n\n\
          Move {offline} off this server, and keep two copies. Whoever has its root keys and artifact key\n\
          controls every gateway. Until then, pushes from this server need no --sign.\n",
-        args.pulsar.as_ref().map(|service| pulsar_notes(args, service)).unwrap_or_default()
+        args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default()
     )
-}
-
-fn pulsar_notes(args: &InitArgs, service: &Address) -> String {
-    let mut notes = format!("\nPulsar is provisioned. Its administrator must:\n- let gateways reach {service}\n");
-    if !service.tls {
-        notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
-    }
-    notes += match args.token_key_file.is_some() || args.token_command.is_some() {
-        true => "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n",
-        false => "- turn on token authentication and authorization: anyone can now read and delete the topics\n",
-    };
-    notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
-    if args.token_key_file.is_some() {
-        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key\n\
-                  elsewhere, set join.token_command instead of join.token_key_file, and delete the copy.\n";
-    }
-    notes
 }

@@ -69,7 +69,7 @@ fn failed_init_leaves_nothing_and_second_init_overwrites_nothing() {
         ("--name a --tenant a/b", "pulsar.tenant"),
         ("--name a --token-file t", "--pulsar"),
         ("--name a --pulsar pulsar://a --cluster c --token-file t", "--token-key-file"),
-        ("--name a --pulsar pulsar://a --cluster c --admin http://127.0.0.1:1", "cannot access cluster c"),
+        ("--name a --pulsar pulsar://127.0.0.1:1 --cluster c", "cannot connect to 127.0.0.1:1"),
     ] {
         let error = init(&place, options).unwrap_err();
         assert!(error.contains(words), "{options}: {error}");
@@ -105,6 +105,10 @@ fn init_replaces_only_the_untouched_example_of_the_installer() {
     let mut install = Command::new("sh");
     install.args([installer, "--role", "cloud", "--binary", "/bin/true", "--root"]).arg(root.path());
     assert!(install.output().unwrap().status.success());
+    // Only root can give the directory to another user.
+    let user = rustix::process::geteuid().as_raw();
+    let service = if user == 0 { 10_001 } else { user };
+    std::os::unix::fs::chown(root.path().join("etc/tidegate/tls"), Some(service), None).unwrap();
     let place = Place::of(None, root.path()).unwrap();
     let (file, options) = (place.dir.join(CONFIG_FILE), "--name a --port 1 --local-port 2");
     let example = fs::read_to_string(&file).unwrap();
@@ -113,6 +117,12 @@ fn init_replaces_only_the_untouched_example_of_the_installer() {
     fs::write(&file, example).unwrap();
     init(&place, options).unwrap();
     assert_eq!(load(&place.dir).broker.dir, Path::new("/var/lib/tidegate-cloud/broker"));
+    let owner = |name: &str| fs::metadata(place.dir.join(name)).unwrap().uid();
+    assert_eq!(["cloud", "cloud/ca.key"].map(owner), [service; 2]);
+    assert_eq!(
+        ["offline-keys", "offline-keys/root-1.key", ADMIN_TOKEN, CONFIG_FILE, BUNDLE_FILE].map(owner),
+        [user; 5]
+    );
 }
 
 #[test]

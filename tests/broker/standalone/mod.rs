@@ -62,6 +62,7 @@ impl Workspace {
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(BINARY);
+        command.env("XDG_CONFIG_HOME", self.dir.path());
         command.args(line.split(' ')).envs(self.env.clone()).current_dir(self.dir.path()).stdin(Stdio::null());
         command
     }
@@ -152,6 +153,30 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
         fs::read_dir(workspace.dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     created.sort();
     assert_eq!(created, ["err", "out", "tidegate-data"]);
+}
+
+#[test]
+fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
+    let mut workspace = Workspace::new();
+    // A login for another cloud must not take over the commands in this directory.
+    fs::create_dir(workspace.path("tidegate")).unwrap();
+    fs::write(workspace.path("tidegate/login.json"), "not a login").unwrap();
+    workspace.env.push(("TIDEGATE_NODE_ID", "press-7".into()));
+    fs::write(workspace.path("push.toml"), "[log]\nlevel = \"error\"\n").unwrap();
+    workspace.start("standalone");
+    workspace.wait("the gateway's report", |workspace| workspace.succeed("nodes").contains(" local "));
+    workspace.succeed("config push push.toml --node press-7 --wait --timeout 60s");
+
+    workspace.stop("-INT");
+    let files =
+        |workspace: &Workspace| ["edge", "cloud"].map(|side| workspace.read(&format!("tidegate-data/{side}.toml")));
+    let before = files(&workspace);
+    workspace.start("standalone");
+    assert_eq!(files(&workspace), before);
+    workspace.wait("the fleet's state", |workspace| workspace.run("nodes").1.contains("version 1"));
+    workspace.succeed("model publish anomaly push.toml");
+    workspace.succeed("command send sensor-1 reboot --node press-7");
+    workspace.wait("the command", |workspace| workspace.succeed("command list sensor-1").contains("reboot"));
 }
 
 #[test]

@@ -1,1 +1,268 @@
 //! Setting up a server, logging in, and replacing its certificates.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::BINARY;
+use crate::support::cloud::stored_in;
+use crate::support::gateway::Gateway;
+use crate::support::process::{program, run, run_as};
+use crate::support::server::{self, HOST, Server};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn post(gateway: &Gateway) {
+    ureq::post(format!("{}/v1/devices/sensor-1/events", gateway.url())).send_json(json!({ "level": 3 })).unwrap();
+}
+
+/// Writes a document to push, and returns its path.
+fn document(server: &Server) -> String {
+    fs::write(server.path("push.toml"), "[log]\nlevel = \"info\"\n").unwrap();
+    server.path("push.toml").display().to_string()
+}
+
+/// An operator's machine, which has nothing of the server.
+struct Laptop(TempDir);
+
+impl Laptop {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn run(&self, line: &str) -> (i32, String) {
+        let (code, out, err) = run_as(Path::new(BINARY), self.0.path(), &words(line));
+        (code, out + &err)
+    }
+
+    fn succeed(&self, line: &str) -> String {
+        let (code, output) = self.run(line);
+        assert_eq!(code, 0, "tidegate {line}:\n{output}");
+        output
+    }
+
+    fn fail(&self, line: &str, with: &str) {
+        let (code, output) = self.run(line);
+        assert!(code != 0 && output.contains(with), "tidegate {line}: {code}\n{output}");
+    }
+}
+
+#[test]
+fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
+    let mut server = Server::init();
+    let config = fs::read(server.config()).unwrap();
+    let token = server.join_token(&["--group", "plant-7"]);
+    let gateways = ["press-1", "press-2", "press-3"].map(|name| Gateway::builder().name(name).join(&token).start());
+    let has_reported = |node: &&serde_json::Value| node["present"] == true;
+    server.wait_until("/v1/nodes", |nodes| nodes["items"].as_array().unwrap().iter().filter(has_reported).count() == 3);
+
+    let push = format!("config push {} --group plant-7 --waves 100% --soak 0s --wait --timeout 60s", document(&server));
+    assert!(server.succeed(&words(&push)).contains("3 of 3 gateways"));
+    gateways.iter().for_each(post);
+    let accepted: u64 = gateways.iter().map(Gateway::stored).sum();
+    let totals = &server.wait_delivered(accepted)["totals"];
+    assert_eq!((&totals["acknowledged"], &totals["missing"]), (&json!(accepted), &json!(0)));
+    server.succeed(&["audit"]);
+    assert_eq!(fs::read(server.config()).unwrap(), config);
+    server.stop();
+    let stored = stored_in(&server.events("telemetry"));
+    assert_eq!(stored.iter().filter(|(_, event)| event["data"]["level"] == 3).count(), 3, "{stored:?}");
+    assert!(!server.log().contains(&token) && !server.log().contains(&server.token()));
+}
+
+#[test]
+fn every_command_works_on_the_server_with_only_its_configuration() {
+    let mut server = Server::init();
+    let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    post(&gateway);
+    server.wait_delivered(1);
+    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    let (file, archive) = (document(&server), server.path("support.tar.gz").display().to_string());
+    for (line, shows) in [
+        ("check", "join.required = true"),
+        ("nodes", "press-7"),
+        ("audit", "press-7"),
+        ("replay count", "1 of 1 events"),
+        ("join-token list", "admin"),
+        ("provision", "nothing to do"),
+        ("access grant press-8", "now has permission"),
+        ("access token press-8", "."),
+        ("command send sensor-1 reboot --node press-7", "-"),
+        (&format!("model publish anomaly {file}"), "is published"),
+        ("model list", "anomaly"),
+        ("config keyring --version 1 --push", "payload"),
+        ("rollout list", ""),
+        ("config history", ""),
+        ("operator-log", "POST /v1/keyrings"),
+        (&format!("support-bundle --out {archive}"), "metrics.txt"),
+    ] {
+        let out = server.succeed(&words(line));
+        assert!(out.contains(shows), "{line}: {out}");
+    }
+    let packed = std::io::read_to_string(flate2::read::GzDecoder::new(fs::File::open(archive).unwrap())).unwrap();
+    assert!(packed.contains("tidegate_cloud_") && !packed.contains(&server.token()));
+
+    let mut tail = Command::new(program(Path::new(BINARY)));
+    let mut tail = tail.args(["tail", "--config", server.config()]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
+    let first = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| lines.next());
+        let begun = std::time::Instant::now();
+        while !reader.is_finished() && begun.elapsed() < PATIENCE {
+            post(&gateway);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        tail.kill().unwrap();
+        reader.join().unwrap()
+    });
+    tail.wait().unwrap();
+    assert!(first.unwrap().unwrap().contains("sensor-1"));
+
+    // Other findings depend on the machine.
+    let (_, doctor, _) = server.cli(&["doctor"]);
+    for finding in
+        ["{\"status\":\"ready\"}", "the trust bundle matches", "still has root-1.key, root-2.key, artifact.key"]
+    {
+        assert!(doctor.contains(finding), "{doctor}");
+    }
+    fs::rename(server.path("offline-keys"), server.path("elsewhere")).unwrap();
+    server.set("pulsar.tenant", "\"other\"");
+    let (_, doctor, _) = server.cli(&["doctor"]);
+    assert!(!doctor.contains("still has") && doctor.contains("does not match pulsar.tenant"), "{doctor}");
+    let (code, _, err) = server.cli(&["config", "push", &file, "--all"]);
+    assert!(code == 64 && err.contains("--sign"), "{err}");
+}
+
+#[test]
+fn login_token_is_all_that_an_operator_needs_on_another_machine() {
+    let (server, other, laptop) = (Server::init(), Server::init(), Laptop::new());
+    let saved = laptop.0.path().join("tidegate/login.json");
+    laptop.fail(&format!("login {}", server.join_token(&[])), "this is a join token");
+    laptop.fail(&format!("login {} --cloud {}", server.token(), other.url()), "does not have the root key");
+    assert!(!saved.exists());
+
+    let printed = server.said.lines().find_map(|line| line.strip_prefix("  tidegate login ")).unwrap();
+    assert!(laptop.succeed(&format!("login {printed}")).contains("as admin (admin)"));
+    assert_eq!(fs::metadata(&saved).unwrap().mode() & 0o077, 0);
+    assert!(laptop.succeed("operator-log").contains("POST /v1/join-tokens"));
+    assert!(!laptop.succeed(&format!("operator-log --config {}", other.config())).contains("POST"));
+    laptop.fail(&format!("operator-log --cloud {}", server.url()), "certificate");
+
+    let token = server.succeed(&words("operators add wall --role viewer"));
+    assert!(laptop.succeed(&format!("login {}", token.trim())).contains("as wall (viewer)"));
+    laptop.fail("join-token create", "403");
+    server.succeed(&words("operators remove wall"));
+    laptop.fail("nodes", "401");
+    laptop.fail(&format!("login {}", token.trim()), "401");
+
+    // As on a server that was set up by hand.
+    let (operators, file) = (server.path("operators.toml"), laptop.0.path().join("anna.token"));
+    let (_, token, _) = run(Path::new(BINARY), &words(&format!("operators add anna --file {}", operators.display())));
+    fs::write(&file, token).unwrap();
+    let login = format!("login --cloud {} --token-file {} --ca-file", server.url(), file.display());
+    laptop.fail(&format!("{login} {}", other.ca_file().display()), "certificate");
+    assert!(laptop.succeed(&format!("{login} {}", server.ca_file().display())).contains("as anna (operator)"));
+    laptop.succeed("nodes");
+}
+
+#[test]
+fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
+    let (mut server, laptop) = (Server::init(), Laptop::new());
+    let token = server.join_token(&[]);
+    laptop.succeed(&format!("login {}", server.token()));
+    let [online, mut off] = ["online", "off"].map(|name| Gateway::builder().name(name).join(&token).start());
+    off.stop();
+    let (old_ca, old_key) = (server.path("old-ca.pem"), fs::read(server.path("cloud/server.key")).unwrap());
+    fs::copy(server.ca_file(), &old_ca).unwrap();
+
+    let (code, _, err) =
+        server.cli(&words(&format!("keys bundle --new-ca --key {}", server.path("cloud/controller.key").display())));
+    assert!(code == 64 && err.contains("not in control.root_keys"), "{err}");
+    assert_eq!(fs::read(server.ca_file()).unwrap(), fs::read(&old_ca).unwrap());
+    // The gateway that is off misses the CA in between altogether.
+    for _ in 0..2 {
+        server.succeed(&words("keys bundle --new-ca"));
+    }
+    assert!(server::agent(&old_ca).get(format!("{}/healthz", server.url())).call().is_err());
+    assert_ne!(fs::read(server.path("cloud/server.key")).unwrap(), old_key);
+    assert_eq!(server.cli(&["check"]).2, "");
+    post(&online);
+    server.wait_delivered(1);
+
+    // The open connection has outlasted the change so far.
+    server.kill9();
+    server.restart();
+    off.start_again();
+    let late = Gateway::builder().name("late").join(&token).start();
+    [&online, &off, &late].into_iter().for_each(post);
+    server.wait_delivered(4);
+    for gateway in [&online, &off, &late] {
+        let trusted = fs::read_to_string(gateway.data_dir().join("broker-ca.pem")).unwrap();
+        assert_eq!(trusted, fs::read_to_string(server.ca_file()).unwrap(), "{}", gateway.name);
+    }
+    assert!(laptop.succeed("nodes").contains("late"));
+    Laptop::new().succeed(&format!("login {}", server.token()));
+}
+
+/// Gives the server a certificate for its key that is valid from 2020 until the start of `year`, and returns it.
+fn issue_until(server: &Server, year: i32) -> String {
+    let read = |name: &str| fs::read_to_string(server.path("cloud").join(name)).unwrap();
+    let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap();
+    let mut params = CertificateParams::new([HOST, "127.0.0.1"].map(String::from)).unwrap();
+    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(year, 1, 1));
+    let pem = params.signed_by(&KeyPair::from_pem(&read("server.key")).unwrap(), &issuer).unwrap().pem();
+    tidegate_common::sys::files::replace(&server.path("cloud/server.pem"), pem.as_bytes()).unwrap();
+    pem
+}
+
+#[test]
+fn server_renews_its_certificate_at_its_start_and_while_it_runs() {
+    let mut server = Server::init();
+    let token = server.join_token(&[]);
+    server.stop();
+    issue_until(&server, 2022);
+    // Both verify the certificate: the first on the API's port, the second on the broker's.
+    server.restart();
+    post(&Gateway::builder().name("press-7").join(&token).start());
+
+    let counts = |log: String| ["renewed the server's", "loaded the TLS"].map(|line| log.matches(line).count());
+    let ([renewed, loaded], expired) = (counts(server.log()), issue_until(&server, 2023));
+    assert_eq!(renewed, 1);
+    // The two listeners never load an expired certificate in place of a valid one.
+    server.wait_for(
+        "to renew and load it",
+        PATIENCE,
+        |process| matches!(counts(process.log()), [2, now] if now >= loaded + 2),
+    );
+    assert_ne!(fs::read_to_string(server.path("cloud/server.pem")).unwrap(), expired);
+    Gateway::builder().name("press-8").join(&token).start().wait_joined();
+    server.succeed(&["nodes"]);
+}
+
+/// Another server's embedded broker stands in for the cluster.
+#[test]
+fn init_rejects_a_token_key_that_the_cluster_does_not_use() {
+    let (cluster, laptop) = (Server::init(), Laptop::new());
+    fs::write(cluster.path("superuser.token"), cluster.succeed(&words("access token admin"))).unwrap();
+    let (dir, of_cluster, address) = (laptop.0.path(), cluster.dir().display(), format!("{HOST}:{}", cluster.port));
+    let init = format!(
+        "init --name {HOST} --dir {} --tenant second --pulsar pulsar+ssl://{address} --admin https://{address} \
+         --ca-file {of_cluster}/cloud/ca.pem --token-file {of_cluster}/superuser.token --token-key-file {of_cluster}",
+        dir.display()
+    );
+    laptop.fail(&format!("{init}/cloud/join.secret"), "rejects a token signed with --token-key-file");
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
+    assert!(laptop.succeed(&format!("{init}/cloud/broker.secret")).contains("can also make superuser tokens"));
+    assert!(laptop.succeed(&format!("provision --config {}/cloud.toml", dir.display())).contains("nothing to do"));
+}

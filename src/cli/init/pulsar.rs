@@ -1,0 +1,96 @@
+//! The steps of `tidegate init --pulsar`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::{InitArgs, cloud_toml};
+use crate::provision::{self, ProvisionArgs};
+use crate::shared::error::CliError;
+use crate::shared::files::{read, replace};
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::secret::Secret;
+use tidegate_config::{CloudConfig, cloud};
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::token::SigningKey;
+use tidegate_pulsar::wire::{Address, Connector, LinkError};
+
+/// Maximum size of a token, key or CA file that is copied.
+const COPY_BYTES_MAX: usize = 1 << 20;
+
+/// Lifetime of the token that tests the token key, long enough for clocks that differ. Its role has no permissions.
+const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` with the original paths.
+pub fn copy_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud::Pulsar, CliError> {
+    let source = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
+    let pulsar = args.of_pulsar.section(service, &source)?;
+    if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
+        return Err(CliError::usage(
+            "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
+             makes tokens with --token-command",
+        ));
+    }
+    if let Some(program) = args.token_command.as_ref().filter(|program| !program.is_absolute() || !program.is_file()) {
+        return Err(CliError::usage(format!("--token-command {}: pass a program's absolute path", program.display())));
+    }
+    for (file, name) in [
+        (&pulsar.token_file, cloud_toml::PULSAR_TOKEN),
+        (&pulsar.ca_file, cloud_toml::PULSAR_CA),
+        (&args.token_key_file, cloud_toml::PULSAR_KEY),
+    ] {
+        let Some(file) = file else { continue };
+        replace(&to.join(name), &read(file, COPY_BYTES_MAX)?, 0o600)?;
+    }
+    Ok(pulsar)
+}
+
+/// Provisions the cluster, and prints only the warnings.
+pub fn provision(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
+    check_connection(config, service, clock)?;
+    eprintln!("provisioning {} …", config.pulsar.admin);
+    let mut out = Vec::new();
+    let done = provision::run(&ProvisionArgs { config: None, dry_run: false, wait: 0 }, config, &mut out);
+    let out = String::from_utf8_lossy(&out);
+    out.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| eprintln!("tidegate: {line}"));
+    done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
+}
+
+/// Connects as a gateway would. Provisioning uses only the admin API, and would miss a wrong service URL or token key.
+fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
+    let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
+    let sign = |file: &Path| SigningKey::read(file)?.sign("tidegate-init", Some(expires));
+    let token = config.join.token_key_file.as_deref().map(sign).transpose();
+    let token = token.map_err(|reason| CliError::usage(format!("cannot use --token-key-file: {reason}")))?;
+    let tests_key = token.is_some();
+    let credentials =
+        token.map_or_else(|| Credentials::from(&config.pulsar), |token| Credentials::Token(Secret::new(token)));
+    let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
+    runtime.block_on(async { connector.connect(service, None).await.map(drop) }).map_err(|error| match error {
+        LinkError::Refused { message, .. } if tests_key => CliError::usage(format!(
+            "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
+             as raw bytes or PEM, or use --token-command"
+        )),
+        error => CliError::temporary(
+            error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
+        ),
+    })
+}
+
+/// Says what the cluster's administrator must do, and what the token key allows.
+pub fn notes(args: &InitArgs, service: &Address) -> String {
+    let mut notes = format!("\nPulsar is provisioned. Its administrator must:\n- let gateways reach {service}\n");
+    if !service.tls {
+        notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
+    }
+    notes += match args.token_key_file.is_some() || args.token_command.is_some() {
+        true => "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n",
+        false => "- turn on token authentication and authorization: anyone can now read and delete the topics\n",
+    };
+    notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
+    if args.token_key_file.is_some() {
+        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key\n\
+                  elsewhere, set join.token_command instead of join.token_key_file, and delete the copy.\n";
+    }
+    notes
+}
