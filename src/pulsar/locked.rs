@@ -3,6 +3,7 @@
 //! Pulsar allows that to every role that may produce. Seen on Pulsar 4.0.7:
 //! - A producer that only waits for exclusive access already shuts out new ones. The statistics count it, but do not
 //!   list it.
+//! - A producer that is fenced is not told, until its next message fails.
 //! - The statistics show the role of a consumer (`appId`), but not that of a producer. The client chooses everything
 //!   that they show about a producer, except its address. Only the broker's log has the role of each address.
 

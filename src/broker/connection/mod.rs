@@ -9,6 +9,7 @@ mod newer;
 mod producer;
 mod session;
 
+use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -57,7 +58,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
     let mut input = Input::new(&broker.receive_memory);
-    let (Admitted { identity, peer, _permit }, connect) =
+    let (Admitted { identity, peer, _permit, .. }, connect) =
         timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
     input.share = Some(broker.store.roles.account(&identity.role).receive_memory.clone());
     let announced = Announcement::parse(&connect.client_version);
@@ -80,19 +81,40 @@ pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::
 struct Admitted {
     identity: Identity,
     peer: Arc<Peer>,
+    /// Whether the role has no permissions, so that the client only learns the reason.
+    is_denied: bool,
     _permit: Option<Permit>,
 }
 
 fn admit(broker: &Broker, client: &Client, connect: &CommandConnect) -> Result<Admitted, Refusal> {
     let token = connect.auth_data.as_deref().filter(|token| !token.is_empty());
     let identity = broker.authenticator.authenticate(token, client.certificate.as_deref())?;
-    let (account, instance) =
-        (broker.store.roles.account(&identity.role), Announcement::parse(&connect.client_version).instance);
+    let account = broker.store.roles.account(&identity.role);
+    let instance = Announcement::parse(&connect.client_version).instance;
     let peer = Arc::new(Peer::new(client.address, &account, broker.is_any_admin(&identity.role), instance));
     // The peer exists first, so that a revocation either fails this check or closes the connection.
-    broker.authorize_connection(&identity.role)?;
+    let is_denied = match broker.authorize_connection(&identity.role) {
+        Err(refusal) if connect.client_version.starts_with("Tidegate-") => return Err(refusal),
+        authorized => authorized.is_err(),
+    };
     let permit = peer.account.as_ref().map(|account| account.connect(client.permit.free() as u64)).transpose()?;
-    Ok(Admitted { identity, peer, _permit: permit })
+    Ok(Admitted { identity, peer, is_denied, _permit: permit })
+}
+
+/// Answers the lookups of a role without permissions, until the time for the handshake ends. Pulsar's C++ client 4.2
+/// ignores a refusal of the connection, and would report only a timeout.
+async fn deny(session: &Session<'_>, stream: &mut Stream, input: &mut Input<'_>) -> io::Result<Infallible> {
+    loop {
+        match input.next(CONNECT_BYTES_MAX)? {
+            Some(request) if [Type::Lookup as i32, Type::PartitionedMetadata as i32].contains(&request.kind) => {
+                session.handle(&request).map_err(io::Error::other)?;
+                stream.write_all(&session.peer.take_output().await.concat()).await?;
+                stream.flush().await?;
+            }
+            Some(_) => return Err(io::Error::other("the client's role has no permissions")),
+            None => input.read(stream).await?,
+        }
+    }
 }
 
 /// Authenticates the client. Also returns its request.
@@ -123,7 +145,11 @@ async fn handshake(
     };
     stream.write_all(&response).await?;
     stream.flush().await?;
-    Ok((admitted.map_err(|refusal| io::Error::other(refusal.message))?, connect))
+    let admitted = admitted.map_err(|refusal| io::Error::other(refusal.message))?;
+    if admitted.is_denied {
+        deny(&Session::new(broker, client, admitted.peer.clone()), stream, input).await?;
+    }
+    Ok((admitted, connect))
 }
 
 async fn read(

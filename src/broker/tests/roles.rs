@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use pulsar::message::proto::command_ack::AckType;
+use pulsar::message::proto::{CommandConnect, base_command::Type, command_ack::AckType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
@@ -117,6 +117,15 @@ async fn revoked_role_is_disconnected_alone_and_stays_out_after_restart() {
         assert_eq!(site.try_login(THIEF).await.err().unwrap().class(), "not-allowed");
         site.restart().await;
     }
+    let auth_data = Some(site.token(THIEF, None).into_bytes());
+    let connect = crate::frame::encode(Type::Connect, &CommandConnect { auth_data, ..Default::default() });
+    let mut stream = tokio::net::TcpStream::connect(site.broker.address).await.unwrap();
+    stream.write_all(&connect).await.unwrap();
+    let mut official = Client(Connection::from_io(stream));
+    let answer = official.ask(|id| requests::partitions(LANE, id)).await.unwrap();
+    assert_eq!(answer.partition_metadata_response.unwrap().error(), AuthorizationError);
+    official.0.queue(&requests::ping());
+    official.wait_until_closed().await;
     site.grant(THIEF);
     assert_eq!(site.deliver(THIEF, 1, false).await, 1);
 }
