@@ -101,8 +101,17 @@ impl Credentials {
 
 /// Returns the `exp` claim of a JWT in Unix seconds, without verifying the token.
 pub fn expires_at_s(token: &Secret) -> Option<i64> {
+    claim(token, "exp")?.as_i64()
+}
+
+/// Returns the `sub` claim of a JWT, which is normally its role, without verifying the token.
+pub fn subject(token: &Secret) -> Option<String> {
+    Some(claim(token, "sub")?.as_str()?.to_owned())
+}
+
+fn claim(token: &Secret, name: &str) -> Option<serde_json::Value> {
     let claims = URL_SAFE_NO_PAD.decode(token.reveal().split('.').nth(1)?).ok()?;
-    serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get("exp")?.as_i64()
+    serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get(name).cloned()
 }
 
 fn read_error(path: &Path, reason: io::Error) -> CredentialsError {

@@ -165,6 +165,20 @@ async fn connection_outlives_its_token_only_if_the_token_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn renewed_token_shares_the_connection_but_that_of_another_role_does_not() {
+    let (site, tasks) = (Site::with_gateways().await, Tasks::new());
+    let (path, multiplexer) = (site.config.broker.dir.join("token"), Some(Multiplexer::new(&tasks)));
+    let connector = Connector { credentials: Credentials::File(path.clone()), multiplexer, ..Default::default() };
+    let mut clients = Vec::new();
+    for (role, lifetime) in [(HONEST, Some(WITHIN)), (HONEST, None), (THIEF, None)] {
+        std::fs::write(&path, site.token(role, lifetime)).unwrap();
+        clients.push(site.try_connect(connector.clone()).await.unwrap());
+    }
+    let is_shared = |other: usize| Arc::ptr_eq(&clients[0].0.shared_reads, &clients[other].0.shared_reads);
+    assert_eq!([is_shared(1), is_shared(2)], [true, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn producer_names_of_a_joined_gateway_are_only_for_its_roles() {
     let site = Site::with_gateways().await;
     site.grant("gw.honest.replacement");

@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 
 use super::{Address, Connection, Connector, LinkError};
+use crate::credentials;
 use driver::{Driver, TrafficShare, User};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
@@ -46,8 +47,9 @@ struct Key {
     connector: Connector,
     address: Address,
     proxied: Option<String>,
-    /// The files with the token and the certificate may have been replaced by those of another role.
-    token: Option<Secret>,
+    /// The files with the token and the certificate may have been replaced by those of another role. A renewed token
+    /// must not cost a second connection, so this is its subject if it has one.
+    role: Option<Secret>,
     tls: Option<TlsFiles>,
 }
 
@@ -96,6 +98,7 @@ impl Multiplexer {
     ) -> Result<Connection, LinkError> {
         // The connection attempt reports files that cannot be read.
         let (started, token) = (Instant::now(), connector.credentials.token().await.ok().flatten());
+        let role = token.map(|token| credentials::subject(&token).map_or(token, Secret::new));
         let tls = address.tls.then(|| connector.tls_config().ok()).flatten();
         let slot = |proxied: Option<&str>| {
             let connect_timeout = connector.connect_timeout.min(TIMEOUTS_EQUAL_FROM);
@@ -104,7 +107,7 @@ impl Multiplexer {
                 connector,
                 address: address.clone(),
                 proxied: proxied.map(str::to_owned),
-                token: token.clone(),
+                role: role.clone(),
                 tls: tls.clone().map(TlsFiles),
             })
         };
