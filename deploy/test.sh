@@ -37,7 +37,7 @@ install_all() {
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto
   need_postgres
-  need tinyproxy=tinyproxy-bin
+  need tinyproxy=tinyproxy-bin faketime=faketime
   is_installed squid-openssl || need_server squid-openssl squid
   . deploy/python.sh
   . deploy/node.sh

@@ -20,6 +20,16 @@ pub fn pause_since(begun: Instant) -> Duration {
     (begun.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(100))
 }
 
+/// A child process that is killed when dropped.
+pub struct Running(pub Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// A Tidegate process that can be killed and started again with the same configuration.
 pub struct Tidegate {
     binary: PathBuf,

@@ -6,7 +6,7 @@
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -19,22 +19,12 @@ use crate::support::fake_cloud::FakeCloud;
 use crate::support::keys::Keys;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
-use crate::support::process::{output_file, program};
+use crate::support::process::{Running, output_file, program};
 use crate::support::{BINARY, eventually};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "s3cret-of-the-proxy";
 const PULSAR: &str = "pulsar = [\"pulsar+ssl://pulsar.example:443\"]";
-
-/// A child process that is killed when dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 struct Factory {
     /// Keeps the namespace and its network interface alive.

@@ -145,7 +145,7 @@ fn choose_name(
         return Ok(fixed.map(NameChoice::Fixed).or(host).unwrap_or(NameChoice::Generated));
     };
     let is_running = !matches!(LockHolder::of(&config.node.data_dir), Ok(LockHolder::Nobody));
-    if is_running && config.joined.is_none() && !config.uplink.pulsar.is_empty() && !options.force {
+    if is_running && config.joined.is_none() && !options.force {
         return Err(JoinError::Refused(
             "the gateway is running with an uplink of its own, and the cloud would reject its events until it restarts; \
              stop it, and run this command again"

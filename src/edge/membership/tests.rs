@@ -172,6 +172,19 @@ fn start_repairs_one_damaged_file_and_otherwise_writes_nothing() {
     assert!(store::load(dir.path(), false).err().unwrap().contains("are damaged"));
 }
 
+#[test]
+#[ignore = "needs root and mounts"]
+fn renewal_is_saved_on_a_full_disk() {
+    let disk = tidegate_storage::testing::Mount::tmpfs(256 << 10);
+    let (store, mut state) = (Store::lock(disk.path(), Duration::ZERO).unwrap(), joined());
+    store.save(&state).and_then(|()| store.save_broker_token("a-longer-token")).unwrap();
+    fs::write(disk.path().join("filler"), vec![0; 256 << 10]).unwrap_err();
+    state.handle(granted("a", 2), new_key());
+    store.save(&state).and_then(|()| store.save_broker_token("short")).unwrap();
+    assert!(store::load(disk.path(), false).unwrap() == Some(state));
+    assert_eq!(fs::read_to_string(disk.path().join("broker.token")).unwrap().trim(), "short");
+}
+
 /// Anybody can fetch the real bundle and pass it on.
 #[tokio::test]
 async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {

@@ -11,6 +11,7 @@ use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
+use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Compression;
 use tidegate_pulsar::wire::{Address, Connection};
 use tidegate_storage::outbox::{Outbox, testing};
@@ -52,6 +53,33 @@ fn stored(lane: &LaneTask, seq: Seq, event: &Event) -> StoredEvent {
 
 fn readings(lane: &LaneTask, events: Seq) -> Vec<StoredEvent> {
     (1..=events).map(|seq| stored(lane, seq, &sample(&seq.to_string()))).collect()
+}
+
+#[tokio::test]
+async fn batch_ends_where_the_gateways_name_changes() {
+    let (_dir, mut config) = testing::config(&["telemetry"]);
+    let before = testing::open(&config);
+    before.writer("telemetry").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();
+    before.close().await;
+    drop(before);
+    config.node.id = "renamed".to_owned();
+    let outbox = testing::open(&config);
+    let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
+    uplink.schedule.configure(&config);
+    let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
+    let session = session(&lane, &outbox, None).await;
+    let mut core = Resume::new(0, lane.limits);
+    core.opened(None);
+    let (confirmed, _through) = watch::channel(0);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
+    delivery.queue.extend(readings(&lane, 5));
+    for (batches, events, node) in [(1, 2, EdgeConfig::default().node.id), (2, 5, config.node.id)] {
+        delivery.fill().unwrap();
+        assert_eq!(
+            (delivery.sent.len(), delivery.core.outstanding_events(), &delivery.run.node),
+            (batches, events, &node)
+        );
+    }
 }
 
 /// Readings compress to a tenth of their size. A limit on uncompressed bytes would leave the link idle until the next
