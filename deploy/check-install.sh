@@ -390,7 +390,10 @@ done
 mkdir "$1/tmp"
 mount -t tmpfs -o noexec,size=1M tmpfs "$1/tmp"
 export TMPDIR=$1/tmp
-trap 'systemctl stop tidegate-edge' EXIT
+"$3" init --name localhost --dir "$1/server" --port "$6" --local-port "$7" --api-port "$8" >/dev/null
+"$3" cloud --config "$1/server/cloud.toml" >"$1/server.log" 2>&1 &
+server=$!
+trap 'systemctl stop tidegate-edge; kill $server' EXIT
 installer() { deploy/install.sh --role edge --service systemd "$@"; }
 mkdir -p /etc/tidegate
 printf 'TIDEGATE_HTTP_LISTEN=%s\nTIDEGATE_MQTT_LISTEN="off"\n' "$2" >/etc/tidegate/edge.env
@@ -399,6 +402,12 @@ id tidegate
 [ "$(stat -c %U:%G:%a /etc/tidegate/edge.toml /etc/tidegate/tls /var/lib/tidegate /usr/local/bin/tidegate | xargs)" = \
   "root:tidegate:640 tidegate:tidegate:750 tidegate:tidegate:750 root:root:755" ]
 [ "$(stat -c %U "/proc/$(cat "$MANAGER/tidegate-edge.child")" /var/lib/tidegate/outbox | xargs)" = "tidegate tidegate" ]
+for _ in $(seq 300); do ! token=$("$3" join-token create --config "$1/server/cloud.toml" 2>/dev/null) || break; sleep 0.2; done
+installer --binary "$3" --join - <<<"$token"
+curl -fsS "http://$2/v1/status" | grep -q '"state": *"joined"'
+[ "$(stat -c %U:%a /var/lib/tidegate/membership /var/lib/tidegate/broker.token | xargs)" = "tidegate:600 tidegate:600" ]
+installer --binary "$3" --join "$token" >"$1/said"
+grep -q 'already joined' "$1/said"
 result=0
 installer --binary "$4" --wait 2 || result=$?
 [ $result = 75 ]
@@ -412,8 +421,9 @@ installer --uninstall --purge
 ! id tidegate 2>/dev/null
 MACHINE
   rm -rf "$MANAGER" && mkdir "$MANAGER" "$work/cover"
-  ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" >"$work/out" 2>&1 || no "installation as root"
-  ok "as root: user, owners and modes are correct; the service runs as that user; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
+  ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" \
+    "$(free_port)" "$(free_port)" "$(free_port)" >"$work/out" 2>&1 || no "installation as root"
+  ok "as root: user, owners and modes are correct; the service runs as that user and joins; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
 else
   echo "not checked: an installation as root (needs root, mount namespaces, and no user tidegate)"
 fi

@@ -27,6 +27,7 @@ eventually() {
 }
 ready() { [ "$(state)" = active ] && curl -fsS -m 5 -o /dev/null $url/readyz; }
 another() { ready && [ "$(pid)" != "$1" ]; }
+is_named() { ready && curl -fsS -m 5 $url/v1/status | grep "\"node\": *\"$1\"" >/dev/null; }
 says() { text | grep -q "$1"; }
 # Posts an event and prints its sequence number.
 post() { curl -fsS -m 60 -H 'content-type: application/json' -d '{"temperature":21.5}' $url/v1/devices/sensor-1/events | sed -n 's/.*"last":\([0-9]*\).*/\1/p'; }
@@ -46,6 +47,14 @@ install_and_upgrade() {
   [ "$(pid)" = "$before" ] && [ "$(state)" = active ]
   journalctl -u tidegate-edge -o cat | grep -q 'configuration reloaded'
   ok "reload: the same process is ready again after reading the configuration"
+
+  # A token of zeros, for a cloud that does not exist.
+  tidegate join --store --id press-7 tgjoin1.AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAOS7HPE@127.0.0.1:1
+  systemctl reload tidegate-edge
+  eventually says 'cannot connect to 127.0.0.1:1'
+  eventually is_named press-7
+  [ "$(pid)" = "$before" ]
+  ok "a join token: the same process is ready again under its new name"
 
   kill -KILL "$before"
   eventually another "$before"
@@ -83,7 +92,7 @@ watchdog() {
   before=$(pid)
   fsfreeze --freeze /var/lib/tidegate
   post >/tmp/late &
-  eventually says 'the disk does not answer'
+  eventually says 'the disk is not responding'
   sleep 21 # with the wait above, longer than the watchdog timeout but shorter than the request timeout
   [ "$(pid)" = "$before" ]
   fsfreeze --unfreeze /var/lib/tidegate

@@ -4,14 +4,15 @@ use std::io::{self, BufRead as _, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, Signal};
 
 use crate::shared::error::CliError;
-use crate::shared::installed;
 use crate::shared::service::{act_as_service, load_error, service_env};
 use crate::shared::terminal::print;
+use crate::shared::{installed, local_process};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::joined::{CA_FILE, TOKEN_FILE};
 use tidegate_config::{EdgeConfig, LocalConfig, Mode};
@@ -31,6 +32,10 @@ Exit codes: 0 joined, or waiting for approval; 64 refused, nothing changed; 75 t
 
 /// Read limit for a token on standard input. A token has about 150 bytes.
 const TOKEN_BYTES_MAX: u64 = 4096;
+
+/// How long the command waits for a running gateway to restart, which a trial can delay.
+const RESTART_MAX: Duration = Duration::from_secs(30);
+const RESTART_POLL: Duration = Duration::from_millis(100);
 
 const INSTALLED: &str = "/etc/tidegate/edge.toml";
 
@@ -80,7 +85,8 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let result = join(&local, &token, JoinOptions { force: args.force })?;
-    let (holder, joined) = (LockHolder::of(dir), local.refreshed());
+    let (holder, joined) = (LockHolder::of(dir), local.refreshed().unwrap_or_else(|_| local.clone()));
+    let key = tidegate_membership::status(&local.config().node).ok().flatten().unwrap_or_default().key;
     drop(service);
     match &result {
         JoinResult::Joined { node } => print(&format!("joined {} as {node}\n", token.address)),
@@ -90,8 +96,12 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
         )),
         JoinResult::Unanswered { .. } => {}
     }
-    joined.iter().for_each(|joined| warn_of_local_keys(joined.config()));
-    print(&activate(holder.unwrap_or(LockHolder::Process(None)), file, args.no_start)?);
+    warn_of_local_keys(joined.config());
+    print(&match holder {
+        Ok(LockHolder::Nobody) => start_service(file, args.no_start)?,
+        Ok(LockHolder::Process(Some(pid))) if reload(pid) => wait_for_restart(joined.config(), &key).to_owned(),
+        _ => "restart the gateway now\n".to_owned(),
+    });
     match result {
         JoinResult::Unanswered { problem } => Err(CliError::temporary(format!(
             "{problem}. The gateway has kept the token, and keeps trying while it runs"
@@ -161,14 +171,8 @@ fn warn_of_local_keys(config: &EdgeConfig) {
     }
 }
 
-/// Reloads the gateway that holds the data directory, or starts the installed service. Returns what to tell the user.
-fn activate(holder: LockHolder, file: Option<&Path>, no_start: bool) -> Result<String, CliError> {
-    if let LockHolder::Process(pid) = holder {
-        let is_reloaded = pid.is_some_and(reload);
-        return Ok(
-            if is_reloaded { "the running gateway takes over\n" } else { "restart the gateway now\n" }.to_owned()
-        );
-    }
+/// Starts the installed service, if `file` is its configuration. Returns what to tell the user.
+fn start_service(file: Option<&Path>, no_start: bool) -> Result<String, CliError> {
     let is_service = file == Some(Path::new(INSTALLED)) && rustix::process::geteuid().is_root() && !no_start;
     let has_unit = |dir| Path::new(dir).join("systemd/system/tidegate-edge.service").exists();
     let words: &[&str] = match is_service {
@@ -187,6 +191,24 @@ fn activate(holder: LockHolder, file: Option<&Path>, no_start: bool) -> Result<S
         Ok(status) if status.success() => Ok("started tidegate-edge\n".to_owned()),
         _ => Err(CliError::temporary(format!("\"{}\" failed; run \"tidegate doctor\"", words.join(" ")))),
     }
+}
+
+/// Waits until the gateway answers with the key `key`, so that the user's next request does not meet its restart.
+fn wait_for_restart(config: &EdgeConfig, key: &str) -> &'static str {
+    let started = Instant::now();
+    while started.elapsed() < RESTART_MAX {
+        let page = local_process::get(config.http.listen, "/v1/status").unwrap_or_default();
+        let page: serde_json::Value = serde_json::from_str(&page).unwrap_or_default();
+        if page["node"] == *config.node.id && page["membership"]["key"] == key {
+            return "the running gateway has taken over\n";
+        }
+        // A gateway that requires a token does not show its status.
+        if page.is_object() && page["node"].is_null() {
+            break;
+        }
+        std::thread::sleep(RESTART_POLL);
+    }
+    "the running gateway takes over by itself; \"tidegate doctor\" shows when it has\n"
 }
 
 /// Sends SIGHUP to `pid` if it runs `tidegate edge`. The signal would end any other command that holds the lock.

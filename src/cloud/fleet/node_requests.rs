@@ -9,7 +9,7 @@ use super::joining::{JoinError, Joining};
 use super::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec};
 use super::membership::{Gateway, Refused, Registration, Standing, Token, TokenState};
 use super::operator_requests::RequestError;
-use super::rollout::NodeId;
+use super::rollout::{EventKind, NodeId};
 use super::views::time;
 use super::{AppendError, Control, KEYS, RELEASE_MARK};
 use crate::topics::{Cut, OutgoingMessage};
@@ -239,7 +239,10 @@ impl Control {
         if let Some(other) = &request.with {
             let other = NodeId::from(node_id(other).map_err(RequestError::Invalid)?);
             return match self.move_token(&other, &self.registered(&other)?.1, None, node)? {
-                Some(spec) => self.exclude(node, ExclusionKind::Replace(Some(spec.into())), by).await,
+                Some(spec) => {
+                    self.renumber_above(node, &other, by).await?;
+                    self.exclude(node, ExclusionKind::Replace(Some(spec.into())), by).await
+                }
                 None => Ok(NodeChange::of(node, self.wait_for_cleanup().await)),
             };
         }
@@ -248,6 +251,17 @@ impl Control {
         let token = self.0.joining.as_ref().map(|joining| joining.token(secret, Some(node)).reveal());
         let change = self.exclude(node, ExclusionKind::Replace(token.is_some().then(|| spec.into())), by).await?;
         Ok(NodeChange { token, ..change })
+    }
+
+    /// Assigns `node` its document again if `other` got a later assignment. The machine of `other` would otherwise
+    /// reject the assignment of `node` as outdated.
+    async fn renumber_above(&self, node: &NodeId, other: &NodeId, by: &str) -> Result<(), RequestError> {
+        let target = self.with(|state| {
+            let (own, others) = (state.rollouts.assignment(node)?, state.rollouts.assignment(other)?);
+            (others.number >= own.number).then(|| state.rollouts.kept_document(node, None).or(own.target))
+        });
+        let Some(target) = target else { return Ok(()) };
+        self.append_as_operator(by, EventKind::Assigned { nodes: vec![node.clone()], target }).await.map(drop)
     }
 
     async fn exclude(&self, node: &NodeId, kind: ExclusionKind, by: &str) -> Result<NodeChange, RequestError> {

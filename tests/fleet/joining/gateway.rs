@@ -81,11 +81,10 @@ fn gateway_with_a_token_in_its_image_buffers_then_joins_and_shows_no_secret() {
 fn running_gateway_joins_and_delivers_its_earlier_events_under_the_new_name() {
     let mut server = Server::init();
     let (token, other_token) = (server.join_token(&["--uses", "1"]), server.join_token(&[]));
-    let mut gateway = Gateway::builder().name("before").start();
+    let gateway = Gateway::builder().name("before").start();
     post(&gateway, 2);
     let (code, out, err) = gateway.cli(&["join", &token, "--id", "press-7"]);
-    assert_eq!(code, 0, "{out}{err}");
-    gateway.wait_joined();
+    assert!(code == 0 && out.contains("has taken over"), "{out}{err}");
     post(&gateway, 1);
     assert_eq!(audited_names(&server.wait_delivered(3)), ["press-7"]);
     assert_eq!(gateway.log().matches("edge started").count(), 2, "{}", gateway.log());
@@ -104,6 +103,21 @@ fn running_gateway_joins_and_delivers_its_earlier_events_under_the_new_name() {
         assert!(code == 64 && err.contains(words), "{code}: {err}");
         assert_eq!((gateway.status()["membership"]["key"].clone(), files(gateway)), (key, before));
     }
+}
+
+#[test]
+fn spare_with_a_newer_assignment_runs_the_document_of_the_gateway_that_it_replaces() {
+    let mut server = Server::init();
+    let token = server.join_token(&[]);
+    let [_broken, mut spare] = [("press-7", 5), ("spare", 6)].map(|(name, max_batch)| {
+        let (gateway, file) = (Gateway::builder().name(name).join(&token).start(), server.path("document.toml"));
+        server.wait_until(&format!("/v1/nodes/{name}"), |node| node["present"] == true);
+        fs::write(&file, format!("http.max_batch = {max_batch}")).unwrap();
+        server.succeed(&["config", "push", file.to_str().unwrap(), "--node", name, "--soak", "0s", "--wait"]);
+        gateway
+    });
+    server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
+    spare.wait_status("to run it", |status| status["node"] == "press-7" && status["limits"]["batch_events_max"] == 5);
 }
 
 #[test]
@@ -140,8 +154,10 @@ fn tokens_expire_and_are_renewed_under_load_without_losing_or_repeating_an_event
     let stored = gateway.stored();
     gateway.wait_drained(PATIENCE);
     gateway.stop();
-    let audit =
-        server.wait_until("/v1/audit", |audit| audit["totals"]["delivered"] == stored && audit["complete"] == true);
+    let audit = server.wait_until("/v1/audit", |audit| {
+        ["acknowledged", "delivered", "missing", "unknown_ends"].map(|key| audit["totals"][key].as_u64())
+            == [stored, stored, 0, 0].map(Some)
+    });
     assert_eq!(audited_names(&audit), ["press-7"]);
     server.stop();
     let verdict = judge(&ledger, read_events(&server.events("telemetry")).unwrap());
