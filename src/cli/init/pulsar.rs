@@ -66,15 +66,18 @@ fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> R
         token.map_or_else(|| Credentials::from(&config.pulsar), |token| Credentials::Token(Secret::new(token)));
     let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
-    runtime.block_on(async { connector.connect(service, None).await.map(drop) }).map_err(|error| match error {
-        LinkError::Refused { message, .. } if tests_key => CliError::usage(format!(
+    match runtime.block_on(async { connector.connect(service, None).await.map(drop) }) {
+        Ok(()) => Ok(()),
+        // The broker has accepted the token, and only keeps out roles without permissions.
+        Err(LinkError::Refused { code, .. }) if tests_key && code.as_str_name() == "AuthorizationError" => Ok(()),
+        Err(LinkError::Refused { message, .. }) if tests_key => Err(CliError::usage(format!(
             "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
              as raw bytes or PEM, or use --token-command"
-        )),
-        error => CliError::temporary(
+        ))),
+        Err(error) => Err(CliError::temporary(
             error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
-        ),
-    })
+        )),
+    }
 }
 
 /// Says what the cluster's administrator must do, and what the token key allows.

@@ -11,6 +11,7 @@ use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
 use serde_json::json;
 use tempfile::TempDir;
 
+use super::post;
 use crate::support::BINARY;
 use crate::support::cloud::stored_in;
 use crate::support::gateway::Gateway;
@@ -21,10 +22,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
-}
-
-fn post(gateway: &Gateway) {
-    ureq::post(format!("{}/v1/devices/sensor-1/events", gateway.url())).send_json(json!({ "level": 3 })).unwrap();
 }
 
 /// Writes a document to push, and returns its path.
@@ -69,7 +66,7 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
 
     let push = format!("config push {} --group plant-7 --waves 100% --soak 0s --wait --timeout 60s", document(&server));
     assert!(server.succeed(&words(&push)).contains("3 of 3 gateways"));
-    gateways.iter().for_each(post);
+    gateways.iter().for_each(|gateway| post(gateway, 1));
     let accepted: u64 = gateways.iter().map(Gateway::stored).sum();
     let totals = &server.wait_delivered(accepted)["totals"];
     assert_eq!((&totals["acknowledged"], &totals["missing"]), (&json!(accepted), &json!(0)));
@@ -77,7 +74,7 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
     assert_eq!(fs::read(server.config()).unwrap(), config);
     server.stop();
     let stored = stored_in(&server.events("telemetry"));
-    assert_eq!(stored.iter().filter(|(_, event)| event["data"]["level"] == 3).count(), 3, "{stored:?}");
+    assert_eq!(stored.iter().filter(|(_, event)| event["data"]["n"] == 0).count(), 3, "{stored:?}");
     assert!(!server.log().contains(&token) && !server.log().contains(&server.token()));
 }
 
@@ -85,7 +82,7 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
 fn every_command_works_on_the_server_with_only_its_configuration() {
     let mut server = Server::init();
     let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-    post(&gateway);
+    post(&gateway, 1);
     server.wait_delivered(1);
     server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
     let (file, archive) = (document(&server), server.path("support.tar.gz").display().to_string());
@@ -120,7 +117,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
         let reader = scope.spawn(|| lines.next());
         let begun = std::time::Instant::now();
         while !reader.is_finished() && begun.elapsed() < PATIENCE {
-            post(&gateway);
+            post(&gateway, 1);
             std::thread::sleep(Duration::from_millis(100));
         }
         tail.kill().unwrap();
@@ -197,7 +194,7 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     assert!(server::agent(&old_ca).get(format!("{}/healthz", server.url())).call().is_err());
     assert_ne!(fs::read(server.path("cloud/server.key")).unwrap(), old_key);
     assert_eq!(server.cli(&["check"]).2, "");
-    post(&online);
+    post(&online, 1);
     server.wait_delivered(1);
 
     // The open connection has outlasted the change so far.
@@ -205,7 +202,7 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     server.restart();
     off.start_again();
     let late = Gateway::builder().name("late").join(&token).start();
-    [&online, &off, &late].into_iter().for_each(post);
+    [&online, &off, &late].into_iter().for_each(|gateway| post(gateway, 1));
     server.wait_delivered(4);
     for gateway in [&online, &off, &late] {
         let trusted = fs::read_to_string(gateway.data_dir().join("broker-ca.pem")).unwrap();
@@ -234,7 +231,7 @@ fn server_renews_its_certificate_at_its_start_and_while_it_runs() {
     issue_until(&server, 2022);
     // Both verify the certificate: the first on the API's port, the second on the broker's.
     server.restart();
-    post(&Gateway::builder().name("press-7").join(&token).start());
+    post(&Gateway::builder().name("press-7").join(&token).start(), 1);
 
     let counts = |log: String| ["renewed the server's", "loaded the TLS"].map(|line| log.matches(line).count());
     let ([renewed, loaded], expired) = (counts(server.log()), issue_until(&server, 2023));
