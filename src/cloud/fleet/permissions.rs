@@ -5,6 +5,7 @@
 //! Another process may grant a role while this one withdraws it. Every process therefore also looks for roles that
 //! should have no permissions, at its start and after each revocation.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ pub struct Permissions {
     is_granting: bool,
     turns: Arc<Semaphore>,
     cleaning: Mutex<()>,
+    /// The roles that this process has granted. A concurrent withdrawal can leave any part of their permissions.
+    granted: Mutex<BTreeSet<String>>,
     /// Notified when the keys topic has been read, or has new work.
     pub changed: Notify,
 }
@@ -54,7 +57,14 @@ pub enum PermissionError {
 impl Permissions {
     pub fn new(config: &CloudConfig, is_granting: bool) -> Self {
         let (config, turns) = (Arc::new(config.clone()), Arc::new(Semaphore::new(TURNS as usize)));
-        Self { config, is_granting, turns, cleaning: Mutex::new(()), changed: Notify::new() }
+        Self {
+            config,
+            is_granting,
+            turns,
+            cleaning: Mutex::default(),
+            granted: Mutex::default(),
+            changed: Notify::new(),
+        }
     }
 
     async fn turn(&self, turns: u32) -> Result<OwnedSemaphorePermit, PermissionError> {
@@ -121,6 +131,8 @@ impl Control {
             }
         }
         let turn = permissions.turn(TURNS).await?;
+        // This comes before the check, so that a revocation after the check finds the role.
+        permissions.granted.lock().await.insert(role.to_owned());
         if !self.is_stale(node, role) {
             permissions.call(turn, grant(false)).await?;
         }
@@ -184,13 +196,16 @@ impl Control {
         let roles = permissions.call(permissions.turn(1).await?, access::roles).await?;
         // A role is granted only after its record was stored.
         self.catch_up_with_keys().await?;
-        for role in roles {
-            let Some(node) = names::node_of_role(&role).map(NodeId::from) else { continue };
-            if self.is_stale(&node, &role) {
-                let turn = permissions.turn(TURNS).await?;
-                let stale = role.clone();
+        let granted = permissions.granted.lock().await.clone();
+        for role in roles.union(&granted) {
+            let Some(node) = names::node_of_role(role).map(NodeId::from) else { continue };
+            if self.is_stale(&node, role) {
+                let (turn, stale) = (permissions.turn(TURNS).await?, role.clone());
                 permissions.call(turn, move |config| withdraw(config, node.as_str(), &stale)).await?;
-                tracing::info!(role, "withdrew the permissions of a key that does not have its name");
+                permissions.granted.lock().await.remove(role);
+                if roles.contains(role) {
+                    tracing::info!(role, "withdrew the permissions of a key that does not have its name");
+                }
             }
         }
         Ok(())

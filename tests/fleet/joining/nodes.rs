@@ -9,15 +9,17 @@ use tidegate_fleet::join::{JoinToken, SharedSecret, TokenKind};
 use tidegate_pulsar::names;
 
 use crate::support::BINARY;
+use crate::support::files::read_events;
 use crate::support::gateway::{Gateway, GatewayBuilder};
-use crate::support::process::run;
+use crate::support::process::{Tidegate, run};
 use crate::support::server::Server;
 use crate::support::site::PATIENCE;
 
 const PRESS: &str = "/v1/nodes/press-7";
+const DATA: &str = r#"{"posted":true}"#;
 
 fn machine(hardware: &str) -> GatewayBuilder {
-    let uplink = "[uplink]\nretry_max = \"200ms\"\nbusy_timeout = \"1s\"\nprogress_interval = \"1s\"\n";
+    let uplink = "[uplink]\nretry_max = \"200ms\"\nbusy_timeout = \"1s\"\n";
     Gateway::builder().hardware(hardware).sections(uplink)
 }
 
@@ -30,7 +32,7 @@ fn start(builder: GatewayBuilder) -> Gateway {
 fn post(gateway: &Gateway, events: usize) {
     for _ in 0..events {
         let url = format!("{}/v1/devices/sensor-1/events", gateway.url());
-        assert_eq!(ureq::post(url).send_json(json!({})).unwrap().status(), 202);
+        assert_eq!(ureq::post(url).content_type("application/json").send(DATA).unwrap().status(), 202);
     }
 }
 
@@ -67,10 +69,14 @@ impl Server {
         self.succeed(&["nodes", "--json"]).lines().map(name).collect()
     }
 
-    /// Waits for an audit with `delivered` events, in which none is missing, waiting or set aside.
-    fn wait_exact(&mut self, delivered: u64) {
+    /// Waits until exactly `posted` events are stored besides those of trials, and none is missing or set aside.
+    fn wait_exact(&mut self, posted: usize) {
+        let (dir, crc) = (self.events("telemetry"), crc32fast::hash(DATA.as_bytes()));
         let audit = self.wait_until("/v1/audit", |audit| {
-            ["delivered", "missing", "waiting"].map(|key| audit["totals"][key].as_u64()) == [delivered, 0, 0].map(Some)
+            let (totals, stored) = (&audit["totals"], read_events(&dir).unwrap_or_default());
+            stored.iter().filter(|event| event.crc == crc).count() == posted
+                && totals["delivered"] == stored.len()
+                && totals["acknowledged"] == stored.len()
         });
         assert_eq!(audit["forged"], json!([]));
     }
@@ -141,8 +147,11 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
     assert_eq!((&node["groups"], &node["key"]), (&json!(["plant"]), &key));
 
     // As if a process had granted the role during the revocation, and had crashed.
-    server.succeed(&["access", "grant", "press-7", "--role", &old_role]);
     server.kill9();
+    let address = ([127, 0, 0, 1], server.local_port).into();
+    let mut broker = Tidegate::start_with_file(Path::new(BINARY), "broker", server.config().into(), address);
+    broker.wait_for("to grant", PATIENCE, |_| server.cli(&["access", "grant", "press-7", "--role", &old_role]).0 == 0);
+    broker.kill9();
     server.restart();
     server.process.wait_for("to withdraw the role", PATIENCE, |cloud| cloud.log().contains("withdrew"));
     assert!(!server.has_permissions("press-7", &old_role));
