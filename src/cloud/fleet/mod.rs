@@ -245,7 +245,7 @@ impl Control {
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
-            senders: Senders::new(config)?,
+            senders: Senders::new(config, clock.clone())?,
             log: ReadBackWriter::new(log),
             documents: ReadBackWriter::new(documents),
             keys: ReadBackWriter::new(keys),
@@ -491,7 +491,10 @@ impl Control {
             }
             Err(reason) => tracing::warn!(%reason, "skipping a message"),
         }
-        self.0.senders.set_read_through(entry.position);
+        // An incomplete table would make genuine events look forged.
+        if shared.state.newer_record.is_none() {
+            self.0.senders.set_read_through(entry.position);
+        }
     }
 
     fn handle_report(&self, entry: Entry) {

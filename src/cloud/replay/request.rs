@@ -135,7 +135,7 @@ impl ReplayRequest {
         let known = || lanes.join(", ");
         match (&self.lane, &self.topic) {
             (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
-            (None, Some(topic)) if topic.contains('/') => qualify_topic(topic),
+            (None, Some(topic)) if topic.contains('/') => replayable_topic(topic),
             (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
                 true => Ok(names::lane_topic(tenant, lane)),
                 false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
@@ -171,14 +171,30 @@ fn qualify_topic(name: &str) -> Result<String, String> {
     Ok(format!("persistent://{short}"))
 }
 
+/// Returns whether `topic` holds secrets or control state. The tenant is ignored, because fleets can share a cluster.
+fn is_control_topic(topic: &str) -> bool {
+    topic.rsplit('/').nth(1).is_some_and(|of| [names::CONTROL, names::REPORTS, names::ROLLOUTS].contains(&of))
+}
+
+fn replayable_topic(name: &str) -> Result<String, String> {
+    match qualify_topic(name)? {
+        topic if is_control_topic(&topic) => Err(format!(
+            "cannot replay {topic}, because its namespace holds the fleet's secrets; replay a lane instead"
+        )),
+        topic => Ok(topic),
+    }
+}
+
 /// Validates the target topic, which must be outside Tidegate's own namespaces.
 ///
 /// Events copied into a lane would show up as duplicates in the audit and reach the lane's other consumers twice. The
 /// other namespaces hold the control state of the gateways and the cloud.
 fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
     let topic = qualify_topic(name)?;
-    let ours = [names::TELEMETRY, names::CONTROL, names::REPORTS, names::ROLLOUTS, names::MODELS];
-    if ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/"))) {
+    let ours = [names::TELEMETRY, names::MODELS];
+    if is_control_topic(&topic)
+        || ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/")))
+    {
         return Err(format!(
             "cannot replay into Tidegate's own topic {topic}, where events would count as duplicates or corrupt \
              state; use another namespace, such as persistent://{tenant}/replays/name"
@@ -228,6 +244,9 @@ mod tests {
             (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
             (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
+            (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "t/replays"),
+            (r#"{"topic":"t/rollouts/keys"}"#, "secrets"),
+            (r#"{"topic":"persistent://other/control/inbox-a"}"#, "secrets"),
             (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
             (r#"{"lane":"alarms","from":""}"#, "`from` is empty"),
             (r#"{"lane":"alarms","device":""}"#, "`device` is empty"),

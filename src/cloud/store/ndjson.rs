@@ -52,6 +52,15 @@ pub struct Attributes<'a> {
     others: usize,
 }
 
+/// Validates the values of the properties `tg_stream` and `tg_seq`.
+pub(super) fn parse_position<'a>(stream: Option<&'a str>, seq: Option<&str>) -> Option<(&'a str, u64)> {
+    let is_name = |s: &&str| s.split('.').filter(|part| !part.is_empty()).count() == 3 && !s.contains('\0');
+    let stream = stream.filter(is_name)?;
+    // Databases store the sequence number as a signed integer.
+    let seq = seq?.parse().ok().filter(|seq| (1..=i64::MAX as u64).contains(seq))?;
+    Some((stream, seq))
+}
+
 impl<'a> Attributes<'a> {
     pub fn of(payload: &'a Payload) -> Self {
         let mut found = Self::default();
@@ -96,11 +105,7 @@ impl<'a> Attributes<'a> {
 
     /// Returns the stream name and sequence number if both are present and well-formed.
     pub fn position(&self) -> Option<(&'a str, u64)> {
-        let is_name = |s: &&str| s.split('.').filter(|part| !part.is_empty()).count() == 3 && !s.contains('\0');
-        let stream = self.stream.filter(is_name)?;
-        // Databases store the sequence number as a signed integer.
-        let seq = self.seq?.parse().ok().filter(|seq| (1..=i64::MAX as u64).contains(seq))?;
-        Some((stream, seq))
+        parse_position(self.stream, self.seq)
     }
 
     /// Returns the device name. Falls back to the message key and then the ordering key, where producers other than

@@ -13,7 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 
+use super::ndjson::parse_position;
+use crate::audit::node_of;
 use crate::topics::{self, Cluster, Cut, EntryId, TopicError};
+use tidegate_common::sys::clock::Clock;
 use tidegate_config::{CloudConfig, node_id};
 use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
 use tidegate_pulsar::names;
@@ -28,6 +31,8 @@ pub struct Senders(Arc<Inner>);
 
 struct Inner {
     cluster: Cluster,
+    clock: Clock,
+    retention_ms: u64,
     keys_topic: String,
     /// Whether gateways can join this cloud. If not, storing does not depend on the keys topic.
     is_joinable: bool,
@@ -126,9 +131,11 @@ impl Proof {
 }
 
 impl Senders {
-    pub fn new(config: &CloudConfig) -> Result<Self, TopicError> {
+    pub fn new(config: &CloudConfig, clock: Clock) -> Result<Self, TopicError> {
         Ok(Self(Arc::new(Inner {
             cluster: Cluster::of(&config.pulsar)?,
+            clock,
+            retention_ms: config.pulsar.retention.as_millis().try_into().unwrap_or(u64::MAX),
             keys_topic: names::keys_topic(&config.pulsar.tenant),
             is_joinable: config.join.bundle_file.is_some(),
             is_required: config.join.required,
@@ -186,7 +193,10 @@ impl Senders {
         if table.is_empty() && !self.0.is_required {
             return Ok(());
         }
-        let is_before = |cut: &Cut| cut.includes(&self.0.cluster, partition, proof.position, proof.published_ms);
+        let is_before = |cut: &Cut| {
+            let retained_since_ms = self.0.clock.unix_ms_or_zero().saturating_sub(self.0.retention_ms);
+            cut.includes(&self.0.cluster, (partition, proof.position), proof.published_ms, retained_since_ms)
+        };
         let forgery = |node: &str, reason| Forgery { node: node_id(node).unwrap_or_default(), reason };
         let mut nodes = messages.flat_map(nodes_of).peekable();
         let first = nodes.peek().copied().unwrap_or_default();
@@ -207,11 +217,13 @@ impl Senders {
     }
 }
 
-/// Returns the gateway of each stream that a message names. A message without one yields an empty name.
+/// Returns the gateway under which a message would be stored, or an empty name. Then follow all gateways that another
+/// reader might find in it, if it has several streams or a malformed one.
 fn nodes_of(message: &Payload) -> impl Iterator<Item = &str> {
-    let streams = message.metadata.properties.iter().filter(|property| property.key == names::STREAM);
-    let mut nodes = streams.map(|stream| stream.value.split('.').find(|part| !part.is_empty()).unwrap_or_default());
-    std::iter::once(nodes.next().unwrap_or_default()).chain(nodes)
+    let values = |key| message.metadata.properties.iter().filter(move |p| p.key == key).map(|p| p.value.as_str());
+    let position = parse_position(values(names::STREAM).next_back(), values(names::SEQ).next_back());
+    let named = values(names::STREAM).filter_map(|stream| stream.split('.').find(|part| !part.is_empty()));
+    std::iter::once(position.map_or("", |(stream, _)| node_of(stream))).chain(named)
 }
 
 #[cfg(test)]

@@ -19,9 +19,13 @@ fn cut(cluster: &str) -> Option<Cut> {
 
 /// `a` has secret 1. `b` had secret 2 until the cut, and now has 3. `c` joined at the cut with secret 4.
 fn senders(is_required: bool, cluster_of_cut: &str) -> Senders {
+    senders_at(2000, is_required, cluster_of_cut)
+}
+
+fn senders_at(now_ms: i64, is_required: bool, cluster_of_cut: &str) -> Senders {
     let mut config = CloudConfig::default();
     config.join.required = is_required;
-    let senders = Senders::new(&config).unwrap();
+    let senders = Senders::new(&config, Clock::set_to(now_ms).0).unwrap();
     let key = |n, until| SenderKey { secret: secret(n), until };
     senders.set("a", Sender { keys: vec![key(1, None)], untagged_until: None });
     senders.set("b", Sender { keys: vec![key(2, cut(cluster_of_cut)), key(3, None)], untagged_until: None });
@@ -46,7 +50,8 @@ fn check(
     };
     let proof = Proof::of(EntryId { ledger: 1, entry }, &Payload { metadata, data: Bytes::from_static(b"batch") });
     let message = |nodes: &&[&str]| {
-        let properties = nodes.iter().map(|node| property(names::STREAM, format!("{node}.run.lane"))).collect();
+        let streams = nodes.iter().map(|node| property(names::STREAM, format!("{node}.run.lane")));
+        let properties = streams.chain([property(names::SEQ, "1".to_owned())]).collect();
         Payload { metadata: MessageMetadata { properties, ..MessageMetadata::default() }, data: Bytes::new() }
     };
     let messages: Vec<Payload> = messages.iter().map(message).collect();
@@ -66,9 +71,12 @@ fn batch_passes_only_with_the_tag_of_every_joined_gateway_that_it_names() {
 
 #[test]
 fn events_of_other_senders_pass_unless_joining_is_required() {
-    for (tagged_by, messages, node) in
-        [(None, &[&["by-hand"][..]][..], "by-hand"), (None, &[&[]], ""), (Some(1), &[&["a"], &[]], "")]
-    {
+    for (tagged_by, messages, node) in [
+        (None, &[&["by-hand"][..]][..], "by-hand"),
+        (None, &[&[]], ""),
+        (Some(1), &[&["a"], &[]], ""),
+        (Some(1), &[&["a"], &[".a"]], ""),
+    ] {
         assert_eq!(check(&senders(false, "127.0.0.1:6650"), 20, tagged_by, messages), None);
         assert_eq!(check(&senders(true, "127.0.0.1:6650"), 20, tagged_by, messages), Some((node.into(), NotJoined)));
     }
@@ -85,4 +93,11 @@ fn revoked_key_and_untagged_batches_pass_only_before_their_cut() {
         assert_eq!(check(&senders, last, None, &[&["c"]]), None);
         assert_eq!(check(&senders, last + 1, None, &[&["c"]]), Some(("c".into(), Untagged)));
     }
+}
+
+#[test]
+fn publish_times_stop_counting_once_the_entries_before_a_cut_have_expired() {
+    const EIGHT_DAYS_MS: i64 = 8 * 86_400_000;
+    assert_eq!(check(&senders_at(EIGHT_DAYS_MS, true, "127.0.0.1:6650"), 1, None, &[&["c"]]), None);
+    assert_eq!(check(&senders_at(EIGHT_DAYS_MS, true, "other:6650"), 1, None, &[&["c"]]), Some(("c".into(), Untagged)));
 }

@@ -39,11 +39,18 @@ impl Cut {
     }
 
     /// Returns whether an entry of `partition` was written before the cut. In another cluster, as after a migration,
-    /// only its publish time can tell.
-    pub fn includes(&self, cluster: &Cluster, partition: &str, position: EntryId, published_ms: u64) -> bool {
+    /// only its publish time can tell. That can be forged, so it counts only for a cut after `retained_since_ms`, before
+    /// which genuine entries have expired.
+    pub fn includes(
+        &self,
+        cluster: &Cluster,
+        (partition, position): (&str, EntryId),
+        published_ms: u64,
+        retained_since_ms: u64,
+    ) -> bool {
         match self.cluster == cluster.address() {
             true => self.ends.get(partition).is_some_and(|end| (position.ledger, position.entry) <= *end),
-            false => published_ms <= self.at_ms,
+            false => published_ms.max(retained_since_ms) <= self.at_ms,
         }
     }
 }

@@ -54,13 +54,18 @@ fn escape_except(text: &str, replacement: impl Fn(char) -> Option<char>) -> Cow<
     Cow::Owned(out)
 }
 
-/// Replaces each device token and JWT in `text` with `[token]`. Returns borrowed text if there is none.
+/// Replaces each device token, join token, login token and JWT in `text` with `[token]`. Returns borrowed text if there is none.
 pub fn mask_tokens(text: &str) -> Cow<'_, str> {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
     let token_start = |word: &str| {
         // Every JWT starts with `{"` in Base64, and has three parts (RFC 7515 §7.1).
         let jwt = word.find("eyJ").filter(|at| word[*at..].matches('.').count() >= 2);
-        word.find(TOKEN_PREFIX).into_iter().chain(jwt).min().filter(|at| word.len() - at >= TOKEN_BYTES_MIN)
+        [TOKEN_PREFIX, "tgjoin1.", "tglogin1."]
+            .into_iter()
+            .filter_map(|prefix| word.find(prefix))
+            .chain(jwt)
+            .min()
+            .filter(|at| word.len() - at >= TOKEN_BYTES_MIN)
     };
     if text.split(is_separator).all(|word| token_start(word).is_none()) {
         return Cow::Borrowed(text);
@@ -84,6 +89,7 @@ mod tests {
     fn token_masking_hides_tokens_and_jwts_but_not_similar_words() {
         let rest = "a".repeat(43);
         assert_eq!(mask_tokens(&format!("ä/tgd_{rest}/x app-eyJ{rest}.b.c")), "ä/[token]/x app-[token]");
+        assert_eq!(mask_tokens(&format!("/tgjoin1.{rest}@a:1 tglogin1.{rest}@a:1")), "/[token]@a:1 [token]@a:1");
         let harmless = format!("tgd_short eyJ{rest}{rest} eye.plant.example");
         assert!(matches!(mask_tokens(&harmless), Cow::Borrowed(_)));
     }
