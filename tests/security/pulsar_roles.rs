@@ -209,8 +209,9 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     let edge = setup::edge_toml_in(&dir.path().join("data"), "press-7", broker) + &keys;
     let mut edge = Tidegate::start(binary, "edge", dir.path(), &edge);
     edge.wait_ready(WITHIN);
-    post(&edge);
-    edge.wait_drained(WITHIN);
+    edge.wait_for("to connect", WITHIN, |edge| {
+        edge.get("/v1/status").unwrap_or_default()["lanes"][0]["link"]["state"] == "up"
+    });
 
     let thief = connect_as(broker, "gw.thief.1").await;
     thief.send(requests::producer(LANE, 1, 1, "waiter", ProducerAccessMode::WaitForExclusive)).unwrap();
@@ -220,16 +221,12 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
 
     // The thief poses as its victim, which reads that inbox on another connection.
     thief.send(requests::producer(LANE, 2, 2, "press-7.x", ProducerAccessMode::ExclusiveWithFencing)).unwrap();
-    let posted = std::cell::Cell::new(1);
-    edge.wait_for("to report the lock", WITHIN, |edge| {
-        post(edge);
-        posted.set(posted.get() + 1);
-        edge.log().contains("another client has locked this topic")
-    });
     let mut cloud = Tidegate::start(binary, "cloud", dir.path(), &config);
     let problems = |cloud: &Tidegate| cloud.get("/v1/status").unwrap_or_default()["problems"].to_string();
     cloud.wait_for("to name the address", WITHIN, |cloud| problems(cloud).contains("the client at /127.0.0.1:"));
     assert!(!problems(&cloud).contains("press-7") && cloud.metric("tidegate_cloud_locked_topics") == 1.0);
+    post(&edge);
+    edge.wait_for("to report the lock", WITHIN, |edge| edge.log().contains("another client has locked this topic"));
 
     let inbox = names::inbox_topic("tidegate", "thief");
     thief.send(requests::reader(&inbox, "reader".to_owned(), 3, 3, requests::Start::Latest)).unwrap();
@@ -239,12 +236,12 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
         .wait_for("to name the role", WITHIN, |cloud| problems(cloud).contains(&named) && cloud.log().contains(&named));
     assert!(tidegate("doctor").1.contains("tidegate nodes revoke thief"));
     cloud.wait_ready(WITHIN);
-    assert!(edge.backlog() > Some(0));
+    assert_eq!(edge.backlog(), Some(1));
 
     assert_eq!(tidegate("access revoke thief --role gw.thief.1").0, 0);
     edge.wait_drained(WITHIN);
     assert!(!edge.log().contains("duplicate identity"), "{}", edge.log());
     cloud.wait_for("to see the end", WITHIN, |cloud| problems(cloud) == "[]");
     let delivered = |cloud: &Tidegate| cloud.get("/v1/audit").unwrap_or_default()["totals"]["delivered"].clone();
-    cloud.wait_for("to store every event", WITHIN, |cloud| delivered(cloud) == posted.get());
+    cloud.wait_for("to store the event", WITHIN, |cloud| delivered(cloud) == 1);
 }
