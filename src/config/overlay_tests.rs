@@ -13,7 +13,7 @@ use crate::edge::Http;
 fn own() -> String {
     let key = |n: u8| format_public_key(&[n; 32]);
     format!(
-        "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\ngroups = [\"plant-7\"]\n\
+        "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\

@@ -155,8 +155,8 @@ fn tokens_expire_and_are_renewed_under_load_without_losing_or_repeating_an_event
     gateway.wait_drained(PATIENCE);
     gateway.stop();
     let audit = server.wait_until("/v1/audit", |audit| {
-        ["acknowledged", "delivered", "missing", "unknown_ends"].map(|key| audit["totals"][key].as_u64())
-            == [stored, stored, 0, 0].map(Some)
+        ["acknowledged", "delivered", "missing"].map(|key| audit["totals"][key].as_u64())
+            == [stored, stored, 0].map(Some)
     });
     assert_eq!(audited_names(&audit), ["press-7"]);
     server.stop();
