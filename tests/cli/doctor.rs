@@ -37,7 +37,7 @@ fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     let (code, out, _) = run(Path::new(BINARY), &["doctor", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0);
     assert!(
-        out.lines().any(|line| line.starts_with("ok      gateway")) && out.contains("do: set uplink.pulsar"),
+        out.lines().any(|line| line.starts_with("ok      gateway")) && out.contains("do: run tidegate join"),
         "{out}"
     );
 }
