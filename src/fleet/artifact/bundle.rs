@@ -9,10 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
+use super::fingerprint::Fingerprint;
 use super::json;
 use super::keys::PublicKey;
 use super::rejection::Rejection;
-use crate::join::Fingerprint;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size of a bundle's JSON in bytes. One with two CAs takes about 2 KB.

@@ -21,7 +21,8 @@ mod token;
 #[cfg(test)]
 mod tests;
 
+pub use crate::artifact::Fingerprint;
 pub use messages::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, MESSAGE_BYTES_MAX, PATH};
 pub use secret::SharedSecret;
 pub use tag::{BatchContent, TAG_PROPERTY};
-pub use token::{Fingerprint, JoinToken, TokenError, TokenKind};
+pub use token::{JoinToken, TokenError, TokenKind};

@@ -1,24 +1,12 @@
 //! The one string that tells a gateway or an operator where the cloud is, how to recognize it, and how to get in.
 //! [pure]
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde::{Deserialize, Serialize};
 
 use super::secret::{SECRET_BYTES, SharedSecret};
 use crate::artifact::bundle::{TrustBundle, split_address};
-use crate::artifact::{Envelope, PayloadKind, PublicKey, Rejection, TrustStore};
-use tidegate_common::sys::digest::sha256;
-use tidegate_common::sys::hex::{parse_hex, to_hex};
-
-const FINGERPRINT_BYTES: usize = 16;
-
-/// The first 128 bits of a SHA-256 digest, serialized in hexadecimal.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Fingerprint([u8; FINGERPRINT_BYTES]);
+use crate::artifact::{Envelope, Fingerprint, PayloadKind, Rejection, TrustStore};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
@@ -146,36 +134,5 @@ impl TokenKind {
             Self::Gateway => "\"tidegate join\"",
             Self::Operator => "\"tidegate login\"",
         }
-    }
-}
-
-impl Fingerprint {
-    pub fn of(bytes: &[u8]) -> Self {
-        let digest = sha256(bytes);
-        Self(std::array::from_fn(|index| digest[index]))
-    }
-
-    pub fn of_key(key: &PublicKey) -> Self {
-        Self::of(key.to_string().as_bytes())
-    }
-}
-
-impl TryFrom<String> for Fingerprint {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        parse_hex(&text).map(Self).ok_or("a fingerprint has 32 hexadecimal digits")
-    }
-}
-
-impl From<Fingerprint> for String {
-    fn from(fingerprint: Fingerprint) -> Self {
-        to_hex(&fingerprint.0)
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.0))
     }
 }
