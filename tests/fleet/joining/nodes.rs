@@ -141,9 +141,10 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
     stolen.stop();
 
     let replacement = start(machine("b").join(&server.succeed(&["nodes", "replace", "press-7"])));
-    post(&replacement, 3);
     let key = replacement.status()["membership"]["key"].clone();
     let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    // A trial waits for devices that have sent events shortly before it.
+    post(&replacement, 3);
     assert_eq!((&node["groups"], &node["key"]), (&json!(["plant"]), &key));
 
     // As if a process had granted the role during the revocation, and had crashed.
@@ -174,8 +175,8 @@ fn spare_takes_the_name_and_document_of_the_gateway_that_it_replaces() {
     post(&spare, 2);
     server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
     spare.wait_status("its new name", |status| status["node"] == "press-7");
-    post(&spare, 3);
     let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    post(&spare, 3);
     assert_eq!((&node["groups"], &node["machines"][0]["hardware"]), (&json!(["plant"]), &json!("b")));
     server.wait_exact(5);
     assert_eq!(server.names(), ["press-7"]);
