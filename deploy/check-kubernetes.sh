@@ -108,6 +108,10 @@ for path in sorted(glob.glob("deploy/kubernetes/*.yaml")):
             assert container["image"] == f"tidegate:{version}", f"{path}: {container['image']}"
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
             assert f'\nlisten = "0.0.0.0:{port}"\n' in config, f"{path}: the probes do not reach port {port}"
+            if container["name"] == "edge":
+                token = next(item["value"] for item in container["env"] if item["name"] == "TIDEGATE_NODE_JOIN_TOKEN_FILE")
+                assert token.removesuffix("/token") in (mount["mountPath"] for mount in container["volumeMounts"]), path
+                assert "[uplink]" not in config, f"{path}: the configuration would override the trust bundle"
             assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: an IPv6-only configuration would be overridden"
 PYTHON
 ok "names and versions"
@@ -118,7 +122,7 @@ cp "$work/keys/server.key" "$work/tls/tls.key"
 "$tidegate" devices add press-7 --file "$work/devices/devices.toml" >/dev/null 2>&1
 # Create the configuration as the installation guide does.
 sed -n '/^edge:/,/^  tlsSecret:/s/^    //p' $chart/values.yaml | sed "s|/etc/tidegate/|$work/|" >"$work/values-edge.toml"
-grep -q '^\[uplink\]' "$work/values-edge.toml"
+grep -q '^\[log\]' "$work/values-edge.toml"
 for file in "$work"/*-edge.toml; do "$tidegate" check --edge "$file" >/dev/null; done
 for file in "$work"/*-cloud.toml; do "$tidegate" check --cloud "$file" >/dev/null; done
 ok "the configurations in the manifests"

@@ -134,11 +134,7 @@ impl Env {
     /// Derives a node ID from the first label of the host name, replacing invalid characters with `-`.
     pub(super) fn node_id(&self) -> Option<String> {
         let label = self.host_name.as_deref()?.trim().split('.').next()?;
-        let id: String = label
-            .chars()
-            .take(super::names::NODE_ID_MAX)
-            .map(|c| if c.is_ascii_alphanumeric() || c == '-' || c == '_' { c } else { '-' })
-            .collect();
+        let id = super::to_node_id(label);
         id.contains(|c: char| c.is_ascii_alphanumeric()).then_some(id)
     }
 }
@@ -171,6 +167,9 @@ mod tests {
         assert_eq!(id("press-7.plant.example\n").as_deref(), Some("press-7"));
         assert_eq!(id("Küche 1").as_deref(), Some("K-che-1"));
         assert_eq!(id(&"x".repeat(70)).unwrap().len(), 64);
+        for host in ["g1-partition-0", "partition-0", "a-partition-partition-1"] {
+            assert!(crate::node_id(host).is_err() && crate::node_id(&id(host).unwrap()).is_ok(), "{host}");
+        }
         assert_eq!(id("(--)"), None);
         assert_eq!(id(""), None);
     }

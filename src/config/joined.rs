@@ -30,7 +30,7 @@ pub struct Joined {
     pub node: String,
     /// The gateway key in PEM format.
     pub key: String,
-    /// Whether the cloud accepts this gateway. If not, it connects to no broker and only buffers.
+    /// Whether the gateway may deliver: it has joined, or goes on as it was set up by hand. If not, it only buffers.
     pub is_admitted: bool,
     /// The secrets that tag batches in hexadecimal, by the gateway's current and former names.
     pub tag_secrets: BTreeMap<String, String>,

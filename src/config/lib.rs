@@ -51,7 +51,7 @@ pub use edge::EdgeConfig;
 pub use env::Env;
 pub use local_config::LocalConfig;
 pub use mode::Mode;
-pub use names::node_id;
+pub use names::{node_id, to_node_id};
 pub use problem::{ConfigErrors, Warning};
 pub use urls::local_url;
 

@@ -18,9 +18,8 @@ pub(super) const MODEL_NAME: NameRule = NameRule {
     rule: "1 to 64 lower-case letters, digits or -",
     reserved: |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
-        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
         "lock" => Some("is reserved for the lock file in the models directory"),
-        _ => None,
+        _ => super::names::partition_mark(&format!("pack-{name}-1")),
     },
 };
 
@@ -106,6 +105,7 @@ mod tests {
 
     #[test]
     fn config_and_manifest_accept_the_same_model_names() {
+        assert!(model::ModelName::parse("partition").is_none() && MODEL_NAME.parse_text("a-partition").is_err());
         let long = ["a".repeat(64), "a".repeat(65)];
         for name in ["a", "press-anomaly", "", "-a", "a-", "A", "lock", "a-partition-1", "ä", &long[0], &long[1]] {
             assert_eq!(MODEL_NAME.parse_text(name).is_ok(), model::ModelName::parse(name).is_some(), "{name}");

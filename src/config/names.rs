@@ -5,7 +5,7 @@ use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 use tidegate_common::event::topic::Filter;
 
 /// Maximum length of a node ID, which is part of topic, producer and file names.
-pub(super) const NODE_ID_MAX: usize = 64;
+const NODE_ID_MAX: usize = 64;
 
 /// Default host names shared by many machines, which are unsuitable as a node ID.
 const COMMON_HOST_NAMES: [&str; 9] =
@@ -27,8 +27,19 @@ pub(super) const NODE_ID: NameRule = NameRule {
     max_len: NODE_ID_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',
     rule: "1 to 64 letters, digits, - or _ (no dots)",
-    reserved: |_| None,
+    reserved: |name| partition_mark(&format!("inbox-{name}")),
 };
+
+/// Explains why `topic`, which is made from a name, cannot be created, if it looks like a partition.
+pub(super) fn partition_mark(topic: &str) -> Option<&'static str> {
+    topic.contains("-partition-").then_some("would put -partition- into a topic's name, which Pulsar reserves")
+}
+
+/// Makes a node ID of text that is not empty, by cutting it and replacing what is not allowed.
+pub fn to_node_id(text: &str) -> String {
+    let id: String = text.chars().take(NODE_ID_MAX).map(|c| if (NODE_ID.allowed)(c) { c } else { '-' }).collect();
+    if (NODE_ID.reserved)(&id).is_some() { id.replace("partition-", "partition_") } else { id }
+}
 
 /// Validates a node ID given on the command line. The error message states the naming rule.
 pub fn node_id(text: &str) -> Result<String, String> {
@@ -47,8 +58,7 @@ pub(super) const LANE_NAME: NameRule = NameRule {
     reserved: |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
         _ if name.ends_with("-dead") => Some("ends with -dead, which is the lane's dead-letter topic"),
-        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
-        _ => None,
+        _ => partition_mark(&format!("{name}-dead")),
     },
 };
 

@@ -31,16 +31,14 @@ edge:
     mode = "required"
     devices_file = "/etc/tidegate/devices/devices.toml"
 
-    [uplink]
-    pulsar = ["pulsar://pulsar.example:6650"]
-    tenant = "tidegate"
-
     [log]
     format = "json"
   # Overrides http.listen. If empty, 0.0.0.0:8800 is used when the probes cannot reach http.listen (unset, loopback or another port).
   httpListen: ""
   tlsSecret: tidegate-tls # tls.crt, tls.key: tidegate keys server
   devicesSecret: tidegate-devices # devices.toml: tidegate devices add
+  # token: tidegate join-token create. Without this Secret, add an [uplink] section to the configuration.
+  joinSecret: tidegate-join
   # The host directory for events. It must exist and be owned by 10001: install -d -o 10001 -g 10001 -m 750 /var/lib/tidegate
   hostPath: /var/lib/tidegate
   httpsPort: 8843 # host port

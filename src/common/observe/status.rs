@@ -98,6 +98,8 @@ pub enum BrokerFailure {
     /// The token, a permission or a certificate was not accepted.
     Denied,
     LongOutage,
+    /// The broker has lost events that it confirmed, and so perhaps the gateway's registration.
+    Rewound,
 }
 
 /// Provides the current traffic of one lane, or for `None` that of the whole link.
@@ -111,6 +113,7 @@ pub struct Links {
     lanes: Arc<Mutex<BTreeMap<String, LinkStatus>>>,
     duplicate_identity: Arc<Notify>,
     failures: watch::Sender<Option<BrokerFailure>>,
+    renewal_ended: Arc<Notify>,
     membership: Arc<Mutex<Option<MembershipStatus>>>,
     traffic: Arc<Mutex<Option<Box<dyn TrafficSource>>>>,
 }
@@ -153,6 +156,18 @@ impl Links {
     /// Returns a receiver that changes with each [`Self::report_failure`].
     pub fn failures(&self) -> watch::Receiver<Option<BrokerFailure>> {
         self.failures.subscribe()
+    }
+
+    /// Reports [`BrokerFailure::Rewound`], and completes at the next [`Self::renewal_ended`].
+    pub async fn renew_after_rewind(&self) {
+        let ended = self.renewal_ended.notified();
+        self.report_failure(BrokerFailure::Rewound);
+        ended.await;
+    }
+
+    /// Announces the end of an attempt to renew, whatever its result.
+    pub fn renewal_ended(&self) {
+        self.renewal_ended.notify_waiters();
     }
 
     pub fn set_membership(&self, status: Option<MembershipStatus>) {

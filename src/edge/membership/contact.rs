@@ -1,11 +1,16 @@
 //! One contact with the cloud: the requests, and the writes between them.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use super::exchange::{Connection, ContactError, TrustedConnection};
 use super::state::{Outcome, State};
 use super::store::{Store, new_key};
 use tidegate_common::net::ByteCounter;
+use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::EdgeConfig;
 use tidegate_downlink::agent::store::peek_keyring;
 use tidegate_fleet::join::{Credentials, JoinReply};
@@ -13,11 +18,17 @@ use tidegate_fleet::join::{Credentials, JoinReply};
 /// Maximum number of requests in one contact: a revoked old key, a name that is taken, a rename, and its new key.
 const REQUESTS_MAX: usize = 4;
 
+/// How long a request waits for the lanes of a gateway that was set up by hand to stop. A trial delays that.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSE_POLL: Duration = Duration::from_millis(50);
+
 pub struct Contact<'a> {
     pub store: &'a Arc<Store>,
     pub config: &'a EdgeConfig,
     pub hardware: &'a str,
     pub traffic: &'a ByteCounter,
+    /// Within a gateway: the signal that applies the saved settings, and the state of its lanes.
+    pub gateway: Option<(&'a Notify, &'a Links)>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,
 }
@@ -29,7 +40,11 @@ impl Contact<'_> {
             let (connection, challenge) = self.connect(state).await?;
             let registers_key = state.registers_key();
             if registers_key {
+                state.ask();
                 self.save(state).await?;
+            }
+            if state.is_manual() {
+                self.pause_lanes().await?;
             }
             self.has_sent = true;
             let reply = connection.send(state.request(challenge, self.hardware)?).await?;
@@ -46,6 +61,18 @@ impl Contact<'_> {
             return Ok(outcome);
         }
         Err("the cloud keeps asking for another request; check its log".to_owned().into())
+    }
+
+    /// Waits until the saved state has stopped the lanes. The cloud would set aside what they send after the request.
+    async fn pause_lanes(&self) -> Result<(), String> {
+        let Some((changed, links)) = self.gateway else { return Ok(()) };
+        changed.notify_one();
+        let paused = async {
+            while links.snapshot().values().any(|link| link.state != LinkState::Off) {
+                sleep(PAUSE_POLL).await;
+            }
+        };
+        timeout(PAUSE_MAX, paused).await.map_err(|_| "joining waits for a configuration's trial to end".to_owned())
     }
 
     async fn save(&self, state: &State) -> Result<(), String> {
@@ -69,18 +96,22 @@ impl Contact<'_> {
         self.traffic.available(1)?;
         let mut connection = Connection::open(address, &self.config.uplink, self.traffic).await?;
         let greeting = connection.greet(state.bundle_version()).await?;
+        let mut offered = state.clone();
         if let Some(bundle) = &greeting.bundle {
             let dir = self.config.node.data_dir.clone();
             let keyring = blocking(move || Ok(peek_keyring(&dir))).await?;
-            match state.accept_bundle(bundle, address, (&self.config.downlink, keyring)) {
+            match offered.accept_bundle(bundle, address, (&self.config.downlink, keyring)) {
                 Ok(()) => {}
                 Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error)),
                 Err(error) => tracing::warn!(address, error, "rejected a trust bundle; keeping the previous one"),
             }
         }
-        let no_bundle = || ContactError::untrusted(format!("{address} sent no trust bundle; check the server"));
-        let fleet = state.fleet.as_ref().ok_or_else(no_bundle)?;
-        Ok((connection.verify(&fleet.bundle.cas)?, greeting.challenge))
+        let trusted = connection.verify(offered.trusted_cas(address).map_err(ContactError::untrusted)?);
+        // Anybody can pass on an old bundle, and the first one decides the root keys.
+        if trusted.is_ok() || state.has_joined() {
+            *state = offered;
+        }
+        Ok((trusted?, greeting.challenge))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Joins at once, for `tidegate join`. A refusal leaves the gateway as it was.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use tidegate_common::net::ByteCounter;
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::LocalConfig;
 use tidegate_config::edge::Node;
+use tidegate_config::joined::LocalNames;
 use tidegate_fleet::join::JoinToken;
-use tidegate_storage::outbox;
+use tidegate_storage::outbox::{self, Outbox};
 
 /// How long the command waits for a running gateway that is in contact with the cloud.
 const LOCK_PATIENCE: Duration = Duration::from_secs(90);
@@ -71,7 +73,8 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     let (config, traffic) = (local.config(), ByteCounter::default());
     let (dir, hardware) = (&config.node.data_dir, hardware::id(&config.node));
     let store = Arc::new(Store::lock(dir, LOCK_PATIENCE)?);
-    let mut contact = Contact { store: &store, config, hardware: &hardware, traffic: &traffic, has_sent: false };
+    let mut contact =
+        Contact { store: &store, config, hardware: &hardware, traffic: &traffic, gateway: None, has_sent: false };
     let mut before = store::load(dir, true)?;
     if let Some(state) = before.as_mut().filter(|state| state.has_joined() && !options.force) {
         // Only the cloud knows whether the gateway was revoked meanwhile.
@@ -82,10 +85,21 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
             return already_joined(state, token);
         }
     }
-    let delivered_as = outbox::delivered_as(dir);
-    let name = choose_name(local, token, delivered_as.clone(), options)?;
-    let used_key = delivered_as.and_then(|_| store.key());
-    let applicant = Applicant { name, names: &local.names(), hardware: &hardware, used_key, new_key: new_key() };
+    let (names, delivered_as) = (local.names(), outbox::delivered_as(dir));
+    let is_running = !matches!(LockHolder::of(dir), Ok(LockHolder::Nobody));
+    let is_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
+    if is_running && is_untagged && !options.force {
+        return Err(JoinError::Refused(
+            "the gateway is running with an uplink of its own, and the cloud would reject its events until it restarts; \
+             stop it, and run this command again"
+                .to_owned(),
+        ));
+    }
+    let host = names.host.clone().filter(|_| !names.is_host_common);
+    let may_rename = || options.force || is_drained(dir, None);
+    let name = choose_name(token, &names, (delivered_as.clone(), host), may_rename).map_err(JoinError::Refused)?;
+    let used_key = delivered_as.as_ref().and_then(|_| store.key());
+    let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
     contact.has_sent = false;
     let result = run(&mut contact, &mut state).await;
@@ -131,36 +145,26 @@ fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinEr
     )))
 }
 
-/// Chooses the name, and refuses one that would cost events.
-fn choose_name(
-    local: &LocalConfig,
+/// Chooses the name, and refuses one that would cost events. `host` is tried if the gateway has no name yet.
+pub(super) fn choose_name(
     token: &JoinToken,
-    delivered_as: Option<String>,
-    options: JoinOptions,
-) -> Result<NameChoice, JoinError> {
-    let (names, config) = (local.names(), local.config());
-    let fixed = token.node.clone().or(names.configured);
-    let Some(old) = delivered_as else {
-        let host = names.host.filter(|_| !names.is_host_common).map(NameChoice::Preferred);
-        return Ok(fixed.map(NameChoice::Fixed).or(host).unwrap_or(NameChoice::Generated));
-    };
-    let is_running = !matches!(LockHolder::of(&config.node.data_dir), Ok(LockHolder::Nobody));
-    if is_running && config.joined.is_none() && !options.force {
-        return Err(JoinError::Refused(
-            "the gateway is running with an uplink of its own, and the cloud would reject its events until it restarts; \
-             stop it, and run this command again"
-                .to_owned(),
-        ));
-    }
-    let is_drained = outbox::inspect(&config.node.data_dir)
-        .is_ok_and(|found| found.lanes.iter().all(|lane| lane.status.backlog_events == 0));
-    match fixed {
-        None if is_drained || options.force => Ok(NameChoice::Preferred(old)),
-        None => Ok(NameChoice::Fixed(old)),
-        Some(name) if name == old || is_drained || options.force => Ok(NameChoice::Fixed(name)),
-        Some(name) => Err(JoinError::Refused(format!(
+    names: &LocalNames,
+    (delivered_as, host): (Option<String>, Option<String>),
+    may_rename: impl Fn() -> bool,
+) -> Result<NameChoice, String> {
+    match (token.node.clone().or_else(|| names.configured.clone()), delivered_as) {
+        (None, None) => Ok(host.map_or(NameChoice::Generated, NameChoice::Preferred)),
+        (None, Some(old)) => Ok(if may_rename() { NameChoice::Preferred(old) } else { NameChoice::Fixed(old) }),
+        (Some(name), Some(old)) if name != old && !may_rename() => Err(format!(
             "events may still wait under the name {old}, and the cloud would not accept them from {name}; join with \
              --id {old} or a token from \"tidegate nodes replace {old}\", or deliver them and stop the gateway first"
-        ))),
+        )),
+        (Some(name), _) => Ok(NameChoice::Fixed(name)),
     }
+}
+
+/// Returns whether it is certain that no event waits in `dir`. `open` is its outbox, if this process has opened it.
+pub(super) fn is_drained(dir: &Path, open: Option<&Outbox>) -> bool {
+    let inspect = || Some(outbox::inspect(dir).ok()?.lanes.into_iter().map(|lane| lane.status).collect());
+    open.map(Outbox::status).or_else(inspect).is_some_and(|lanes| lanes.iter().all(|lane| lane.backlog_events == 0))
 }

@@ -80,10 +80,16 @@ impl Schedule {
         (self.due, self.is_urgent) = (Some(now + wait - wait / 10_000 * (random % 1000) as u32), false);
     }
 
-    /// Records an attempt without an answer. `retry` is the schedule of the lanes, and `is_waiting` says whether the
-    /// gateway waits for its first credentials.
-    pub fn failed(&mut self, retry: RetrySchedule, is_waiting: bool, retry_after: Duration, now: Instant) {
-        self.is_urgent |= is_waiting;
+    /// Records an attempt without an answer. `retry` is the schedule of the lanes, `is_waiting` says whether events wait
+    /// for the first credentials, and `is_down` whether a lane cannot deliver.
+    pub fn failed(
+        &mut self,
+        retry: RetrySchedule,
+        (is_waiting, is_down): (bool, bool),
+        retry_after: Duration,
+        now: Instant,
+    ) {
+        self.is_urgent = is_waiting || (self.is_urgent && is_down);
         let max = if self.is_urgent { retry.max.max(WAIT_MIN) } else { RELAXED_MAX };
         self.outage = self.outage.with_schedule(RetrySchedule { max, ..retry });
         self.not_before = now + retry_after.min(RELAXED_MAX);
@@ -92,8 +98,12 @@ impl Schedule {
 
     pub fn broker_failed(&mut self, failure: BrokerFailure, now: Instant) {
         self.is_urgent |= failure == BrokerFailure::Denied;
-        let pace = if failure == BrokerFailure::Denied { &mut self.denials } else { &mut self.outages };
-        if pace.allows(now) {
+        let is_due = match failure {
+            BrokerFailure::Denied => self.denials.allows(now),
+            BrokerFailure::LongOutage => self.outages.allows(now),
+            BrokerFailure::Rewound => true,
+        };
+        if is_due {
             self.advance(now);
         }
     }
@@ -150,7 +160,7 @@ mod tests {
                 count += usize::from(minute >= 1440);
                 match &answer {
                     Some(outcome) => schedule.answered(outcome, now, 0),
-                    None => schedule.failed(retry(start), false, Duration::ZERO, now),
+                    None => schedule.failed(retry(start), (false, failure.is_some()), Duration::ZERO, now),
                 }
             }
         }
@@ -173,13 +183,24 @@ mod tests {
     }
 
     #[test]
+    fn gateway_that_delivers_again_after_a_denial_retries_only_hourly() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(retry(start), start);
+        schedule.broker_failed(BrokerFailure::Denied, start);
+        for _ in 0..48 {
+            schedule.failed(retry(start), (false, false), Duration::ZERO, schedule.due.unwrap());
+        }
+        assert!(schedule.due.unwrap() > start + DAY && !schedule.awaits_network());
+    }
+
+    #[test]
     fn denial_renews_at_once_but_not_before_retry_after() {
         let now = Instant::now();
         let mut schedule = Schedule::new(retry(now), now);
         schedule.answered(&Outcome::Granted(Duration::MAX), now, 999);
         schedule.broker_failed(BrokerFailure::Denied, now);
         assert_eq!(schedule.due, Some(now));
-        schedule.failed(retry(now), false, 2 * MINUTE, now);
+        schedule.failed(retry(now), (false, true), 2 * MINUTE, now);
         schedule.broker_failed(BrokerFailure::Denied, now + MINUTE);
         assert_eq!(schedule.due, Some(now + 2 * MINUTE));
     }

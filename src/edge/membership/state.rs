@@ -6,11 +6,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use tidegate_common::observe::status::MembershipStatus;
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::text::truncate;
 use tidegate_config::edge::Downlink;
 use tidegate_config::joined::{Joined, LocalNames};
-use tidegate_config::node_id;
-use tidegate_fleet::artifact::{Envelope, PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustBundle, TrustStore};
+use tidegate_config::{node_id, to_node_id};
+use tidegate_fleet::artifact::{
+    CaCertificate, Envelope, PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustBundle, TrustStore,
+};
 use tidegate_fleet::join::{
     Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
 };
@@ -78,6 +81,11 @@ struct Application {
     host: String,
     /// Whether the key is older than the token, and may have been revoked.
     is_key_adopted: bool,
+    /// Whether a request was sent and not refused, so that the cloud may have registered the key.
+    #[serde(default)]
+    has_asked: bool,
+    /// The name under which the gateway has delivered without ever joining.
+    manual_name: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +100,7 @@ pub enum NameChoice {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fleet {
-    /// The root keys of the first bundle. Later bundles cannot change them.
+    /// The root keys of the bundle with which the gateway got its first credentials. Later bundles cannot change them.
     roots: Vec<PublicKey>,
     pub bundle: TrustBundle,
     /// Earlier addresses, in case those of the bundle do not work here.
@@ -104,6 +112,7 @@ pub struct Applicant<'a> {
     pub name: NameChoice,
     pub names: &'a LocalNames,
     pub hardware: &'a str,
+    pub delivered_as: Option<String>,
     /// The key with which a gateway that was set up by hand has reported. The cloud has pinned it.
     pub used_key: Option<String>,
     pub new_key: String,
@@ -122,15 +131,17 @@ impl State {
     /// Starts to join with `token`. The key of `before` is kept if it is still waiting for its first credentials,
     /// because the cloud may have registered it.
     pub fn apply(before: Option<Self>, token: &JoinToken, applicant: Applicant<'_>) -> Self {
-        let Applicant { name, names, hardware, used_key, new_key } = applicant;
-        let (key, is_key_adopted) = match &before {
-            None => used_key.map(|key| (key, true)),
+        let Applicant { name, names, hardware, delivered_as, used_key, new_key } = applicant;
+        let (key, is_key_adopted, has_asked) = match &before {
+            None => used_key.map(|key| (key, true, false)),
             Some(before) => before.reusable_key(hardware),
         }
-        .unwrap_or((new_key, false));
-        let host = names.host.clone().unwrap_or_else(|| "edge".to_owned());
+        .unwrap_or((new_key, false, false));
+        let manual_name =
+            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.manual_name.clone());
+        let (host, hardware) = (names.host.clone().unwrap_or_else(|| "edge".to_owned()), hardware.to_owned());
         let application =
-            Application { token: token.reveal(), hardware: hardware.to_owned(), name, host, is_key_adopted };
+            Application { token: token.reveal(), hardware, name, host, is_key_adopted, has_asked, manual_name };
         let (mut tokens, former, fleet) =
             before.map(|before| (before.tokens.clone(), before.tag_secrets(), before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
@@ -141,18 +152,45 @@ impl State {
         Self { identity, standing, application: Some(application), successor: None, former, tokens, fleet }
     }
 
-    fn reusable_key(&self, hardware: &str) -> Option<(String, bool)> {
+    fn reusable_key(&self, hardware: &str) -> Option<(String, bool, bool)> {
         let application = self.application.as_ref().filter(|application| application.is_for(hardware))?;
         let is_revoked = matches!(self.standing, Standing::Refused { reason: JoinRefusal::Revoked, .. });
-        (!is_revoked).then(|| (self.identity.key.clone(), application.is_key_adopted))
+        (!is_revoked).then(|| (self.identity.key.clone(), application.is_key_adopted, application.has_asked))
     }
 
     /// Replaces a key that has not joined yet if it was made on another machine.
     pub fn move_to(&mut self, hardware: &str, new_key: String) {
-        if let Some(application) = self.application.as_mut().filter(|application| !application.is_for(hardware)) {
-            (application.hardware, application.is_key_adopted) = (hardware.to_owned(), false);
+        let Some(application) = self.application.as_mut().filter(|_| !hardware.is_empty()) else { return };
+        if !application.is_for(hardware) {
+            (application.is_key_adopted, application.has_asked) = (false, false);
             (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
         }
+        hardware.clone_into(&mut application.hardware);
+    }
+
+    /// Keeps a name that was only preferred, even if it is taken.
+    pub fn keep_name(&mut self) {
+        if let Some(Application { name, .. }) = &mut self.application
+            && matches!(name, NameChoice::Preferred(_))
+        {
+            *name = NameChoice::Fixed(self.identity.node.clone());
+        }
+    }
+
+    /// Returns whether the gateway was set up by hand, still has that name, and has never joined.
+    pub fn is_manual(&self) -> bool {
+        self.application.as_ref().is_some_and(|own| own.manual_name.as_ref() == Some(&self.identity.node))
+    }
+
+    /// Returns whether the gateway delivers as it did before it got a token. That ends with a request, because the
+    /// cloud may ask for tags from then on, and starts again with a refusal.
+    pub fn delivers_untagged(&self) -> bool {
+        self.is_manual() && self.application.as_ref().is_some_and(|application| !application.has_asked)
+    }
+
+    /// Records that a request is about to be sent.
+    pub fn ask(&mut self) {
+        self.application.iter_mut().for_each(|application| application.has_asked = true);
     }
 
     /// Returns whether the gateway got credentials since its last token.
@@ -196,11 +234,10 @@ impl State {
         (local, keyring): (&Downlink, Option<Envelope>),
     ) -> Result<(), String> {
         let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
-        let (roots, bundle) = match (&self.fleet, self.token()) {
-            (Some(fleet), _) => (fleet.roots.clone(), fleet.verify(envelope, local, keyring)?),
-            (None, Some(token)) => {
-                token.verify(&envelope).map(|b| (b.root_keys.clone(), b)).map_err(|e| e.to_string())?
-            }
+        let known = self.fleet.as_ref().map(|fleet| fleet.verify(envelope.clone(), local, keyring)).transpose()?;
+        let (roots, bundle) = match (self.token(), self.fleet.as_ref().zip(known)) {
+            (Some(token), _) => token.verify(&envelope).map(|b| (b.root_keys.clone(), b)).map_err(|e| e.to_string())?,
+            (None, Some((fleet, bundle))) => (fleet.roots.clone(), bundle),
             (None, None) => return Err("the gateway has no root key; join again".to_owned()),
         };
         if bundle.version <= self.bundle_version() {
@@ -214,6 +251,13 @@ impl State {
         settings.check().map_err(|problem| format!("the trust bundle is unusable: {problem}"))?;
         self.fleet = Some(fleet);
         Ok(())
+    }
+
+    /// Returns the CAs that may vouch for the server at `address`.
+    pub fn trusted_cas(&self, address: &str) -> Result<&[CaCertificate], String> {
+        let fleet = self.fleet.as_ref().ok_or_else(|| format!("{address} sent no trust bundle; check the server"))?;
+        self.token().map_or(Ok(()), |token| token.check_ca(&fleet.bundle)).map_err(|e| e.to_string())?;
+        Ok(&fleet.bundle.cas)
     }
 
     /// Returns whether the next request names a key that the cloud may not know yet.
@@ -248,8 +292,10 @@ impl State {
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
-            JoinReply::Renamed { node, secret } => {
-                self.successor = Some((Identity { node, key: new_key, grant: None }, secret));
+            JoinReply::Renamed { node, secret, retires_key } => {
+                let asker = self.successor.as_ref().map_or(&self.identity, |(successor, _)| successor);
+                let key = if retires_key { successor_key(&asker.key, &secret) } else { new_key };
+                self.successor = Some((Identity { node, key, grant: None }, secret));
                 None
             }
             JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX), new_key),
@@ -267,11 +313,12 @@ impl State {
     }
 
     fn refused(&mut self, reason: JoinRefusal, detail: &str, new_key: String) -> Option<Outcome> {
-        // After a failed rename, the old key asks again. A reason of a later release does not stop delivery.
-        if self.successor.take().is_some() || reason == JoinRefusal::Other {
-            return Some(Outcome::Refused(detail.to_owned()));
-        }
-        match (reason, &mut self.application) {
+        // After a failed rename, the old key asks again.
+        let was_renamed = self.successor.take().is_some();
+        self.application.iter_mut().for_each(|application| application.has_asked &= was_renamed);
+        match (reason, self.application.as_mut().filter(|_| !was_renamed)) {
+            // A reason of a later release does not stop delivery.
+            (JoinRefusal::Other, _) => Some(Outcome::Refused(detail.to_owned())),
             (JoinRefusal::NameTaken, Some(application)) if matches!(application.name, NameChoice::Preferred(_)) => {
                 application.name = NameChoice::Generated;
                 self.identity = application.identity(self.identity.key.clone());
@@ -289,9 +336,9 @@ impl State {
         }
     }
 
-    /// Deletes the secrets of former names for which `has_backlog` is false.
-    pub fn forget_former(&mut self, has_backlog: impl Fn(&str) -> bool) {
-        self.former.retain(|node, _| has_backlog(node));
+    /// Deletes the secrets of former names for which `has_events` is false.
+    pub fn forget_former(&mut self, has_events: impl Fn(&str) -> bool) {
+        self.former.retain(|node, _| has_events(node));
     }
 
     fn tag_secrets(&self) -> BTreeMap<String, SharedSecret> {
@@ -301,9 +348,13 @@ impl State {
 
     /// Returns what the configuration takes from this state.
     pub fn settings(&self) -> Joined {
+        let (node, key) = (self.identity.node.clone(), self.identity.key.clone());
+        if self.delivers_untagged() {
+            return Joined { node, key, is_admitted: true, ..Joined::default() };
+        }
         Joined {
-            node: self.identity.node.clone(),
-            key: self.identity.key.clone(),
+            node,
+            key,
             is_admitted: self.standing == Standing::Joined,
             tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
@@ -329,15 +380,19 @@ impl State {
 }
 
 impl Application {
-    /// An empty ID matches, because a driver that loads late may hide the ID for one start.
+    /// An empty ID matches, because a driver that loads late may hide the ID for one start. A key that was made
+    /// without an ID stays if the cloud may know it.
     fn is_for(&self, hardware: &str) -> bool {
-        hardware.is_empty() || self.hardware == hardware
+        let may_be_known = self.has_asked || self.is_key_adopted;
+        hardware.is_empty() || self.hardware == hardware || (self.hardware.is_empty() && may_be_known)
     }
 
     fn identity(&self, key: String) -> Identity {
         let node = match &self.name {
             NameChoice::Fixed(node) | NameChoice::Preferred(node) => node.clone(),
-            NameChoice::Generated => format!("{}-{:.8}", truncate(&self.host, HOST_BYTES_MAX), key_id(&key)),
+            NameChoice::Generated => {
+                to_node_id(&format!("{}-{:.8}", truncate(&self.host, HOST_BYTES_MAX), key_id(&key)))
+            }
         };
         Identity { node, key, grant: None }
     }
@@ -370,6 +425,11 @@ impl Fleet {
 
 fn texts(keys: &[PublicKey]) -> Vec<String> {
     keys.iter().map(ToString::to_string).collect()
+}
+
+/// Every release must derive the same key.
+fn successor_key(pem: &str, secret: &SharedSecret) -> String {
+    SecretKey::pem_of_seed(&sha256(format!("tidegate successor {} {pem}", secret.reveal()).as_bytes())).to_string()
 }
 
 fn key_id(pem: &str) -> String {

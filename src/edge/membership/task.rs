@@ -11,13 +11,14 @@ use tokio_util::sync::CancellationToken;
 use super::contact::{Contact, blocking};
 use super::exchange::ContactError;
 use super::hardware;
+use super::join::{choose_name, is_drained};
 use super::schedule::Schedule;
-use super::state::{Applicant, NameChoice, Outcome, State};
+use super::state::{Applicant, Outcome, State};
 use super::store::{self, Store, new_key};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::observe::status::{Links, MembershipStatus};
+use tidegate_common::observe::status::{LinkState, Links, MembershipStatus};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
@@ -90,7 +91,7 @@ impl Membership {
 ///
 /// Returns whether the gateway has a membership, in which case `local` may be outdated. The task reports any error.
 pub fn prepare(local: &LocalConfig) -> bool {
-    matches!(open(local), Ok(Some(_)))
+    matches!(open(local, None), Ok(Some(_)))
 }
 
 /// Returns the status according to the files, or `None` for a gateway that has not started to join. Blocks on disk I/O.
@@ -99,7 +100,7 @@ pub fn status(node: &Node) -> Result<Option<MembershipStatus>, String> {
 }
 
 /// Locks and loads the state, after it has taken up a new token file. Returns `None` if there is neither.
-fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
+fn open(local: &LocalConfig, outbox: Option<&Outbox>) -> Result<Option<(Arc<Store>, State)>, String> {
     let node = &local.config().node;
     let tokens: Vec<_> = store::join_tokens(node).into_iter().map(|(_, token)| token).collect();
     if tokens.is_empty() && store::load(&node.data_dir, false)?.is_none() {
@@ -108,18 +109,23 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
     let (store, hardware) = (Store::lock(&node.data_dir, LOCK_PATIENCE)?, hardware::id(node));
     let before = store::load(&node.data_dir, tokens.iter().any(Result::is_ok))?;
     let token = tokens.iter().flatten().find(|token| before.as_ref().is_none_or(|state| state.needs(token)));
+    let (delivered_as, is_drained) = (outbox::delivered_as(&node.data_dir), || is_drained(&node.data_dir, outbox));
     let mut state = match (token, before.clone()) {
         (Some(token), before) => {
-            let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
-            let fixed = token.node.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
+            let (names, delivered_as) = (local.names(), delivered_as.clone());
+            let name = choose_name(token, &names, (delivered_as.clone(), None), is_drained)?;
             let used_key = delivered_as.as_ref().and_then(|_| store.key());
-            let name = fixed.or(delivered_as.map(NameChoice::Preferred)).unwrap_or(NameChoice::Generated);
-            let applicant = Applicant { name, names: &names, hardware: &hardware, used_key, new_key: new_key() };
+            let applicant =
+                Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
             State::apply(before, token, applicant)
         }
         (None, Some(state)) => state,
         (None, None) => return tokens.into_iter().find_map(Result::err).map_or(Ok(None), Err),
     };
+    // Events may have arrived since the name was chosen.
+    if !state.has_joined() && delivered_as.is_some() && !is_drained() {
+        state.keep_name();
+    }
     state.move_to(&hardware, new_key());
     match store.save(&state) {
         Err(error) if before.as_ref() == Some(&state) => tracing::warn!(error, "cannot repair the membership file"),
@@ -155,6 +161,7 @@ impl Task {
             self.step().await;
             // Those failures had the old credentials. A lane that still fails reports it again.
             failures.mark_unchanged();
+            self.links.renewal_ended();
             let mut network = Changes::default();
             loop {
                 let due = self.schedule.due;
@@ -176,8 +183,8 @@ impl Task {
     }
 
     async fn step(&mut self) {
-        let local = self.local.clone();
-        let (store, mut state) = match blocking(move || open(&local)).await {
+        let (local, outbox) = (self.local.clone(), self.outbox.clone());
+        let (store, mut state) = match blocking(move || open(&local, Some(&outbox))).await {
             Ok(Some(opened)) => opened,
             Ok(None) => {
                 self.schedule.due = None;
@@ -193,9 +200,10 @@ impl Task {
             self.links.set_membership(Some(state.status(&hardware, None)));
         }
         let readers = self.outbox.readers();
-        state.forget_former(|node| readers.iter().any(|lane| lane.runs().has_name_from(node, lane.read_start())));
+        state.forget_former(|node| readers.iter().any(|lane| lane.has_events_of(node)));
+        let gateway = Some((&*self.changed, &self.links));
         let mut contact =
-            Contact { store: &store, config, hardware: &hardware, traffic: &self.traffic, has_sent: false };
+            Contact { store: &store, config, hardware: &hardware, traffic: &self.traffic, gateway, has_sent: false };
         let result = contact.run(&mut state).await;
         let (node, saved) = (config.node.clone(), state.clone());
         let has_token = blocking(move || {
@@ -235,11 +243,15 @@ impl Task {
 
     fn failed(&mut self, state: Option<&State>, error: ContactError) {
         let config = self.local.config();
-        let is_waiting = state.is_none_or(|state| !state.has_joined() && !state.is_refused());
+        let is_waiting =
+            state.is_none_or(|state| !state.has_joined() && !state.is_refused() && !state.delivers_untagged());
+        let is_down =
+            self.links.snapshot().values().any(|link| matches!(link.state, LinkState::Down | LinkState::Connecting));
         let retry = RetrySchedule::with_max(config.uplink.retry_max);
-        self.schedule.failed(retry, is_waiting, error.retry_after, Instant::now());
+        self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
         let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
-        let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted);
+        let is_admitted =
+            config.joined.as_ref().is_some_and(|joined| joined.is_admitted && !joined.tag_secrets.is_empty());
         let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
         let known = self.links.membership().unwrap_or(unread);
         self.export(match state {
@@ -254,7 +266,7 @@ impl Task {
         match status.problem.as_ref().filter(|problem| self.log_throttle.should_log(problem)) {
             Some(problem) if is_joined => tracing::warn!("cannot renew the credentials: {problem}"),
             Some(problem) => {
-                tracing::warn!(state = status.state, "events stay on disk until the gateway is admitted: {problem}")
+                tracing::warn!(state = status.state, "the gateway is not admitted to the fleet: {problem}")
             }
             None => {}
         }

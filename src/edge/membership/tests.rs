@@ -7,6 +7,7 @@ use std::time::Duration;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::contact::Contact;
 use super::state::{Applicant, NameChoice, Outcome, State};
 use super::store::{self, Store, new_key};
 use super::{JoinError, JoinOptions, join, prepare, store_token};
@@ -54,7 +55,9 @@ fn signed(bundle: &TrustBundle, signer: u8) -> String {
 
 fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
     let names = LocalNames { host: Some("pi".to_owned()), ..LocalNames::default() };
-    State::apply(before, token, Applicant { name, names: &names, hardware: "a", used_key: None, new_key: new_key() })
+    let applicant =
+        Applicant { name, names: &names, hardware: "a", delivered_as: None, used_key: None, new_key: new_key() };
+    State::apply(before, token, applicant)
 }
 
 fn granted(node: &str, secret: u8) -> JoinReply {
@@ -113,11 +116,14 @@ fn taken_name_is_replaced_only_if_nobody_chose_it() {
 #[test]
 fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     let (mut state, secret) = (joined(), SharedSecret::new([5; 32]));
-    let (old, rename) = (request(&state), JoinReply::Renamed { node: "b".to_owned(), secret: secret.clone() });
+    let (old, rename) =
+        (request(&state), JoinReply::Renamed { node: "b".to_owned(), secret: secret.clone(), retires_key: false });
     assert_eq!((&old.secret, old.receipt.as_deref()), (&None, Some("receipt")));
     state.handle(rename.clone(), new_key());
     state.handle(refused(JoinRefusal::Token), new_key());
-    assert!(request(&state) == old && state.settings().is_admitted);
+    assert!(request(&state) == old && state.status("a", None).state == "refused");
+    state.handle(granted("a", 1), new_key());
+    assert!(state.settings().is_admitted);
     assert_eq!(state.handle(rename, new_key()), None);
     let new = request(&state);
     assert!(new.key != old.key && new.secret == Some(secret) && state.settings().node == "a");
@@ -125,6 +131,55 @@ fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     assert_eq!((request(&state).key, state.settings().tag_secrets.len()), (new.key, 2));
     state.forget_former(|_| false);
     assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["b"]);
+}
+
+#[test]
+fn backup_finds_the_same_new_key_only_if_no_other_machine_keeps_the_old_one() {
+    let key = |mut state: State, secret, retires_key| {
+        let (node, secret) = ("b".to_owned(), SharedSecret::new([secret; 32]));
+        state.handle(JoinReply::Renamed { node, secret, retires_key }, new_key());
+        request(&state).key
+    };
+    let backup = joined();
+    let first = key(backup.clone(), 5, true);
+    assert_eq!(key(backup.clone(), 5, true), first);
+    assert!(key(backup.clone(), 6, true) != first && key(joined(), 5, true) != first);
+    assert_ne!(key(backup.clone(), 5, false), key(backup, 5, false));
+}
+
+#[test]
+fn root_keys_follow_the_bundle_until_the_first_credentials() {
+    let mut state = apply(None, &token(1), NameChoice::Generated);
+    let newer = TrustBundle { root_keys: vec![root(1).public().clone()], ..bundle(2, "first:443") };
+    for bundle in [bundle(1, "first:443"), newer] {
+        state.accept_bundle(&signed(&bundle, 1), "first:443", (&Downlink::default(), None)).unwrap();
+    }
+    assert_eq!(state.settings().root_keys, [root(1).public().to_string()]);
+}
+
+#[test]
+fn known_bundle_without_the_ca_of_a_new_token_vouches_for_nobody() {
+    let token = JoinToken { ca: Fingerprint::of(b"new"), ..token(2) };
+    let mut state = apply(Some(joined()), &token, NameChoice::Generated);
+    assert!(state.trusted_cas("first:443").unwrap_err().contains("does not have the CA"));
+    let newer = TrustBundle { cas: vec![CaCertificate(b"new".to_vec())], ..bundle(2, "first:443") };
+    state.accept_bundle(&signed(&newer, 1), "first:443", (&Downlink::default(), None)).unwrap();
+    assert_eq!(state.trusted_cas("first:443").unwrap(), newer.cas);
+}
+
+#[test]
+fn key_made_without_a_hardware_id_stays_once_the_cloud_may_know_it() {
+    let names = LocalNames { host: Some("a-partition".to_owned()), ..LocalNames::default() };
+    let (name, new) = (NameChoice::Generated, new_key());
+    let applicant = Applicant { name, names: &names, hardware: "", delivered_as: None, used_key: None, new_key: new };
+    let mut state = State::apply(None, &token(1), applicant);
+    let (key, mut image) = (request(&state).key, state.clone());
+    state.ask();
+    state.move_to("a", new_key());
+    image.move_to("a", new_key());
+    assert!(request(&state).key == key && request(&image).key != key);
+    state.move_to("b", new_key());
+    assert_ne!(request(&state).key, key);
 }
 
 #[test]
@@ -198,8 +253,9 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let token = JoinToken { address: address.clone(), ca: ca.fingerprint(), ..token(1) };
     let bundle = Some(signed(&TrustBundle { cas: vec![ca], ..bundle(1, &address) }, 1));
     let greeting = serde_json::to_string(&Greeting { challenge: "c".to_owned(), bundle }).unwrap();
-    let impostor = async {
-        let mut stream = tokio_rustls::TlsAcceptor::from(tls).accept(listener.accept().await.unwrap().0).await.unwrap();
+    let impostor = async || {
+        let mut stream =
+            tokio_rustls::TlsAcceptor::from(tls.clone()).accept(listener.accept().await.unwrap().0).await.unwrap();
         let mut seen = Vec::new();
         while !seen.ends_with(b"\r\n\r\n") {
             seen.push(stream.read_u8().await.unwrap());
@@ -210,7 +266,14 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     };
     let dir = tempfile::tempdir().unwrap();
     let local = local(dir.path(), "a");
-    let (result, more) = tokio::join!(join(&local, &token, JoinOptions::default()), impostor);
+    let (result, more) = tokio::join!(join(&local, &token, JoinOptions::default()), impostor());
     assert!(matches!(&result, Err(JoinError::Refused(text)) if text.contains("does not vouch")), "{result:?}");
     assert_eq!((more, fs::read_dir(dir.path()).unwrap().count()), (None, 0));
+
+    let store = Arc::new(Store::lock(dir.path(), Duration::ZERO).unwrap());
+    let (config, traffic) = (local.config(), &Default::default());
+    let mut contact = Contact { store: &store, config, hardware: "a", traffic, gateway: None, has_sent: false };
+    let mut state = apply(None, &token, NameChoice::Generated);
+    assert!(tokio::join!(contact.run(&mut state), impostor()).0.unwrap_err().is_untrusted);
+    assert!(state.fleet.is_none(), "the task saves the state also after an error");
 }

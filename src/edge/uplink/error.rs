@@ -53,7 +53,7 @@ impl LaneError {
 
     /// Returns whether a token, a permission or a certificate is missing or was not accepted.
     pub fn is_denial(&self) -> bool {
-        matches!(self.class(), "not-allowed" | "tls" | "configuration")
+        matches!(self, Self::Link(error) if error.is_denial())
     }
 
     /// Returns whether another connection holds the producer name: a copy's, or a dead one of this gateway.

@@ -25,7 +25,10 @@ impl ModelName {
         let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
         let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed);
         // Pulsar reserves `-partition-`, and the model store has a file named `lock` in the models directory.
-        let free = !text.starts_with('-') && !text.ends_with('-') && !text.contains("-partition-") && text != "lock";
+        let free = !text.starts_with('-')
+            && !text.ends_with('-')
+            && !text.split('-').any(|word| word == "partition")
+            && text != "lock";
         (fits && free).then(|| Self(text.to_owned()))
     }
 

@@ -64,6 +64,10 @@ pub enum JoinReply {
         node: String,
         #[cfg_attr(feature = "testing", schemars(with = "String"))]
         secret: SharedSecret,
+        /// Whether the old key is retired. The new key then follows from it and `secret`, so that a restored backup
+        /// finds the same one. Otherwise other machines keep the old key, and the new one must be random.
+        #[serde(default)]
+        retires_key: bool,
     },
     /// Nothing was changed.
     Refused {
@@ -133,7 +137,7 @@ impl JoinRequest {
         }
         match tidegate_config::node_id(&request.node) {
             Ok(node) if node == request.node => Ok(request),
-            _ => Err("the gateway's name must have 1 to 64 letters, digits, - and _".to_owned()),
+            _ => Err("the gateway's name must have 1 to 64 letters, digits, - and _, and no -partition-".to_owned()),
         }
     }
 }

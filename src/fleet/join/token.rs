@@ -100,10 +100,13 @@ impl JoinToken {
         let claimed = TrustBundle::unverified(envelope)?;
         let root = claimed.root_keys.iter().find(|key| Fingerprint::of_key(key) == self.root).ok_or_else(wrong_root)?;
         let bundle = TrustBundle::of(&TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle)?)?;
-        if !bundle.cas.iter().map(|ca| ca.fingerprint()).chain(bundle.former_cas.clone()).any(|ca| ca == self.ca) {
-            return Err(TokenError::WrongCa(self.address.clone()));
-        }
-        Ok(bundle)
+        self.check_ca(&bundle).map(|()| bundle)
+    }
+
+    /// Fails if `bundle` does not list the token's CA. It is then older than the token, and its CAs may be stolen.
+    pub fn check_ca(&self, bundle: &TrustBundle) -> Result<(), TokenError> {
+        let mut listed = bundle.cas.iter().map(|ca| ca.fingerprint()).chain(bundle.former_cas.iter().copied());
+        if listed.any(|ca| ca == self.ca) { Ok(()) } else { Err(TokenError::WrongCa(self.address.clone())) }
     }
 }
 

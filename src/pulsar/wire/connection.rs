@@ -212,6 +212,10 @@ impl Connector {
         let secured = TlsConnector::from(config).connect(name, stream).await.map_err(|reason| LinkError::Tls {
             broker: address.authority(),
             advice: tls_advice(&reason),
+            is_rejection: matches!(
+                reason.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()),
+                Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))
+            ),
             reason: reason.to_string(),
         })?;
         Ok(Box::new(secured))

@@ -150,3 +150,21 @@ async fn idle_pulsar_broker_is_not_declared_dead_before_being_pinged() {
         () = speaks => {}
     }
 }
+
+#[tokio::test]
+async fn tls_alert_is_a_denial_but_an_interrupted_handshake_is_not() {
+    let access_denied = [21, 3, 3, 0, 2, 2, 49];
+    for (answer, is_denial) in [(&access_denied[..], true), (&[], false)] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address { host: "127.0.0.1".into(), port: listener.local_addr().unwrap().port(), tls: true };
+        let broker = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(answer).await.unwrap();
+            stream.shutdown().await.unwrap();
+            stream
+        };
+        let connector = Connector { connect_timeout: Duration::from_secs(10), ..connector() };
+        let error = tokio::join!(connector.connect(&address, None), broker).0.err().unwrap();
+        assert_eq!((error.class(), error.is_denial()), ("tls", is_denial), "{error}");
+    }
+}

@@ -39,7 +39,7 @@ pub enum LinkError {
         reason: String,
     },
     #[error("TLS handshake with {broker} failed: {reason}; {advice}")]
-    Tls { broker: String, reason: String, advice: &'static str },
+    Tls { broker: String, reason: String, advice: &'static str, is_rejection: bool },
     /// A CA certificate, client certificate or key cannot be loaded.
     #[error("{0}; check uplink.ca_file")]
     Trust(Arc<TlsError>),
@@ -208,6 +208,11 @@ impl LinkError {
                 _ => "refused",
             },
         }
+    }
+
+    /// Returns whether a token, a permission or a certificate is missing or was not accepted.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Tls { is_rejection: true, .. }) || matches!(self.class(), "not-allowed" | "configuration")
     }
 
     /// Converts DNS, connect and timeout errors into [`Self::OwnerUnreachable`], for a broker whose address came from a

@@ -57,6 +57,13 @@ impl OutboxReader {
         self.lane.runs.clone()
     }
 
+    /// Returns whether an event on disk may have the gateway name `node`. Confirmed ones count, since a rewind resends
+    /// them.
+    pub fn has_events_of(&self, node: &str) -> bool {
+        let state = self.lane.state();
+        self.lane.runs.has_name_from(node, state.segments.front().map_or(state.last + 1, |oldest| oldest.first))
+    }
+
     /// Returns the next unconfirmed events at or after `from`, in order: at least one, and up to about `max_bytes`.
     ///
     /// Waits until an event is available. Sequence numbers skip damaged and discarded events. Cancel-safe: a dropped

@@ -203,3 +203,31 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
         assert_eq!(gateway.status()["membership"]["key"], key);
     }
 }
+
+#[test]
+fn gateway_set_up_by_hand_delivers_beside_a_useless_token_and_joins_without_a_loss() {
+    let mut server = Server::init_with(&[("join.required", "false")]);
+    let (expired, valid, file) = (server.join_token(&["--expires", "1ms"]), server.join_token(&[]), server.path("own"));
+    server.succeed(&["access", "grant", "press-7"]);
+    fs::write(&file, server.succeed(&["access", "token", "press-7"])).unwrap();
+    let builder =
+        Gateway::builder().name("press-7").uplink(&format!("pulsar+ssl://localhost:{}", server.port), "tidegate");
+    let mut gateway = builder.sections(&format!("token_file = {file:?}\nca_file = {:?}", server.ca_file())).start();
+    post(&gateway, 1);
+    server.wait_delivered(1);
+    fs::write(gateway.data_dir().join("join-token"), expired).unwrap();
+    gateway.kill_and_restart();
+    gateway.wait_status("to be refused", |status| status["membership"]["state"] == "refused");
+    post(&gateway, 1);
+    server.wait_delivered(2);
+
+    fs::write(gateway.data_dir().join("join-token"), valid).unwrap();
+    gateway.signal("HUP");
+    let mut posted = 2;
+    while gateway.status()["membership"]["state"] != "joined" && posted < 10_000 {
+        post(&gateway, 1);
+        posted += 1;
+    }
+    gateway.wait_joined();
+    assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
+}

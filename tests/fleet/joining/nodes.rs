@@ -273,3 +273,61 @@ fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
     let node = server.wait_until(PRESS, |node| node["present"] == true);
     assert_eq!((&node["groups"], &node["assignment"]), (&json!([]), &Value::Null));
 }
+
+#[test]
+fn card_restored_from_before_a_rename_takes_the_new_name_again() {
+    let mut server = Server::init();
+    let mut gateway = start(machine("a").name("spare").join(&server.join_token(&[])));
+    gateway.stop();
+    copy(&gateway.data_dir(), &gateway.path("backup"));
+    server.succeed(&["nodes", "approve", "spare", "--as", "press-7"]);
+    for round in 1..=2 {
+        copy(&gateway.path("backup"), &gateway.data_dir());
+        gateway.start_again();
+        gateway.wait_status("its new name", |status| status["node"] == "press-7");
+        post(&gateway, 1);
+        server.wait_delivered(round);
+        gateway.stop();
+    }
+}
+
+#[test]
+fn token_file_for_another_name_waits_while_events_have_the_revoked_one() {
+    let mut server = Server::init();
+    let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&[])));
+    server.succeed(&["nodes", "revoke", "press-7"]);
+    wait_state(&mut gateway, "revoked");
+    post(&gateway, 2);
+    gateway.stop();
+    gateway.edit_config("press-7", "press-8");
+    let file = gateway.data_dir().join("join-token");
+    fs::write(&file, server.join_token(&[])).unwrap();
+    gateway.start_again();
+    gateway.wait_status("to say what to do", |status| {
+        status["node"] == "press-7" && status["membership"]["problem"].to_string().contains("nodes replace press-7")
+    });
+    fs::write(&file, server.succeed(&["nodes", "replace", "press-7"])).unwrap();
+    server.wait_delivered(2);
+}
+
+#[test]
+fn gateway_renews_when_it_finds_a_restored_broker() {
+    let mut server = Server::init();
+    let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&[])));
+    server.stop();
+    copy(&server.path("data"), &server.path("backup"));
+    server.restart();
+    post(&gateway, 2);
+    server.wait_delivered(2);
+    gateway.wait_drained(PATIENCE);
+    server.stop();
+    copy(&server.path("backup"), &server.path("data"));
+    gateway.signal("STOP");
+    server.restart();
+    server.wait_until("/readyz", |page| page["status"] == "ready");
+    gateway.signal("CONT");
+    gateway.wait_for("to renew after the rewind", PATIENCE, |process| {
+        process.log().split_once("no longer knows events").is_some_and(|(_, later)| later.contains("renewed the"))
+    });
+    server.wait_delivered(2);
+}

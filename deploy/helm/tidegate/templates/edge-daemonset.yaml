@@ -63,6 +63,7 @@ spec:
           env:
             - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: TIDEGATE_NODE_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
             {{- with include "tidegate.httpListen" $who }}
             - {name: TIDEGATE_HTTP_LISTEN, value: {{ . | quote }}}
             {{- end }}
@@ -77,6 +78,7 @@ spec:
             - {name: config, mountPath: /etc/tidegate/config, readOnly: true}
             - {name: tls, mountPath: /etc/tidegate/tls, readOnly: true}
             - {name: devices, mountPath: /etc/tidegate/devices, readOnly: true}
+            - {name: join, mountPath: /etc/tidegate/join, readOnly: true}
             - {name: data, mountPath: /var/lib/tidegate}
       volumes:
         - name: config
@@ -85,6 +87,8 @@ spec:
           secret: {secretName: {{ .tlsSecret }}, defaultMode: 0440}
         - name: devices
           secret: {secretName: {{ .devicesSecret }}, defaultMode: 0440}
+        - name: join
+          secret: {secretName: {{ .joinSecret }}, defaultMode: 0440, optional: true}
         # Acknowledged events must outlive the pod. The directory must already exist with the right owner (see values.yaml);
         # if the kubelet created it, root would own it.
         - name: data

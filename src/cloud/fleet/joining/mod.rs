@@ -114,8 +114,8 @@ impl Joining {
             return Verdict::Reply(Refused::revoked().into());
         };
         if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
-            let secret = self.rename_secret(&mover.nonce);
-            return Verdict::Reply(JoinReply::Renamed { node: name.to_string(), secret });
+            let (secret, retires_key) = (self.rename_secret(&mover.nonce), mover.hardware.is_none());
+            return Verdict::Reply(JoinReply::Renamed { node: name.to_string(), secret, retires_key });
         }
         if gateway.standing == Standing::Retired {
             return Verdict::Reply(Refused::revoked().into());

@@ -43,9 +43,8 @@ pub const MACHINES_MAX: usize = 16;
 /// Maximum number of join tokens. Invalid ones are kept until then, so that a gateway learns why it is refused.
 const TOKENS_MAX: usize = 10_000;
 
-/// Time for which a clone that has joined under its new name is told that name again, in milliseconds. It may have
-/// lost power before it saved the response. Later, the old key on that hardware is a new clone.
-const RENAME_REPEAT_MS: u64 = 24 * 3_600_000;
+/// Time for which a clone's rename counts as recent after it has joined under its new name, in milliseconds.
+const RENAME_RECENT_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default)]
 pub struct Members {
@@ -137,16 +136,19 @@ impl Members {
         &self.cleanups
     }
 
-    /// Returns the new name of the machine `hardware`, if an operator has given it one.
+    /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its name,
+    /// the old key on that hardware is a new clone.
     pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&NodeId, &Mover)> {
-        self.renames(registration, now_ms).find(|(_, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware))
+        let is_open = |to| self.get(to).is_some_and(|gateway| gateway.standing == Standing::Reserved);
+        let mut renames = self.renames(registration, now_ms);
+        renames.find(|&(to, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware && is_open(to)))
     }
 
     pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&NodeId, &Mover)> {
         registration.renames.iter().filter_map(move |digest| {
             let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
             let (node, mover) = (token.spec.node.as_ref()?, token.spec.mover.as_ref()?);
-            let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_REPEAT_MS);
+            let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_RECENT_MS);
             (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((node, mover))
         })
     }

@@ -199,7 +199,7 @@ fn clone_takes_its_own_name_and_the_original_is_untouched() {
     assert_eq!((log.new_name(1, "clone-0", u64::MAX), log.new_name(1, "first", 0)), (Some("b"), None));
     log.join("b", 2, 1).unwrap();
     assert_eq!((log.clean_up(), &log.get("b").profile), (vec![], &groups(&["plant"])));
-    assert_eq!((log.new_name(1, "clone-0", log.1), log.new_name(1, "clone-0", u64::MAX)), (Some("b"), None));
+    assert_eq!(log.new_name(1, "clone-0", log.1), None, "a backup from before the rename is a new clone");
     log.apply(Change::Approved { key: key(1), machine: Some("clone-2".into()), cut: None }).unwrap();
     let registration = log.get(PRESS).registration.as_ref().unwrap();
     assert_eq!([registration.is_clone("first"), registration.is_clone("clone-2")], [true, false]);

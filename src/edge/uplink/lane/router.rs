@@ -1,6 +1,6 @@
 //! Opens a lane's producer on its saved route, and repairs what a copy or a restored broker has left behind.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::LaneTask;
 use crate::bulk::SHARED_BACKLOG_MAX;
@@ -10,7 +10,10 @@ use crate::resume::Resume;
 use crate::route::{Routes, SequenceIds};
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::Address;
-use tidegate_storage::outbox::OutboxReader;
+use tidegate_storage::outbox::{OutboxReader, Seq};
+
+/// How long a joined gateway's lane waits for a renewal before it sends to a broker that has lost events.
+const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The state that a lane keeps from one connection to the next.
 pub struct Router<'a> {
@@ -22,6 +25,8 @@ pub struct Router<'a> {
     saved: Routes,
     /// Start of the current series of attempts that found the producer name in use.
     busy_since: Option<Instant>,
+    /// The first unconfirmed event at the last rewind. A lane with nothing to send again rewinds at every connection.
+    rewound_at: Seq,
 }
 
 impl<'a> Router<'a> {
@@ -29,7 +34,7 @@ impl<'a> Router<'a> {
         let file = lane.routes.clone();
         let routes: Routes = tokio::task::spawn_blocking(move || file.read()).await.unwrap_or_default();
         let core = Resume::new(reader.read_start() - 1, lane.limits);
-        Self { lane, core, core_of: Default::default(), saved: routes.clone(), routes, busy_since: None }
+        Self { lane, core, core_of: Default::default(), saved: routes.clone(), routes, busy_since: None, rewound_at: 0 }
     }
 
     /// Opens the producer at `url` and starts a session of `core`. If a copy of this outbox has used the
@@ -76,6 +81,10 @@ impl<'a> Router<'a> {
                 from,
                 "the broker no longer knows events that it confirmed; sending those again that are still on disk"
             );
+            // A cloud that has lost the registration sets the events aside until it has seen the receipt.
+            if !lane.tag_secrets.is_empty() && std::mem::replace(&mut self.rewound_at, next) != next {
+                let _ = tokio::time::timeout(RENEWAL_WAIT_MAX, lane.links.renew_after_rewind()).await;
+            }
         }
         self.core.opened(last);
         self.save().await;

@@ -98,6 +98,22 @@ async fn outbox_reader_waits_for_next_event_and_can_rewind() {
 }
 
 #[tokio::test]
+async fn former_name_counts_while_its_confirmed_events_can_be_sent_again() {
+    let (_dir, mut config) = config(&["a"]);
+    config.node.id = "old".to_owned();
+    let outbox = open(&config);
+    outbox.writer("a").unwrap().append(vec![ours("x")]).await.unwrap();
+    outbox.close().await;
+    drop(outbox);
+    config.node.id = "new".to_owned();
+    let outbox = open(&config);
+    let reader = outbox.reader("a").unwrap();
+    reader.retain_confirmed(Duration::from_secs(3600));
+    reader.confirm(1);
+    assert_eq!((reader.read_start(), reader.has_events_of("old"), reader.has_events_of("other")), (2, true, false));
+}
+
+#[tokio::test]
 async fn repeated_event_gets_original_receipt_even_after_restart() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
