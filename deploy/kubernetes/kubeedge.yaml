@@ -43,10 +43,6 @@ data:
     mode = "required"
     devices_file = "/etc/tidegate/devices/devices.toml"
     
-    [uplink]
-    pulsar = ["pulsar://pulsar.example:6650"]
-    tenant = "tidegate"
-    
     [log]
     format = "json"
 ---
@@ -100,7 +96,7 @@ spec:
         app.kubernetes.io/component: edge
         app.kubernetes.io/version: "0.3.0"
       annotations:
-        tidegate/config: 386259790489ffa95d00f4bc05397b8e9d418156f5730d12060be1d07b3b5b1c # recreates the pod when the configuration changes
+        tidegate/config: d87b8dcdd71c6013c8a269cce72044ff2263d30eae8f9bd5c3af4a242bab94a0 # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-edge
       automountServiceAccountToken: false
@@ -130,6 +126,7 @@ spec:
           env:
             - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: TIDEGATE_NODE_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
           ports:
             - {name: http, containerPort: 8800}
             - {name: https, containerPort: 8843, hostPort: 8843}
@@ -163,6 +160,7 @@ spec:
             - {name: config, mountPath: /etc/tidegate/config, readOnly: true}
             - {name: tls, mountPath: /etc/tidegate/tls, readOnly: true}
             - {name: devices, mountPath: /etc/tidegate/devices, readOnly: true}
+            - {name: join, mountPath: /etc/tidegate/join, readOnly: true}
             - {name: data, mountPath: /var/lib/tidegate}
       volumes:
         - name: config
@@ -171,6 +169,8 @@ spec:
           secret: {secretName: tidegate-tls, defaultMode: 0440}
         - name: devices
           secret: {secretName: tidegate-devices, defaultMode: 0440}
+        - name: join
+          secret: {secretName: tidegate-join, defaultMode: 0440, optional: true}
         # Acknowledged events must outlive the pod. The directory must already exist with the right owner (see values.yaml);
         # if the kubelet created it, root would own it.
         - name: data
