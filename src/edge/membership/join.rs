@@ -90,8 +90,8 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     let is_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
     if is_running && is_untagged && !options.force {
         return Err(JoinError::Refused(
-            "the gateway is running with an uplink of its own, and the cloud would reject its events until it restarts; \
-             stop it, and run this command again"
+            "the gateway is running with an uplink of its own, and the cloud would reject its events until it \
+             restarts; stop it, and run this command again"
                 .to_owned(),
         ));
     }

@@ -80,8 +80,8 @@ impl Schedule {
         (self.due, self.is_urgent) = (Some(now + wait - wait / 10_000 * (random % 1000) as u32), false);
     }
 
-    /// Records an attempt without an answer. `retry` is the schedule of the lanes, `is_waiting` says whether events wait
-    /// for the first credentials, and `is_down` whether a lane cannot deliver.
+    /// Records an attempt without an answer. `retry` is the schedule of the lanes, `is_waiting` says whether events
+    /// wait for the first credentials, and `is_down` whether a lane cannot deliver.
     pub fn failed(
         &mut self,
         retry: RetrySchedule,

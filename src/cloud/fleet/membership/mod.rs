@@ -136,8 +136,8 @@ impl Members {
         &self.cleanups
     }
 
-    /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its name,
-    /// the old key on that hardware is a new clone.
+    /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its
+    /// name, the old key on that hardware is a new clone.
     pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&NodeId, &Mover)> {
         let is_open = |to| self.get(to).is_some_and(|gateway| gateway.standing == Standing::Reserved);
         let mut renames = self.renames(registration, now_ms);
