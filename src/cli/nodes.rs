@@ -179,6 +179,7 @@ fn rows(node: &Value) -> Vec<Vec<String>> {
     let machines = node["machines"].as_array().filter(|machines| machines.len() > 1);
     for (index, machine) in machines.into_iter().flatten().enumerate() {
         let (hardware, since) = (text(machine, "hardware"), ago(&machine["first_seen_at"]));
+        let hardware = if hardware.is_empty() { "''".to_owned() } else { hardware };
         let state = match machine["new_name"].as_str() {
             Some(new_name) => format!("{hardware} becomes {new_name} at its next contact"),
             None if index == 0 => format!("{hardware} is the original, first seen {since}"),

@@ -84,6 +84,17 @@ impl Server {
         Self::start(Some(options), keys)
     }
 
+    /// Like [`Self::on_pulsar`], with the embedded broker of `cluster` in place of Pulsar.
+    pub fn on_broker_of(cluster: &Self, keys: &[(&str, &str)]) -> Self {
+        fs::write(cluster.path("superuser.token"), cluster.succeed(&["access", "token", "admin"])).unwrap();
+        let (dir, address) = (cluster.dir().display(), format!("{HOST}:{}", cluster.port));
+        let options = format!(
+            "--pulsar pulsar+ssl://{address} --admin https://{address} --tenant second --ca-file {dir}/cloud/ca.pem \
+             --token-file {dir}/superuser.token --token-key-file {dir}/cloud/broker.secret"
+        );
+        Self::start(Some(options), keys)
+    }
+
     fn start(of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
         let (dir, [port, api_port, local_port]) = (tempfile::tempdir().unwrap(), free_ports());
         let port = if of_pulsar.is_some() { api_port } else { port };

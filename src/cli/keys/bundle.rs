@@ -1,5 +1,6 @@
 //! `tidegate keys bundle`: signs a new trust bundle, and changes the server's certificate and CA with it.
 
+use std::io::{self, IsTerminal as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,17 +14,20 @@ use crate::shared::pulsar_args::service_url;
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{self, ROOT_KEYS};
 use crate::shared::service::act_as_service;
+use crate::shared::terminal::print_error;
 use crate::shared::{authority, embedded};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::split_address;
-use tidegate_fleet::artifact::{PublicKey, SecretKey, TrustBundle};
+use tidegate_fleet::artifact::{CaCertificate, PublicKey, SecretKey, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
 The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
 This command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes.
-Run it on the server. No restart is needed.
+Before it signs, it shows each change that no option asked for, and waits for your answer. If none of the given keys
+has signed the previous bundle, it shows everything. Run it on the server, or on a copy of its configuration directory.
+No restart is needed.
 
   tidegate keys bundle --key root-1.key                 after a change of cloud.toml
   tidegate keys bundle --key root-1.key --new-ca
@@ -60,6 +64,9 @@ pub struct Args {
     /// PEM file with the CA certificates of a server certificate that Tidegate did not issue
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// Sign without asking, whatever the server's files say; not for a server that may have been broken into
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     config: ConfigArgs,
 }
@@ -89,9 +96,10 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
     let old = previous.as_ref().map(|signed| &signed.bundle);
     let mut new = bundle::next(&config, old, &changes)?;
     // With the time as its version, a bundle is also newer than those that a restored backup has lost.
-    new.version = new.version.max(now.timestamp().unsigned_abs());
+    new.version = new.version.max(now.timestamp_millis().unsigned_abs());
     // Find every mistake before a file changes.
     bundle::sign(&config, &new, &keys)?;
+    confirm(args, &config, bundle::load_signed_by(&config, &keys).as_ref(), &new)?;
     if args.new_ca {
         let [own] = &certificates[..] else {
             return Err(CliError::usage("--new-ca needs one certificate for [tls] and [broker]; name the same files"));
@@ -116,6 +124,51 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
         );
     }
     Ok(describe(&new))
+}
+
+/// Asks before anything is signed that only the server's files vouch for. `trusted` is the previous bundle, if a given
+/// key has signed it.
+fn confirm(
+    args: &Args,
+    config: &CloudConfig,
+    trusted: Option<&TrustBundle>,
+    new: &TrustBundle,
+) -> Result<(), CliError> {
+    let is_asked_for = |label| match label {
+        "addresses" => !args.address.is_empty(),
+        "CAs" => args.ca_file.is_some(),
+        "broker" => !args.pulsar.is_empty() || config.is_embedded && !args.address.is_empty() && trusted.is_some(),
+        "standby" => !args.pulsar.is_empty() || !args.standby.is_empty(),
+        "broker's CAs" => config.is_embedded && args.ca_file.is_some(),
+        _ => false,
+    };
+    let mut changes = String::new();
+    for ((label, now), (_, before)) in rows(new).into_iter().zip(trusted.map(rows).unwrap_or_default()) {
+        if now != before && !is_asked_for(label) {
+            changes += &format!("  {label:16} [{}], was [{}]\n", now.join(", "), before.join(", "));
+        }
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+    print_error(&match trusted {
+        Some(_) => format!("The server's files would also change this:\n{changes}"),
+        None => {
+            format!("No given key has signed the previous bundle, so check all of version {}:\n{changes}", new.version)
+        }
+    });
+    let mut answer = String::new();
+    if !args.yes && io::stdin().is_terminal() {
+        print_error("Every gateway will trust this. Sign it? [y/N] ");
+        io::stdin().read_line(&mut answer).map_err(CliError::usage)?;
+    }
+    match args.yes || matches!(answer.trim(), "y" | "yes") {
+        true => Ok(()),
+        false => Err(CliError::usage(
+            "nothing was signed; if you made these changes, confirm them or pass --yes, and otherwise restore the \
+             server's configuration from a backup",
+        )),
+    }
 }
 
 fn root_keys(args: &Args) -> Result<Vec<SecretKey>, CliError> {
@@ -152,8 +205,16 @@ fn replace_ca(
 ) -> Result<TrustBundle, CliError> {
     let (hosts, now) = (hosts_of(own, bundle), authority::now(clock)?);
     let new = act_as_service(own.dir()).and_then(|_service| own.prepare_new_ca(&hosts, now))?;
-    let cas = [new].into_iter().chain(bundle.cas.clone()).collect();
-    let both = bundle::next(config, Some(bundle), &Changes { cas, ..Changes::default() })?;
+    // The files are not read again, because they may have changed since the operator confirmed them.
+    let with_cas = |before: &TrustBundle, cas: Vec<CaCertificate>| {
+        let mut next = before.clone();
+        next.former_cas.extend(before.cas.iter().filter(|ca| !cas.contains(ca)).map(CaCertificate::fingerprint));
+        if config.is_embedded {
+            next.broker.cas.clone_from(&cas);
+        }
+        TrustBundle { version: before.version + 1, cas, ..next }
+    };
+    let both = with_cas(bundle, [std::slice::from_ref(&new), &bundle.cas].concat());
     bundle::save(config, &both, keys)?;
     act_as_service(own.dir()).and_then(|_service| own.commit_new_ca())?;
     let (cloud, started) = (LocalCloud::of(config), Instant::now());
@@ -161,19 +222,30 @@ fn replace_ca(
     while cloud.get("/healthz").is_err() && is_running() && started.elapsed() < RELOAD_MAX {
         std::thread::sleep(RELOAD_POLL);
     }
-    bundle::next(config, Some(&both), &Changes::default())
+    Ok(with_cas(&both, vec![new]))
 }
 
-fn describe(bundle: &TrustBundle) -> String {
-    let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect::<Vec<_>>();
-    let rows = [
+/// Returns all that gateways take from `bundle`, with labels.
+fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 9] {
+    let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect();
+    let fingerprints = |cas: &[CaCertificate]| cas.iter().map(|ca| ca.fingerprint().into()).collect();
+    let broker = &bundle.broker;
+    [
         ("addresses", bundle.addresses.clone()),
-        ("CAs", bundle.cas.iter().map(|ca| ca.fingerprint().into()).collect()),
-        ("broker", [&bundle.broker.pulsar[..], &bundle.broker.standby].concat()),
+        ("CAs", fingerprints(&bundle.cas)),
+        ("broker", broker.pulsar.clone()),
+        ("standby", broker.standby.clone()),
+        ("broker's CAs", fingerprints(&broker.cas)),
+        ("tenant, cluster", vec![broker.tenant.clone(), broker.cluster.clone()]),
         ("root keys", ids(&bundle.root_keys)),
         ("artifact keys", ids(&bundle.artifact_keys)),
         ("controller keys", ids(&bundle.controller_keys)),
-    ];
-    let rows = rows.map(|(label, values)| format!("\n  {label:16} {}", values.join(", "))).concat();
+    ]
+}
+
+fn describe(bundle: &TrustBundle) -> String {
+    let filled = rows(bundle).into_iter().filter(|(_, values)| !values.is_empty());
+    let rows =
+        filled.map(|(label, values)| format!("\n  {label:16} {}", values.join(", "))).collect::<Vec<_>>().concat();
     format!("Signed trust bundle {}. Gateways get it when they next renew their credentials.{rows}", bundle.version)
 }

@@ -54,6 +54,15 @@ pub fn load(config: &CloudConfig) -> Result<Option<SignedBundle>, CliError> {
     })
 }
 
+/// Returns the bundle in `join.bundle_file` if one of `keys` has signed it. [`load`] proves less, because whoever can
+/// replace that file can often change `control.root_keys` too.
+pub fn load_signed_by(config: &CloudConfig, keys: &[SecretKey]) -> Option<TrustBundle> {
+    let envelope = Envelope::decode(&read(file_of(config).ok()?, ENVELOPE_BYTES_MAX).ok()?).ok()?;
+    let verify =
+        |key: &SecretKey| TrustStore::of_root(key.public()).verify(envelope.clone(), PayloadKind::TrustBundle).ok();
+    TrustBundle::of(&keys.iter().find_map(verify)?).ok()
+}
+
 fn verify(config: &CloudConfig, bytes: &[u8]) -> Result<SignedBundle, String> {
     let roots = Downlink { root_keys: config.control.root_keys.clone(), ..Downlink::default() };
     let trust = TrustStore::new(&roots).map_err(|e| e.to_string())?;

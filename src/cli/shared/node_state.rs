@@ -25,7 +25,19 @@ pub fn state(node: &Value) -> String {
         return format!("becomes {new_name} at its next contact");
     }
     match standing {
+        Some("pending") if !assigned.is_null() => {
+            return format!(
+                "waits for approval, then gets what is assigned to its name: tidegate nodes approve {name}"
+            );
+        }
         Some("pending") => return format!("waits for approval: tidegate nodes approve {name}"),
+        _ if node["claimed_by"].is_string() => {
+            let key = node["claimed_by"].as_str().unwrap_or_default();
+            return format!(
+                "key {key} claims this name (if it is a replacement from after the server's backup: tidegate nodes \
+                 approve {name}; otherwise join.secret_file was stolen)"
+            );
+        }
         Some("revoked") => return "revoked".to_owned(),
         Some("reserved") if node["last_seen_at"].is_null() => return "reserved for a new machine".to_owned(),
         _ => {}

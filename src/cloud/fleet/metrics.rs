@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::joining::JoinError;
-use super::membership::{Members, Standing};
+use super::membership::Members;
 use super::reports::ReportRejection;
 use super::state::ControlState;
 use tidegate_common::observe::metrics::family;
@@ -79,7 +79,7 @@ impl ControlMetrics {
     pub fn members(&self, members: &Members) {
         let (mut pending, mut clones) = (0, 0);
         for (_, gateway) in members.after(None) {
-            pending += i64::from(gateway.standing == Standing::Pending);
+            pending += i64::from(gateway.awaits_approval());
             clones += gateway.clones() as i64;
         }
         self.pending.set(pending);

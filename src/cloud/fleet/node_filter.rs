@@ -1,6 +1,5 @@
 //! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
 
-use super::membership::Standing;
 use super::registry::ReportedState;
 use super::rollout::NodeId;
 use super::state::ControlState;
@@ -55,7 +54,7 @@ impl NodeFilter {
                         || state
                             .members
                             .get(node)
-                            .is_some_and(|gateway| gateway.standing == Standing::Pending || gateway.clones() > 0)
+                            .is_some_and(|gateway| gateway.awaits_approval() || gateway.clones() > 0)
                         || state.keys.conflict(node).is_some()
                         || seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms))
                         || state.number_conflict(node, now_ms).is_some()

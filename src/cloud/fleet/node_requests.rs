@@ -197,6 +197,16 @@ impl Control {
 
     pub async fn approve(&self, node: &NodeId, request: &ApproveRequest, by: &str) -> Result<NodeChange, RequestError> {
         self.catch_up_with_keys().await?;
+        let claimant = self.with(|state| {
+            let gateway = state.members.get(node).filter(|gateway| gateway.standing != Standing::Pending)?;
+            Some(gateway.claim.as_ref()?.join.key.clone())
+        });
+        if let (Some(key), None, None) = (claimant, &request.machine, &request.new_name) {
+            let mut warnings = vec![format!("{node} now has the key {}, and its former key is revoked", key.id())];
+            self.change(by, Change::ClaimApproved { node: node.clone(), key, cut: self.cut().await? }).await?;
+            warnings.extend(self.wait_for_cleanup().await);
+            return Ok(NodeChange::of(node, warnings));
+        }
         let (gateway, registration) = self.registered(node)?;
         let has_clones = registration.machines.len() > 1;
         if has_clones
@@ -215,13 +225,19 @@ impl Control {
         let new_name = NodeId::from(node_id(new_name).map_err(RequestError::Invalid)?);
         let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
         let hardware = request.machine.clone().filter(|hardware| !is_only(hardware));
+        let keeps_key = hardware.as_ref().map(|_| {
+            format!(
+                "that machine has had the key of {node}, and can go on using a copy; unless you trust it, run \
+                 \"tidegate nodes replace {node}\" once it has its new name"
+            )
+        });
         if let Some(spec) = self.move_token(node, &registration, hardware, &new_name)? {
             if self.with(|state| state.keys.first(&new_name).is_some()) {
                 return Err(RequestError::Conflict(format!("the name {new_name} is taken; choose another one")));
             }
             self.change(by, Change::Renamed(spec)).await?;
         }
-        Ok(NodeChange::of(node, self.wait_for_cleanup().await))
+        Ok(NodeChange::of(node, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
     }
 
     pub async fn revoke_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {

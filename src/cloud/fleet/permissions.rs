@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -32,16 +33,31 @@ const HEAD_START: Duration = Duration::from_secs(2);
 /// Longest pause after a failure. The first is [`HEAD_START`], and it doubles.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// Time limits for checking and granting a gateway's permissions, including the wait for other gateways.
+const OWN_GRANT_MAX: Duration = Duration::from_secs(15);
+const OTHER_GRANT_MAX: Duration = Duration::from_secs(3);
+
 pub struct Permissions {
-    config: Arc<CloudConfig>,
+    /// Never empty. The first is the cloud's own.
+    clusters: Vec<ClusterAdmin>,
     /// Whether the cloud creates broker tokens, and so grants permissions itself.
     is_granting: bool,
-    turns: Arc<Semaphore>,
     cleaning: Mutex<()>,
-    /// The roles that this process has granted. A concurrent withdrawal can leave any part of their permissions.
-    granted: Mutex<BTreeSet<String>>,
     /// Notified when the keys topic has been read, or has new work.
     pub changed: Notify,
+}
+
+/// Each cluster has its own turns, so that an unreachable one does not hold up the others.
+struct ClusterAdmin {
+    config: Arc<CloudConfig>,
+    turns: Arc<Semaphore>,
+    /// The roles that this process has granted. A concurrent withdrawal can leave any part of their permissions.
+    granted: Mutex<BTreeSet<String>>,
+}
+
+pub struct GrantFailure {
+    pub reason: String,
+    pub is_own_cluster: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -52,21 +68,23 @@ pub enum PermissionError {
     Topic(#[from] RequestError),
     #[error("the process is shutting down")]
     Stopping,
+    #[error("another cluster has just failed")]
+    Skipped,
 }
 
 impl Permissions {
     pub fn new(config: &CloudConfig, is_granting: bool) -> Self {
-        let (config, turns) = (Arc::new(config.clone()), Arc::new(Semaphore::new(TURNS as usize)));
-        Self {
-            config,
-            is_granting,
-            turns,
-            cleaning: Mutex::default(),
+        let admin = |config| ClusterAdmin {
+            config: Arc::new(config),
+            turns: Arc::new(Semaphore::new(TURNS as usize)),
             granted: Mutex::default(),
-            changed: Notify::new(),
-        }
+        };
+        let clusters = access::split_by_cluster(config).into_iter().map(admin).collect();
+        Self { clusters, is_granting, cleaning: Mutex::default(), changed: Notify::new() }
     }
+}
 
+impl ClusterAdmin {
     async fn turn(&self, turns: u32) -> Result<OwnedSemaphorePermit, PermissionError> {
         self.turns.clone().acquire_many_owned(turns).await.map_err(|_| PermissionError::Stopping)
     }
@@ -115,26 +133,45 @@ pub async fn run(control: Control, stop: CancellationToken) {
 
 impl Control {
     /// Makes sure that `role` has the permissions of gateway `node`, unless the role has lost that name.
-    pub(super) async fn grant(&self, node: &NodeId, role: &str, is_new: bool) -> Result<(), PermissionError> {
-        let permissions = &self.0.permissions;
-        if !permissions.is_granting {
-            return Ok(());
-        }
+    pub(super) async fn grant(&self, node: &NodeId, role: &str, is_new: bool) -> Result<(), GrantFailure> {
+        let Permissions { clusters, is_granting: true, .. } = &self.0.permissions else { return Ok(()) };
+        let grant = |index: usize| async move {
+            let (cluster, is_own_cluster) = (&clusters[index], index == 0);
+            let limit = if is_own_cluster { OWN_GRANT_MAX } else { OTHER_GRANT_MAX };
+            let reason = match tokio::time::timeout(limit, self.grant_at(cluster, node, role, is_new)).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => format!("cluster {} timed out", cluster.config.pulsar.clusters.join(", ")),
+            };
+            Err(GrantFailure { reason, is_own_cluster })
+        };
+        // Clusters may share the record of a namespace, so the own one does not compete with the others.
+        let own = grant(0).await;
+        own.and(join_all((1..clusters.len()).map(grant)).await.into_iter().collect())
+    }
+
+    async fn grant_at(
+        &self,
+        cluster: &ClusterAdmin,
+        node: &NodeId,
+        role: &str,
+        is_new: bool,
+    ) -> Result<(), PermissionError> {
         let grant = |dry_run| {
             let (node, role) = (node.clone(), role.to_owned());
             move |config: &CloudConfig| access::grant(config, node.as_str(), &role, dry_run)
         };
         if !is_new {
-            let missing = permissions.call(permissions.turn(1).await?, grant(true)).await?;
+            let missing = cluster.call(cluster.turn(1).await?, grant(true)).await?;
             if missing.iter().all(|cluster| cluster.changed.is_empty()) {
                 return Ok(());
             }
         }
-        let turn = permissions.turn(TURNS).await?;
+        let turn = cluster.turn(TURNS).await?;
         // This comes before the check, so that a revocation after the check finds the role.
-        permissions.granted.lock().await.insert(role.to_owned());
+        cluster.granted.lock().await.insert(role.to_owned());
         if !self.is_stale(node, role) {
-            permissions.call(turn, grant(false)).await?;
+            cluster.call(turn, grant(false)).await?;
         }
         Ok(())
     }
@@ -142,9 +179,9 @@ impl Control {
     /// Does all work that the keys topic lists, and returns remarks for the operator. A failure delays no other work.
     pub(super) async fn clean_up(&self) -> Result<Vec<String>, PermissionError> {
         let _cleaning = self.0.permissions.cleaning.lock().await;
-        let (mut remarks, mut failure) = (Vec::new(), None);
+        let (mut remarks, mut failure, mut down) = (Vec::new(), None, BTreeSet::new());
         for cleanup in self.with(|state| state.members.cleanups().clone()) {
-            match self.finish(cleanup).await {
+            match self.finish(cleanup, &mut down).await {
                 Ok(remark) => remarks.extend(remark),
                 Err(e) => failure = failure.or(Some(e)),
             }
@@ -152,27 +189,40 @@ impl Control {
         failure.map_or(Ok(remarks), Err)
     }
 
-    async fn finish(&self, cleanup: Cleanup) -> Result<Option<String>, PermissionError> {
+    /// `down` has the other clusters that have failed in this round. Each attempt there could cost a timeout.
+    async fn finish(&self, cleanup: Cleanup, down: &mut BTreeSet<usize>) -> Result<Option<String>, PermissionError> {
         let permissions = &self.0.permissions;
-        let turn = permissions.turn(TURNS).await?;
-        if !self.with(|state| state.members.cleanups().contains(&cleanup)) {
-            return Ok(None);
+        let mut done = Ok(());
+        for (index, cluster) in permissions.clusters.iter().enumerate() {
+            if down.contains(&index) && !matches!(cleanup, Cleanup::LeaveRollouts(_)) {
+                done = done.and(Err(PermissionError::Skipped));
+                continue;
+            }
+            let turn = cluster.turn(TURNS).await?;
+            if !self.with(|state| state.members.cleanups().contains(&cleanup)) {
+                return Ok(None);
+            }
+            let result = match cleanup.clone() {
+                Cleanup::Withdraw { node, role } => {
+                    cluster.call(turn, move |config| withdraw(config, node.as_str(), &role)).await
+                }
+                Cleanup::DeleteTopics(node) => {
+                    cluster.call(turn, move |config| access::delete_topics(config, node.as_str())).await
+                }
+                Cleanup::LeaveRollouts(node) => {
+                    drop(turn);
+                    self.require_read(LOG, "the rollout log")?;
+                    let by = self.with(|state| state.members.get(&node).map(|gateway| gateway.excluded_by.clone()));
+                    let departed = EventKind::Departed { nodes: vec![node] };
+                    self.append_as_operator(&by.unwrap_or_default(), departed).await?.map_err(rejection_error)?;
+                    break;
+                }
+            };
+            if index > 0 && matches!(&result, Err(PermissionError::Admin(e)) if e.class() == ErrorClass::Retry) {
+                down.insert(index);
+            }
+            done = done.and(result);
         }
-        let done = match cleanup.clone() {
-            Cleanup::Withdraw { node, role } => {
-                permissions.call(turn, move |config| withdraw(config, node.as_str(), &role)).await
-            }
-            Cleanup::DeleteTopics(node) => {
-                permissions.call(turn, move |config| access::delete_topics(config, node.as_str())).await
-            }
-            Cleanup::LeaveRollouts(node) => {
-                drop(turn);
-                self.require_read(LOG, "the rollout log")?;
-                let by = self.with(|state| state.members.get(&node).map(|gateway| gateway.excluded_by.clone()));
-                let departed = EventKind::Departed { nodes: vec![node] };
-                Ok(self.append_as_operator(&by.unwrap_or_default(), departed).await?.map_err(rejection_error)?)
-            }
-        };
         let remark = match done {
             Ok(()) => None,
             // A cloud that grants no permissions need not have the right to change them.
@@ -189,20 +239,21 @@ impl Control {
     }
 
     async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {
-        let permissions = &self.0.permissions;
-        if !permissions.is_granting {
-            return Ok(());
-        }
-        let roles = permissions.call(permissions.turn(1).await?, access::roles).await?;
+        let Permissions { clusters, is_granting: true, .. } = &self.0.permissions else { return Ok(()) };
+        join_all(clusters.iter().map(|cluster| self.withdraw_stale_roles_at(cluster))).await.into_iter().collect()
+    }
+
+    async fn withdraw_stale_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
+        let roles = cluster.call(cluster.turn(1).await?, access::roles).await?;
         // A role is granted only after its record was stored.
         self.catch_up_with_keys().await?;
-        let granted = permissions.granted.lock().await.clone();
+        let granted = cluster.granted.lock().await.clone();
         for role in roles.union(&granted) {
             let Some(node) = names::node_of_role(role).map(NodeId::from) else { continue };
             if self.is_stale(&node, role) {
-                let (turn, stale) = (permissions.turn(TURNS).await?, role.clone());
-                permissions.call(turn, move |config| withdraw(config, node.as_str(), &stale)).await?;
-                permissions.granted.lock().await.remove(role);
+                let (turn, stale) = (cluster.turn(TURNS).await?, role.clone());
+                cluster.call(turn, move |config| withdraw(config, node.as_str(), &stale)).await?;
+                cluster.granted.lock().await.remove(role);
                 if roles.contains(role) {
                     tracing::info!(role, "withdrew the permissions of a key that does not have its name");
                 }

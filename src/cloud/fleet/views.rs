@@ -67,6 +67,8 @@ pub struct NodeView {
     labels: BTreeMap<String, String>,
     /// The machines that have used the key of a joined gateway. All but the first are clones.
     machines: Vec<MachineView>,
+    /// ID of another key that has shown a receipt for this name. Approval gives it the name.
+    claimed_by: Option<String>,
     software: Option<String>,
     incarnation: Option<String>,
     uptime_s: Option<u64>,
@@ -244,6 +246,7 @@ impl NodeView {
             groups: state.members.groups(node).to_vec(),
             labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
             machines: MachineView::all(state, gateway, now_ms),
+            claimed_by: gateway.and_then(|gateway| Some(gateway.claim.as_ref()?.join.key.id().to_string())),
             software: text(|seen| &seen.software),
             incarnation: text(|seen| &seen.incarnation),
             uptime_s: seen.map(|seen| seen.uptime_s),

@@ -180,6 +180,21 @@ fn ignore_missing(result: Result<(), AdminError>) -> Result<(), AdminError> {
     }
 }
 
+/// Returns one configuration per cluster, so that a caller need not wait for all of them.
+///
+/// The first is for the cloud's own: the one with `pulsar.service` or `pulsar.admin`, or else the first `[[cluster]]`.
+pub fn split_by_cluster(config: &CloudConfig) -> Vec<CloudConfig> {
+    let mut clusters = config.clusters.clone();
+    clusters.sort_by_key(|own| (own.service != config.pulsar.service, own.admin != config.pulsar.admin));
+    let only = |cluster: ClusterEndpoint| {
+        let mut config = config.clone();
+        (config.pulsar.clusters, config.clusters) = (vec![cluster.name.clone()], vec![cluster]);
+        config
+    };
+    if clusters.is_empty() { vec![config.clone()] } else { clusters.into_iter().map(only).collect() }
+}
+
+/// Tries every cluster, and returns the first failure.
 fn for_each_cluster(
     config: &CloudConfig,
     node: &str,
@@ -192,7 +207,8 @@ fn for_each_cluster(
             .map_err(|error| access_error(endpoint, error))?;
         Ok(RolePermissions { cluster: endpoint.name.clone(), changed, unchanged })
     };
-    clusters.iter().zip(connect(&clusters, &config.pulsar)?).map(access).collect()
+    let results: Vec<_> = clusters.iter().zip(connect(&clusters, &config.pulsar)?).map(access).collect();
+    results.into_iter().collect()
 }
 
 /// Returns the actions that `role` has on the resource, including those inherited from the namespace.

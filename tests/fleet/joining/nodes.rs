@@ -5,14 +5,15 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tidegate_fleet::join::{JoinToken, SharedSecret, TokenKind};
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::join::{Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
 use tidegate_pulsar::names;
 
 use crate::support::BINARY;
 use crate::support::files::read_events;
 use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::process::{Tidegate, run};
-use crate::support::server::Server;
+use crate::support::server::{HOST, Server};
 use crate::support::site::PATIENCE;
 
 const PRESS: &str = "/v1/nodes/press-7";
@@ -62,6 +63,21 @@ impl Server {
 
     fn has_permissions(&self, node: &str, role: &str) -> bool {
         self.succeed(&["access", "grant", node, "--role", role, "--dry-run"]).contains("already has")
+    }
+
+    /// Asks for credentials with the key number `key`, also in ways that no gateway would.
+    fn ask(&self, key: u8, node: &str, token: Option<&str>, granted: Option<&JoinReply>) -> JoinReply {
+        let (url, key) = (format!("{}/v1/join", self.url()), SecretKey::from_seed(&[key; 32]).unwrap());
+        let Greeting { challenge, .. } = self.agent().get(&url).call().unwrap().body_mut().read_json().unwrap();
+        let secret = token.map(|token| JoinToken::parse(token, TokenKind::Gateway).unwrap().secret);
+        let receipt = granted.map(|reply| match reply {
+            JoinReply::Granted(credentials) => credentials.receipt.clone(),
+            other => panic!("{other:?}"),
+        });
+        let (node, hardware) = (node.to_owned(), "a".to_owned());
+        let request = JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt };
+        let post = self.agent().post(&url).header("content-type", "application/json");
+        post.send(request.signed_by(&key)).unwrap().body_mut().read_json().unwrap()
     }
 
     fn names(&self) -> Vec<String> {
@@ -251,6 +267,68 @@ fn restored_cloud_takes_back_later_gateways_unless_they_are_revoked_again() {
     server.wait_exact(3);
     let node = server.get(PRESS).unwrap();
     assert_eq!((&node["key"], &node["groups"]), (&key, &json!(["plant"])));
+}
+
+#[test]
+fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
+    let mut server = Server::init();
+    let [token, doubted] = [&[][..], &["--require-approval"]].map(|options| server.join_token(options));
+    let first = server.ask(1, "press-7", Some(&token), None);
+    server.stop();
+    copy(&server.path("data"), &server.path("backup"));
+    server.restart();
+    let second = server.ask(2, "press-7", Some(&server.succeed(&["nodes", "replace", "press-7"])), None);
+    let stolen = server.ask(3, "press-8", Some(&token), None);
+    server.stop();
+    copy(&server.path("backup"), &server.path("data"));
+    server.restart();
+
+    server.succeed(&["nodes", "revoke", "press-8"]);
+    let is_revoked = |reply| matches!(reply, JoinReply::Refused { reason: JoinRefusal::Revoked, .. });
+    assert!(is_revoked(server.ask(3, "fresh", Some(&doubted), Some(&stolen))));
+    for receipt in [None, Some(&stolen)] {
+        assert!(matches!(server.ask(3, "fresh", Some(&doubted), receipt), JoinReply::Pending { .. }));
+    }
+
+    for _ in 0..2 {
+        assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. }));
+        assert!(matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_)));
+    }
+    assert!(server.succeed(&["nodes"]).contains("claims this name"));
+    server.succeed(&["nodes", "approve", "press-7"]);
+    assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_)));
+    assert!(is_revoked(server.ask(1, "press-7", None, Some(&first))));
+}
+
+#[test]
+fn name_with_a_pushed_document_needs_approval() {
+    let server = Server::init();
+    let file = server.path("press.toml");
+    fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
+    server.succeed(&["config", "push", file.to_str().unwrap(), "--node", "future"]);
+    assert!(matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. }));
+    assert!(server.succeed(&["nodes"]).contains("tidegate nodes approve future"));
+}
+
+#[test]
+fn unreachable_cluster_delays_neither_joining_nor_revocation_at_the_other() {
+    let (cluster, dead) =
+        (Server::init(), "name = 'dead', service = 'pulsar://127.0.0.1:1', admin = 'http://127.0.0.1:1'");
+    let own =
+        format!("name = 'standalone', service = 'pulsar+ssl://{HOST}:{0}', admin = 'https://{HOST}:{0}'", cluster.port);
+    let keys =
+        [("cluster", &format!("[{{ {dead} }}, {{ {own} }}]")[..]), ("pulsar.clusters", "['dead', 'standalone']")];
+    let mut server = Server::on_broker_of(&cluster, &keys);
+    let reply = server.ask(1, "press-7", Some(&server.join_token(&[])), None);
+    assert!(matches!(reply, JoinReply::Granted(granted) if granted.renew_in_s == 6 * 3600));
+    cluster.set("pulsar.tenant", "'second'");
+    let role = server.role_of("press-7");
+    assert!(cluster.has_permissions("press-7", &role));
+    assert!(server.cli(&["nodes", "revoke", "press-7"]).2.contains("keeps trying"));
+    assert!(!cluster.has_permissions("press-7", &role));
+    server.wait_until("/v1/status", |status| status.to_string().contains("cannot access cluster dead"));
+    assert_eq!(server.cli(&["access", "grant", "press-8"]).0, 75);
+    assert!(cluster.has_permissions("press-8", "press-8"));
 }
 
 #[test]

@@ -212,6 +212,49 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     Laptop::new().succeed(&format!("login {}", server.token()));
 }
 
+#[test]
+fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
+    let (server, thief) = (Server::init(), Server::init());
+    let roots = |server: &Server| {
+        let config: toml::Table = fs::read_to_string(server.config()).unwrap().parse().unwrap();
+        config["control"]["root_keys"].as_array().unwrap().clone()
+    };
+    let asks = |line: &str, about: &str| {
+        let before = fs::read(server.path("bundle.json")).unwrap();
+        let (code, _, err) = server.cli(&words(line));
+        assert!(code == 64 && err.contains(about) && err.contains("nothing was signed"), "{err}");
+        assert_eq!(fs::read(server.path("bundle.json")).unwrap(), before);
+    };
+    server.succeed(&words("keys bundle --address new.example:6651"));
+    fs::copy(thief.path("cloud/controller.key"), server.path("cloud/controller.key")).unwrap();
+    asks("keys bundle --new-ca", "controller keys");
+
+    // The thief also signs a bundle that agrees with the files.
+    server.set("control.root_keys", &toml::Value::from([roots(&server), roots(&thief)].concat()).to_string());
+    let key = thief.path("offline-keys/root-1.key");
+    server.succeed(&words(&format!("keys bundle --yes --pulsar pulsar://thief.example:6650 --key {}", key.display())));
+    asks("keys bundle --new-ca", "thief.example");
+    fs::write(server.path("bundle.json"), "").unwrap();
+    asks("keys bundle --address new.example:6651", "artifact keys");
+}
+
+#[test]
+fn new_bundle_repairs_a_configuration_restored_from_before_the_ca_was_replaced() {
+    let mut server = Server::init();
+    let files = ["bundle.json", "cloud/ca.pem", "cloud/ca.key", "cloud/server.pem", "cloud/server.key"];
+    let backup = files.map(|name| (server.path(name), fs::read(server.path(name)).unwrap()));
+    server.succeed(&words("keys bundle --new-ca"));
+    let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    gateway.stop();
+    server.stop();
+    backup.iter().for_each(|(file, content)| fs::write(file, content).unwrap());
+    server.succeed(&words("keys bundle"));
+    server.restart();
+    gateway.start_again();
+    post(&gateway, 1);
+    server.wait_delivered(1);
+}
+
 /// Gives the server a certificate for its key that is valid from 2020 until the start of `year`, and returns it.
 fn issue_until(server: &Server, year: i32) -> String {
     let read = |name: &str| fs::read_to_string(server.path("cloud").join(name)).unwrap();

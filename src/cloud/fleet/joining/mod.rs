@@ -19,21 +19,20 @@ use self::bundle_file::BundleFile;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
 use super::membership::record::{Change, Join, Permit};
-use super::membership::{MACHINES_MAX, Refused, Standing};
+use super::membership::{Refused, Standing};
+use super::permissions::GrantFailure;
 use super::rollout::NodeId;
 use super::state::ControlState;
-use super::{Control, SetupError};
+use super::{Control, LOG, SetupError};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret};
 use tidegate_pulsar::token;
 
-/// Time limit for checking and granting a gateway's permissions, including the wait for other gateways.
-const GRANT_TIME_MAX: Duration = Duration::from_secs(15);
-
-/// Time after which a gateway renews again if its permissions could not be checked.
-const GRANT_RETRY: Duration = Duration::from_secs(300);
+/// Time after which a gateway renews again if its permissions could not be checked. It renews earlier by itself if a
+/// broker denies it.
+const GRANT_RETRY: Duration = Duration::from_secs(6 * 3600);
 
 /// Shortest and longest interval at which a machine asks whether an operator has decided about it.
 const ASK_MIN: Duration = Duration::from_secs(2);
@@ -108,10 +107,13 @@ impl Joining {
         self.seal.rename_secret(nonce)
     }
 
-    fn verdict(&self, state: &ControlState, request: &JoinRequest, has_receipt: bool, now_ms: u64) -> Verdict {
+    fn verdict(&self, state: &ControlState, request: &JoinRequest, shown: Option<&Receipt>, now_ms: u64) -> Verdict {
         let JoinRequest { key, hardware, .. } = request;
+        let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
+        let pending = |since_ms| Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(since_ms).as_secs() });
         let Some((node, gateway, registration)) = state.members.of_key(key) else {
-            return Verdict::Reply(Refused::revoked().into());
+            let claim = shown.and_then(|receipt| state.members.claim(&receipt.node, key));
+            return claim.map_or_else(|| Verdict::Reply(Refused::revoked().into()), |own| pending(own.first_seen_ms));
         };
         if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
             let (secret, retires_key) = (self.rename_secret(&mover.nonce), mover.hardware.is_none());
@@ -121,15 +123,14 @@ impl Joining {
             return Verdict::Reply(Refused::revoked().into());
         }
         let machine = registration.machine(hardware);
-        if machine.is_none() && !hardware.is_empty() && registration.machines.len() < MACHINES_MAX {
+        if registration.lacks(hardware) {
             return Verdict::Record(Change::MachineSeen { key: key.clone(), hardware: hardware.clone() });
         }
-        let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
         let Some(role) = gateway.role(node) else {
-            return match has_receipt {
-                // The backup is older than the approval.
+            // Only an approved key has learned its tag secret, so the backup is older than the approval.
+            return match shown.is_some_and(|receipt| receipt.tag_secret.digest() == registration.tag_secret.digest()) {
                 true => Verdict::Record(Change::Approved { key: key.clone(), machine: None, cut: None }),
-                false => Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(gateway.since_ms).as_secs() }),
+                false => pending(registration.joined_ms),
             };
         };
         let (is_clone, usual) = (registration.is_clone(hardware), self.token_lifetime / 3);
@@ -140,7 +141,7 @@ impl Joining {
             profile: gateway.profile.clone(),
             tag_secret: registration.tag_secret.clone(),
             hardware: registration.machines.first().map(|first| first.hardware.clone()).unwrap_or_default(),
-            joined_ms: gateway.since_ms,
+            joined_ms: registration.joined_ms,
         };
         Verdict::Credentials { receipt, role, is_clone, renew_in }
     }
@@ -175,6 +176,9 @@ impl Control {
             return Err(JoinError::Invalid("the challenge is outdated; get a new one from GET /v1/join".to_owned()));
         }
         self.require_keys().map_err(unavailable)?;
+        if request.secret.is_some() {
+            self.require_read(LOG, "the rollout log").map_err(unavailable)?;
+        }
         let receipt = request.receipt.as_ref().and_then(|text| joining.seal.open_receipt(text, &request.key));
         let admit = || self.with(|state| admit(state, &request, receipt.as_ref(), self.now_ms()));
         let client = match admit() {
@@ -192,7 +196,7 @@ impl Control {
             known => known.map(|_| false),
         };
         let reply = match registered {
-            Ok(is_new) => self.reply(joining, &request, receipt.is_some(), is_new).await?,
+            Ok(is_new) => self.reply(joining, &request, receipt.as_ref(), is_new).await?,
             Err(refused) => refused.into(),
         };
         if let JoinReply::Refused { detail: reason, .. } = &reply
@@ -207,39 +211,43 @@ impl Control {
         if join.cut.is_some() {
             join.cut = Some(self.cut().await.map_err(unavailable)?);
         }
-        let (node, key, by_receipt) = (join.node.clone(), join.key.id(), matches!(join.permit, Permit::Receipt { .. }));
+        let (node, key, by_receipt) =
+            (join.node.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
         let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
-        Ok(result.inspect(|()| tracing::info!(%node, %key, %from, by_receipt, "registered a gateway")))
+        if self.with(|state| state.members.claim(&node, &key).is_some()) {
+            tracing::warn!(%node, key = %key.id(), %from, "another key claims a gateway's name, and waits for approval");
+        } else if result.is_ok() {
+            tracing::info!(%node, key = %key.id(), %from, by_receipt, "registered a gateway");
+        }
+        Ok(result)
     }
 
     async fn reply(
         &self,
         joining: &Joining,
         request: &JoinRequest,
-        has_receipt: bool,
+        shown: Option<&Receipt>,
         is_new: bool,
     ) -> Result<JoinReply, JoinError> {
-        let verdict = || self.with(|state| joining.verdict(state, request, has_receipt, self.now_ms()));
+        let verdict = || self.with(|state| joining.verdict(state, request, shown, self.now_ms()));
         // A request can show a new machine and an approval.
         for _ in 0..2 {
             let Verdict::Record(change) = verdict() else { break };
             drop(self.record("", change).await.map_err(unavailable)?);
         }
         let mut renew_max = Duration::MAX;
-        if let Verdict::Credentials { receipt, role, .. } = verdict() {
-            let granted = tokio::time::timeout(GRANT_TIME_MAX, self.grant(&receipt.node, &role, is_new)).await;
-            let failure =
-                granted.map_or_else(|_| Some("timed out".to_owned()), |done| done.err().map(|e| e.to_string()));
-            if let Some(reason) = failure.map(|why| format!("cannot grant permissions in the broker: {why}")) {
-                // A gateway that delivers must not lose its token because the admin API is down.
-                if !has_receipt {
-                    return Err(JoinError::Unavailable(reason));
-                }
-                if joining.log.should_log(&reason) {
-                    tracing::warn!(reason, "renewed a gateway's token without checking its permissions");
-                }
-                renew_max = GRANT_RETRY;
+        if let Verdict::Credentials { receipt, role, .. } = verdict()
+            && let Err(GrantFailure { reason, is_own_cluster }) = self.grant(&receipt.node, &role, is_new).await
+        {
+            let reason = format!("cannot grant permissions in the broker: {reason}");
+            // A gateway that delivers must not lose its token because the admin API is down.
+            if is_own_cluster && shown.is_none() {
+                return Err(JoinError::Unavailable(reason));
             }
+            if joining.log.should_log(&reason) {
+                tracing::warn!(reason, "gave a gateway its token without checking all of its permissions");
+            }
+            renew_max = GRANT_RETRY;
         }
         // The key may have been revoked meanwhile.
         let (receipt, role, is_clone, renew_in) = match verdict() {
@@ -264,7 +272,7 @@ impl Control {
     }
 }
 
-/// Returns the registration that `request` asks for, or `None` if its key is registered. The cut is a placeholder.
+/// Returns the registration that `request` asks for, or `None` if the keys topic has it. The cut is a placeholder.
 fn admit(
     state: &ControlState,
     request: &JoinRequest,
@@ -281,15 +289,17 @@ fn admit(
     let join = |node: NodeId, hardware: &str, permit| {
         let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
         let cut = state.keys.of(members, &node).map(|_| Default::default());
-        let join = Join { node, key: key.clone(), hardware: hardware.to_owned(), tag_secret, permit, cut };
+        let is_assigned = state.rollouts.assignment(&node).is_some() || state.rollouts.rollout_of(&node).is_some();
+        let join = Join { node, key: key.clone(), hardware: hardware.to_owned(), tag_secret, permit, cut, is_assigned };
         members.check_join(&join, now_ms).map(|()| join)
     };
-    let by_receipt = receipt.map(|Receipt { node, hardware, profile, joined_ms, .. }| {
-        join(node.clone(), hardware, Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms })
-    });
-    match (by_receipt, &request.secret) {
-        (Some(Ok(join)), _) => Ok(Some(join)),
-        (_, Some(secret)) => {
+    match (receipt, &request.secret) {
+        // A token does not help a refused receipt. A gateway that gets a new token sends none.
+        (Some(Receipt { node, hardware, profile, joined_ms, .. }), _) => {
+            let permit = Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms };
+            Ok(Some(join(node.clone(), hardware, permit)?).filter(|_| members.claim(node, key).is_none()))
+        }
+        (None, Some(secret)) => {
             let join = join(request.node.as_str().into(), &request.hardware, Permit::Token(secret.digest()))?;
             // The fold knows only the keys that have been pinned.
             let is_reserved = members.get(&join.node).is_some_and(|gateway| gateway.standing == Standing::Reserved);
@@ -298,7 +308,6 @@ fn admit(
                 false => Ok(Some(join)),
             }
         }
-        (Some(Err(refused)), None) => Err(refused),
         (None, None) => {
             let text = "this cloud does not know the gateway's key; run \"tidegate join\" with a new token";
             Err(Refused::new(JoinRefusal::UnknownKey, text))

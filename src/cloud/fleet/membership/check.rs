@@ -1,7 +1,7 @@
 //! Decides whether a record of the keys topic takes effect. [pure]
 
 use super::record::{Change, Cleanup, ExclusionKind, Join, Permit, Profile, TokenSpec};
-use super::{Gateway, Members, NODES_MAX, Registration, Standing, TOKENS_MAX, TokenState};
+use super::{Gateway, Members, NODES_MAX, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
 use crate::fleet::rollout::NodeId;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::JoinRefusal;
@@ -46,6 +46,12 @@ impl Members {
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),
             Change::Joined(join) => self.check_join(join, at_ms),
             Change::Approved { key, machine, .. } => self.check_machine(key, machine.as_deref()).map(drop),
+            Change::ClaimApproved { node, key, .. } => {
+                match self.claim(node, key).is_some() && !self.is_revoked(key) && !self.names.contains_key(key) {
+                    true => Ok(()),
+                    false => Err(Refused::other(format!("that key no longer claims {node}; see \"tidegate nodes\""))),
+                }
+            }
             Change::Renamed(spec) => match &spec.node {
                 Some(node) if !self.is_free(node, None) => {
                     Err(Refused::other(format!("the name {node} is taken; choose another one")))
@@ -70,7 +76,8 @@ impl Members {
     }
 
     /// Like [`Self::check`]. A key that is registered already passes, and its record changes nothing.
-    pub fn check_join(&self, Join { node, key, permit, cut, .. }: &Join, at_ms: u64) -> Result<(), Refused> {
+    pub fn check_join(&self, join: &Join, at_ms: u64) -> Result<(), Refused> {
+        let Join { node, key, permit, .. } = join;
         if self.is_revoked(key) {
             return Err(Refused::revoked());
         }
@@ -86,13 +93,17 @@ impl Members {
             },
             Permit::Receipt { joined_ms, .. } => {
                 let is_outdated = known.is_some_and(|gateway| *joined_ms <= gateway.since_ms);
-                if is_outdated && !is_registered {
+                if is_outdated && known.is_some_and(|own| !matches!(own.standing, Standing::Joined | Standing::Retired))
+                {
                     return Err(Refused::revoked());
                 }
-                // A newer receipt proves that an operator had replaced the key that the backup has.
-                !is_outdated && (!is_registered || cut.is_some()) && !self.is_being_removed(node)
+                let rival = known.and_then(|gateway| gateway.claim.as_ref()).filter(|claim| claim.join.key != *key);
+                !is_outdated && rival.is_none_or(|claim| claim.joined_ms < *joined_ms) && !self.is_being_removed(node)
             }
         };
+        if is_available && self.pending_keys.len() >= PENDING_MAX && self.needs_approval(join) {
+            return Err(Refused::other(format!("{PENDING_MAX} gateways wait for approval; approve or remove some")));
+        }
         if is_available { self.check_capacity(node) } else { Err(Refused::name_taken(node)) }
     }
 

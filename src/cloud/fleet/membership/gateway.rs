@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-use super::record::{Profile, TokenSpec};
+use super::MACHINES_MAX;
+use super::record::{Join, Profile, TokenSpec};
 use crate::fleet::rollout::NodeId;
 use crate::store::senders::{Sender, SenderKey};
 use crate::topics::Cut;
@@ -37,7 +38,9 @@ pub struct Gateway {
     pub pinned: Option<PublicKey>,
     /// Set while the gateway is pending, joined or retired.
     pub registration: Option<Registration>,
-    /// When the name last changed hands, in Unix milliseconds. Only a later receipt can claim it.
+    pub claim: Option<Box<Claim>>,
+    /// When the name last changed hands, in Unix milliseconds. Only a later receipt can claim it. A pending key does
+    /// not count.
     pub since_ms: u64,
     /// The operator who last took the name from its key.
     pub excluded_by: String,
@@ -50,10 +53,22 @@ pub struct Gateway {
 pub struct Registration {
     pub key: PublicKey,
     pub tag_secret: SharedSecret,
+    /// Unix milliseconds.
+    pub joined_ms: u64,
     /// The machines that have used the key. All but the first are clones.
     pub machines: Vec<Machine>,
     /// The tokens with which its machines take other names.
     pub(super) renames: Vec<Sha256Digest>,
+}
+
+/// A receipt for a name that is not free. It comes from a replacement that a restored cloud has forgotten, or from a
+/// thief of `join.secret_file`. Only an operator can tell which.
+#[derive(Clone, Debug)]
+pub struct Claim {
+    pub join: Join,
+    /// Unix milliseconds.
+    pub first_seen_ms: u64,
+    pub(super) joined_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,10 +112,21 @@ impl Gateway {
     /// Returns whether the name is listed even if it has neither reports nor an assignment.
     pub fn is_listed(&self) -> bool {
         match self.standing {
+            _ if self.claim.is_some() => true,
             Standing::Manual => !self.profile.is_empty(),
             Standing::Retired | Standing::Removed => false,
             _ => true,
         }
+    }
+
+    pub fn awaits_approval(&self) -> bool {
+        self.standing == Standing::Pending || self.claim.is_some()
+    }
+
+    /// Returns whether a receipt for `key` is only a [`Claim`] to this name.
+    pub(super) fn is_held_against(&self, key: &PublicKey) -> bool {
+        !matches!(self.standing, Standing::Manual | Standing::Pending | Standing::Removed)
+            || self.pinned.as_ref().is_some_and(|pinned| pinned != key)
     }
 
     pub fn clones(&self) -> usize {
@@ -132,9 +158,14 @@ impl Registration {
         self.machines.iter().find(|machine| machine.hardware == hardware)
     }
 
-    /// A machine without a hardware ID never counts as a clone.
+    /// Returns whether `hardware` belongs in the list and is missing. An empty ID counts only beside another one.
+    pub fn lacks(&self, hardware: &str) -> bool {
+        let counts = !(hardware.is_empty() && self.machines.is_empty());
+        counts && self.machine(hardware).is_none() && self.machines.len() < MACHINES_MAX
+    }
+
     pub fn is_clone(&self, hardware: &str) -> bool {
-        !hardware.is_empty() && self.machines.first().is_some_and(|first| first.hardware != hardware)
+        self.machines.first().is_some_and(|first| first.hardware != hardware)
     }
 }
 

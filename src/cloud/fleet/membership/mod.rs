@@ -32,13 +32,16 @@ use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_pulsar::names;
 
 pub use check::Refused;
-pub use gateway::{Gateway, Machine, Registration, Standing, Token, TokenState};
+pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
 
 /// Maximum number of names, including removed ones. Each takes less than 1 KB of memory.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 /// Maximum number of machines listed per gateway. Further clones deliver too, and are listed when there is room.
-pub const MACHINES_MAX: usize = 16;
+const MACHINES_MAX: usize = 16;
+
+/// Maximum number of gateways that wait for approval. Their tokens are not trusted, and must not use up the names.
+const PENDING_MAX: usize = 1_000;
 
 /// Maximum number of join tokens. Invalid ones are kept until then, so that a gateway learns why it is refused.
 const TOKENS_MAX: usize = 10_000;
@@ -51,6 +54,7 @@ pub struct Members {
     gateways: BTreeMap<NodeId, Gateway>,
     /// The name of each registered key.
     names: BTreeMap<PublicKey, NodeId>,
+    pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
     cleanups: BTreeSet<Cleanup>,
@@ -75,6 +79,12 @@ impl Members {
             Change::Joined(join) => self.join(join, at_ms),
             Change::MachineSeen { key, hardware } => self.add_machine(&key, hardware, at_ms),
             Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
+            Change::ClaimApproved { node, cut, .. } => {
+                if let Some(claim) = self.edit(&node).claim.take() {
+                    self.take_key(&node, &cut, true);
+                    self.register(Join { cut: None, ..claim.join }, at_ms);
+                }
+            }
             Change::Described { node, groups, labels } => {
                 let gateway = self.edit(&node);
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
@@ -103,6 +113,11 @@ impl Members {
         let node = self.names.get(key)?;
         let gateway = self.get(node)?;
         Some((node, gateway, gateway.registration.as_ref()?))
+    }
+
+    /// Returns the claim of `key` to the name `node`.
+    pub fn claim(&self, node: &NodeId, key: &PublicKey) -> Option<&Claim> {
+        self.get(node)?.claim.as_deref().filter(|claim| claim.join.key == *key)
     }
 
     pub fn is_revoked(&self, key: &PublicKey) -> bool {
@@ -223,32 +238,56 @@ impl Members {
         }
     }
 
-    fn join(&mut self, Join { node, key, hardware, tag_secret, permit, cut }: Join, at_ms: u64) {
-        if self.names.contains_key(&key) {
+    fn join(&mut self, join: Join, at_ms: u64) {
+        if self.names.contains_key(&join.key) {
             return;
         }
-        let (profile, needs_approval, joined_ms) = match permit {
+        match join.permit {
+            Permit::Receipt { joined_ms, .. }
+                if self.get(&join.node).is_some_and(|own| own.is_held_against(&join.key)) =>
+            {
+                let node = join.node.clone();
+                self.edit(&node).claim = Some(Box::new(Claim { join, first_seen_ms: at_ms, joined_ms }));
+            }
+            _ => self.register(join, at_ms),
+        }
+    }
+
+    /// Whoever holds an ordinary token chooses the name, so the name alone must not bring groups or a document.
+    fn needs_approval(&self, join: &Join) -> bool {
+        let Permit::Token(digest) = &join.permit else { return false };
+        let is_prepared = join.is_assigned || self.get(&join.node).is_some_and(|own| !own.profile.is_empty());
+        self.tokens.get(digest).is_some_and(|Token { spec, .. }| {
+            spec.needs_approval || is_prepared && spec.node.is_none() && join.cut.is_none()
+        })
+    }
+
+    fn register(&mut self, join: Join, at_ms: u64) {
+        let needs_approval = self.needs_approval(&join);
+        let Join { node, key, hardware, tag_secret, permit, mut cut, .. } = join;
+        let (profile, joined_ms) = match permit {
             Permit::Token(digest) => {
                 let Some(token) = self.tokens.get_mut(&digest) else { return };
                 (token.uses, token.last_used_ms) = (token.uses.saturating_add(1), at_ms);
                 let (spec, by) = (token.spec.clone(), token.by.clone());
                 spec.mover.iter().for_each(|mover| self.finish_move(mover, &by));
                 let gateway = self.edit(&node);
-                // Whoever holds an ordinary token chooses the name, so the name alone must not bring groups.
-                let has_name = spec.node.is_some() || cut.is_some();
-                let mut profile = if has_name { gateway.profile.clone() } else { Default::default() };
-                profile.groups.extend(spec.profile.groups);
-                let profile = Some(profile.changed(None, &spec.profile.labels)).filter(|both| both.check().is_ok());
-                (profile, spec.needs_approval, at_ms.max(gateway.since_ms + 1))
+                let groups = [&gateway.profile.groups[..], &spec.profile.groups].concat();
+                let both = spec.profile.changed(Some(&groups), &gateway.profile.labels);
+                (Some(both).filter(|both| both.check().is_ok()), at_ms.max(gateway.since_ms.saturating_add(1)))
             }
             Permit::Receipt { profile, joined_ms } => {
-                let is_other = self.get(&node).and_then(Gateway::key).is_some_and(|known| *known != key);
-                if let Some(cut) = cut.as_ref().filter(|_| is_other) {
-                    self.take_key(&node, cut, true);
+                // Only a pending key can still have the name. It may join under another one.
+                let pending = self.edit(&node).registration.take();
+                if let Some(Registration { key, .. }) = &pending {
+                    self.names.remove(key);
+                    self.pending_keys.remove(key);
+                    cut = None;
                 }
-                (self.edit(&node).profile.is_empty().then_some(profile), false, joined_ms)
+                ((pending.is_some() || self.edit(&node).profile.is_empty()).then_some(profile), joined_ms)
             }
         };
+        self.pending_keys.insert(key.clone());
         self.names.insert(key.clone(), node.clone());
         let gateway = self.edit(&node);
         if let Some(profile) = profile {
@@ -257,9 +296,9 @@ impl Members {
         // A gateway that was set up by hand goes on as such while it is pending.
         gateway.pinned = (cut.is_some() && !gateway.has_joined()).then(|| key.clone());
         gateway.was_pinned |= gateway.pinned.is_some();
-        (gateway.standing, gateway.since_ms) = (Standing::Pending, joined_ms);
-        let registration = Registration { key: key.clone(), tag_secret, machines: Vec::new(), renames: Vec::new() };
-        gateway.registration = Some(registration);
+        gateway.standing = Standing::Pending;
+        let (machines, renames) = Default::default();
+        gateway.registration = Some(Registration { key: key.clone(), tag_secret, joined_ms, machines, renames });
         self.add_machine(&key, hardware, at_ms);
         if !needs_approval {
             self.approve(&key, None, cut);
@@ -267,24 +306,22 @@ impl Members {
     }
 
     fn add_machine(&mut self, key: &PublicKey, hardware: String, first_seen_ms: u64) {
-        if let Some(registration) = self.registration_mut(key)
-            && !hardware.is_empty()
-            && registration.machine(&hardware).is_none()
-            && registration.machines.len() < MACHINES_MAX
-        {
+        if let Some(registration) = self.registration_mut(key).filter(|own| own.lacks(&hardware)) {
             registration.machines.push(Machine { hardware, first_seen_ms });
         }
     }
 
     fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
         let Some(node) = self.names.get(key).cloned() else { return };
+        self.pending_keys.remove(key);
         let gateway = self.edit(&node);
         if gateway.pinned.take().is_some() {
             gateway.untagged_until = cut;
         }
-        gateway.standing = Standing::Joined;
-        if let (Some(hardware), Some(registration)) = (machine, &mut gateway.registration) {
-            registration.machines.retain(|machine| machine.hardware == hardware);
+        (gateway.standing, gateway.claim) = (Standing::Joined, None);
+        if let Some(registration) = &mut gateway.registration {
+            gateway.since_ms = registration.joined_ms;
+            registration.machines.retain(|own| machine.is_none_or(|hardware| own.hardware == hardware));
         }
     }
 
@@ -313,6 +350,7 @@ impl Members {
     /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
     fn take_key(&mut self, node: &NodeId, cut: &Cut, revokes_pinned: bool) {
         let gateway = self.edit(node);
+        gateway.claim = None;
         if !gateway.has_joined() && gateway.standing != Standing::Revoked {
             gateway.untagged_until = Some(cut.clone());
         }
@@ -324,6 +362,7 @@ impl Members {
                 roles.push(names::gateway_role(node.as_str(), key.id()));
             }
             self.names.remove(&key);
+            self.pending_keys.remove(&key);
             keys.push(key);
         }
         self.revoked_keys.extend(keys);

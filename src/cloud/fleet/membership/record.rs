@@ -58,6 +58,12 @@ pub enum Change {
         machine: Option<String>,
         cut: Option<Cut>,
     },
+    /// Revokes the name's key at `cut`, and registers `key`, which has claimed the name.
+    ClaimApproved {
+        node: NodeId,
+        key: PublicKey,
+        cut: Cut,
+    },
     /// Reserves the token's name for its mover.
     Renamed(TokenSpec),
     /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
@@ -111,6 +117,9 @@ pub struct Join {
     pub permit: Permit,
     /// Set if the name already had a key.
     pub cut: Option<Cut>,
+    /// Whether the rollout log has a document or a model for the name.
+    #[serde(default)]
+    pub is_assigned: bool,
 }
 
 /// Why a key may join.

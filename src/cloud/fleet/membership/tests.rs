@@ -9,6 +9,9 @@ use tidegate_fleet::join::{JoinRefusal, SharedSecret};
 
 const PRESS: &str = "press-7";
 
+/// A name to which a document was pushed.
+const ASSIGNED: &str = "future";
+
 /// The state of a process, and the time of the last record.
 #[derive(Default)]
 struct Log(ControlState, u64);
@@ -56,7 +59,8 @@ impl Log {
     fn join_with(&mut self, node: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
         let (node, tag_secret) = (NodeId::from(node), SharedSecret::new([n; 32]));
         let cut = self.0.keys.of(&self.0.members, &node).map(|_| Cut::default());
-        self.apply(Change::Joined(Join { node, key: key(n), hardware: "first".into(), tag_secret, permit, cut }))
+        let (hardware, is_assigned) = ("first".into(), node.as_str() == ASSIGNED);
+        self.apply(Change::Joined(Join { node, key: key(n), hardware, tag_secret, permit, cut, is_assigned }))
     }
 
     fn join(&mut self, node: &str, key: u8, with_token: u8) -> Result<(), JoinRefusal> {
@@ -123,11 +127,57 @@ fn unknown_expired_revoked_or_misused_token_is_refused() {
 }
 
 #[test]
-fn ordinary_token_gives_only_its_own_groups() {
-    let (mut log, labels) = (Log::new(), BTreeMap::new());
-    log.apply(Change::Described { node: PRESS.into(), groups: Some(vec!["secret".into()]), labels }).unwrap();
+fn prepared_name_keeps_its_profile_and_needs_approval_or_its_own_token() {
+    let (mut log, labels) = (Log::new(), BTreeMap::from([("line".to_owned(), "2".to_owned())]));
+    let secret = Some(vec!["secret".into()]);
+    log.apply(Change::Described { node: PRESS.into(), groups: secret, labels: labels.clone() }).unwrap();
+    assert_eq!([log.join(PRESS, 1, 0), log.join(ASSIGNED, 2, 0)], [Ok(()); 2]);
+    assert_eq!([PRESS, ASSIGNED].map(|node| log.get(node).standing), [Standing::Pending; 2]);
+    assert_eq!(log.get(PRESS).profile, Profile { labels, ..groups(&["plant", "secret"]) });
+    log.exclude(ASSIGNED, ExclusionKind::Replace(Some(token_for(1, ASSIGNED).into())));
+    log.join(ASSIGNED, 3, 1).unwrap();
+    assert_eq!(log.get(ASSIGNED).standing, Standing::Joined);
+}
+
+#[test]
+fn pending_gateways_are_limited_and_do_not_keep_others_out() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(TokenSpec { needs_approval: true, ..token(1) })).unwrap();
+    log.join(PRESS, 1, 1).unwrap();
+    for n in 1..PENDING_MAX {
+        let key = SecretKey::from_seed(&Sha256Digest::of(&n.to_be_bytes()).bytes()).unwrap().public().clone();
+        let (node, tag_secret, permit) =
+            (n.to_string().as_str().into(), SharedSecret::new([0; 32]), Permit::Token(token(1).digest));
+        let join = Join { node, key, hardware: String::new(), tag_secret, permit, cut: None, is_assigned: false };
+        log.0.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
+    }
+    assert_eq!((log.join("a", 2, 1), log.join("b", 3, 0)), (Err(JoinRefusal::Other), Ok(())));
+    log.exclude(PRESS, ExclusionKind::Remove);
+    assert_eq!(log.join("a", 2, 1), Ok(()));
+}
+
+#[test]
+fn receipt_wins_over_a_pending_key_unless_the_name_was_removed_since() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(TokenSpec { needs_approval: true, profile: groups(&["new"]), ..token(1) })).unwrap();
+    log.exclude("b", ExclusionKind::Remove);
+    log.clean_up();
+    assert_eq!([log.join("a", 1, 1), log.join("b", 2, 1)], [Ok(()); 2]);
+    assert_eq!((log.show_receipt("a", 3, 5), log.show_receipt("b", 4, 5)), (Ok(()), Err(JoinRefusal::Revoked)));
+    assert_eq!((log.get("a").key(), &log.get("a").profile), (Some(&key(3)), &groups(&["old"])));
+    assert!(log.get("a").sender(true).unwrap().untagged_until.is_none());
+    assert_eq!((log.join("a", 1, 1), log.join("c", 1, 1)), (Err(JoinRefusal::NameTaken), Ok(())));
+}
+
+#[test]
+fn machine_without_an_id_is_a_clone_only_beside_one_with_an_id() {
+    let mut log = Log::new();
     log.join(PRESS, 1, 0).unwrap();
-    assert_eq!(log.get(PRESS).profile, groups(&["plant"]));
+    log.apply(Change::MachineSeen { key: key(1), hardware: String::new() }).unwrap();
+    let mut registration = log.get(PRESS).registration.clone().unwrap();
+    assert!(log.get(PRESS).clones() == 1 && registration.is_clone(""));
+    registration.machines.clear();
+    assert!(!registration.lacks("") && !registration.is_clone(""));
 }
 
 #[test]
@@ -176,6 +226,10 @@ fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
     assert_eq!((&log.get("a").profile, log.secrets("a")), (&groups(&["old"]), Some(vec![true])));
     // The replacement of the key that the backup has.
     assert_eq!((log.show_receipt("a", 2, 4), log.show_receipt("a", 3, 6)), (Err(JoinRefusal::NameTaken), Ok(())));
+    assert_eq!((log.get("a").key(), log.get("a").awaits_approval(), log.clean_up()), (Some(&key(1)), true, vec![]));
+    let approval = |n| Change::ClaimApproved { node: "a".into(), key: key(n), cut: Cut::default() };
+    assert_eq!((log.apply(approval(2)), log.apply(approval(3))), (Err(JoinRefusal::Other), Ok(())));
+    assert_eq!((log.get("a").key(), log.get("a").awaits_approval()), (Some(&key(3)), false));
     assert_eq!((log.secrets("a"), log.clean_up()), (Some(vec![false, true]), vec![withdrawal("a", 1)]));
     // A name that the restored cloud does not know.
     for kind in [ExclusionKind::Revoke, ExclusionKind::Replace(None), ExclusionKind::Remove] {
