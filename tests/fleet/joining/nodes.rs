@@ -12,7 +12,7 @@ use tidegate_pulsar::names;
 use crate::support::BINARY;
 use crate::support::files::read_events;
 use crate::support::gateway::{Gateway, GatewayBuilder};
-use crate::support::process::{Tidegate, run};
+use crate::support::process::{Tidegate, pause_since, run};
 use crate::support::server::{HOST, Server};
 use crate::support::site::PATIENCE;
 
@@ -76,8 +76,16 @@ impl Server {
         });
         let (node, hardware) = (node.to_owned(), "a".to_owned());
         let request = JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt };
-        let post = self.agent().post(&url).header("content-type", "application/json");
-        post.send(request.signed_by(&key)).unwrap().body_mut().read_json().unwrap()
+        let begun = std::time::Instant::now();
+        loop {
+            let post = self.agent().post(&url).header("content-type", "application/json");
+            let mut response = post.send(request.signed_by(&key)).unwrap();
+            // A cloud that has just started may still be reading its topics.
+            if response.status() != 503 || begun.elapsed() > PATIENCE {
+                return response.body_mut().read_json().unwrap();
+            }
+            std::thread::sleep(pause_since(begun));
+        }
     }
 
     fn names(&self) -> Vec<String> {

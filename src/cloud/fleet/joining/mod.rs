@@ -215,7 +215,7 @@ impl Control {
             (join.node.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
         let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
         if self.with(|state| state.members.claim(&node, &key).is_some()) {
-            tracing::warn!(%node, key = %key.id(), %from, "another key claims a gateway's name, and waits for approval");
+            tracing::warn!(%node, key = %key.id(), %from, "another key claims this name, and waits for approval");
         } else if result.is_ok() {
             tracing::info!(%node, key = %key.id(), %from, by_receipt, "registered a gateway");
         }

@@ -226,7 +226,7 @@ fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
     assert_eq!((&log.get("a").profile, log.secrets("a")), (&groups(&["old"]), Some(vec![true])));
     // The replacement of the key that the backup has.
     assert_eq!((log.show_receipt("a", 2, 4), log.show_receipt("a", 3, 6)), (Err(JoinRefusal::NameTaken), Ok(())));
-    assert_eq!((log.get("a").key(), log.get("a").awaits_approval(), log.clean_up()), (Some(&key(1)), true, vec![]));
+    assert_eq!((log.clean_up(), log.get("a").key(), log.get("a").awaits_approval()), (vec![], Some(&key(1)), true));
     let approval = |n| Change::ClaimApproved { node: "a".into(), key: key(n), cut: Cut::default() };
     assert_eq!((log.apply(approval(2)), log.apply(approval(3))), (Err(JoinRefusal::Other), Ok(())));
     assert_eq!((log.get("a").key(), log.get("a").awaits_approval()), (Some(&key(3)), false));
