@@ -59,7 +59,7 @@ pub struct JoinArgs {
     /// Do not start an installed service that is stopped
     #[arg(long)]
     no_start: bool,
-    /// Join with a new key although this gateway has joined, or has events under another name
+    /// Join with a new key although this gateway has joined, or runs with an uplink of its own
     #[arg(long)]
     force: bool,
 }

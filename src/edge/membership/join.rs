@@ -1,6 +1,5 @@
 //! Joins at once, for `tidegate join`. A refusal leaves the gateway as it was.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use tidegate_config::LocalConfig;
 use tidegate_config::edge::Node;
 use tidegate_config::joined::LocalNames;
 use tidegate_fleet::join::JoinToken;
-use tidegate_storage::outbox::{self, Outbox};
+use tidegate_storage::outbox;
 
 /// How long the command waits for a running gateway that is in contact with the cloud.
 const LOCK_PATIENCE: Duration = Duration::from_secs(90);
@@ -26,7 +25,7 @@ const RETRIES_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JoinOptions {
-    /// Whether to join although the gateway has joined, or has events under another name.
+    /// Whether to join although the gateway has joined, or runs with an uplink of its own.
     pub force: bool,
 }
 
@@ -96,8 +95,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         ));
     }
     let host = names.host.clone().filter(|_| !names.is_host_common);
-    let may_rename = || options.force || is_drained(dir, None);
-    let name = choose_name(token, &names, (delivered_as.clone(), host), may_rename).map_err(JoinError::Refused)?;
+    let name = choose_name(token, &names, delivered_as.clone().or(host));
     let used_key = delivered_as.as_ref().and_then(|_| store.key());
     let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
@@ -145,26 +143,8 @@ fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinEr
     )))
 }
 
-/// Chooses the name, and refuses one that would cost events. `host` is tried if the gateway has no name yet.
-pub(super) fn choose_name(
-    token: &JoinToken,
-    names: &LocalNames,
-    (delivered_as, host): (Option<String>, Option<String>),
-    may_rename: impl Fn() -> bool,
-) -> Result<NameChoice, String> {
-    match (token.node.clone().or_else(|| names.configured.clone()), delivered_as) {
-        (None, None) => Ok(host.map_or(NameChoice::Generated, NameChoice::Preferred)),
-        (None, Some(old)) => Ok(if may_rename() { NameChoice::Preferred(old) } else { NameChoice::Fixed(old) }),
-        (Some(name), Some(old)) if name != old && !may_rename() => Err(format!(
-            "events may still wait under the name {old}, and the cloud would not accept them from {name}; join with \
-             --id {old} or a token from \"tidegate nodes replace {old}\", or deliver them and stop the gateway first"
-        )),
-        (Some(name), _) => Ok(NameChoice::Fixed(name)),
-    }
-}
-
-/// Returns whether it is certain that no event waits in `dir`. `open` is its outbox, if this process has opened it.
-pub(super) fn is_drained(dir: &Path, open: Option<&Outbox>) -> bool {
-    let inspect = || Some(outbox::inspect(dir).ok()?.lanes.into_iter().map(|lane| lane.status).collect());
-    open.map(Outbox::status).or_else(inspect).is_some_and(|lanes| lanes.iter().all(|lane| lane.backlog_events == 0))
+/// Chooses the name. `used` is tried if neither the token nor the configuration has one.
+pub(super) fn choose_name(token: &JoinToken, names: &LocalNames, used: Option<String>) -> NameChoice {
+    let fixed = token.node.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
+    fixed.or(used.map(NameChoice::Preferred)).unwrap_or(NameChoice::Generated)
 }

@@ -142,14 +142,22 @@ impl State {
         let (host, hardware) = (names.host.clone().unwrap_or_else(|| "edge".to_owned()), hardware.to_owned());
         let application =
             Application { token: token.reveal(), hardware, name, host, is_key_adopted, has_asked, manual_name };
-        let (mut tokens, former, fleet) =
-            before.map(|before| (before.tokens.clone(), before.tag_secrets(), before.fleet)).unwrap_or_default();
+        // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new name.
+        let (mut tokens, fleet) = before.map(|before| (before.tokens, before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
         tokens.push(token.secret.digest());
         tokens.drain(..tokens.len().saturating_sub(TOKENS_MAX));
         let fleet = fleet.filter(|fleet| fleet.roots.iter().any(|root| Fingerprint::of_key(root) == token.root));
         let (identity, standing) = (application.identity(key), Standing::Joining);
-        Self { identity, standing, application: Some(application), successor: None, former, tokens, fleet }
+        Self {
+            identity,
+            standing,
+            application: Some(application),
+            successor: None,
+            former: BTreeMap::new(),
+            tokens,
+            fleet,
+        }
     }
 
     fn reusable_key(&self, hardware: &str) -> Option<(String, bool, bool)> {
@@ -166,15 +174,6 @@ impl State {
             (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
         }
         hardware.clone_into(&mut application.hardware);
-    }
-
-    /// Keeps a name that was only preferred, even if it is taken.
-    pub fn keep_name(&mut self) {
-        if let Some(Application { name, .. }) = &mut self.application
-            && matches!(name, NameChoice::Preferred(_))
-        {
-            *name = NameChoice::Fixed(self.identity.node.clone());
-        }
     }
 
     /// Returns whether the gateway was set up by hand, still has that name, and has never joined.

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::contact::{Contact, blocking};
 use super::exchange::ContactError;
 use super::hardware;
-use super::join::{choose_name, is_drained};
+use super::join::choose_name;
 use super::schedule::Schedule;
 use super::state::{Applicant, Outcome, State};
 use super::store::{self, Store, new_key};
@@ -91,7 +91,7 @@ impl Membership {
 ///
 /// Returns whether the gateway has a membership, in which case `local` may be outdated. The task reports any error.
 pub fn prepare(local: &LocalConfig) -> bool {
-    matches!(open(local, None), Ok(Some(_)))
+    matches!(open(local), Ok(Some(_)))
 }
 
 /// Returns the status according to the files, or `None` for a gateway that has not started to join. Blocks on disk I/O.
@@ -100,7 +100,7 @@ pub fn status(node: &Node) -> Result<Option<MembershipStatus>, String> {
 }
 
 /// Locks and loads the state, after it has taken up a new token file. Returns `None` if there is neither.
-fn open(local: &LocalConfig, outbox: Option<&Outbox>) -> Result<Option<(Arc<Store>, State)>, String> {
+fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
     let node = &local.config().node;
     let tokens: Vec<_> = store::join_tokens(node).into_iter().map(|(_, token)| token).collect();
     if tokens.is_empty() && store::load(&node.data_dir, false)?.is_none() {
@@ -109,11 +109,10 @@ fn open(local: &LocalConfig, outbox: Option<&Outbox>) -> Result<Option<(Arc<Stor
     let (store, hardware) = (Store::lock(&node.data_dir, LOCK_PATIENCE)?, hardware::id(node));
     let before = store::load(&node.data_dir, tokens.iter().any(Result::is_ok))?;
     let token = tokens.iter().flatten().find(|token| before.as_ref().is_none_or(|state| state.needs(token)));
-    let (delivered_as, is_drained) = (outbox::delivered_as(&node.data_dir), || is_drained(&node.data_dir, outbox));
     let mut state = match (token, before.clone()) {
         (Some(token), before) => {
-            let (names, delivered_as) = (local.names(), delivered_as.clone());
-            let name = choose_name(token, &names, (delivered_as.clone(), None), is_drained)?;
+            let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
+            let name = choose_name(token, &names, delivered_as.clone());
             let used_key = delivered_as.as_ref().and_then(|_| store.key());
             let applicant =
                 Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
@@ -122,10 +121,6 @@ fn open(local: &LocalConfig, outbox: Option<&Outbox>) -> Result<Option<(Arc<Stor
         (None, Some(state)) => state,
         (None, None) => return tokens.into_iter().find_map(Result::err).map_or(Ok(None), Err),
     };
-    // Events may have arrived since the name was chosen.
-    if !state.has_joined() && delivered_as.is_some() && !is_drained() {
-        state.keep_name();
-    }
     state.move_to(&hardware, new_key());
     match store.save(&state) {
         Err(error) if before.as_ref() == Some(&state) => tracing::warn!(error, "cannot repair the membership file"),
@@ -183,8 +178,8 @@ impl Task {
     }
 
     async fn step(&mut self) {
-        let (local, outbox) = (self.local.clone(), self.outbox.clone());
-        let (store, mut state) = match blocking(move || open(&local, Some(&outbox))).await {
+        let local = self.local.clone();
+        let (store, mut state) = match blocking(move || open(&local)).await {
             Ok(Some(opened)) => opened,
             Ok(None) => {
                 self.schedule.due = None;

@@ -39,7 +39,7 @@ use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
-use tidegate_storage::outbox::{DeadLetterError, RunId, StoredEvent};
+use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
 /// An event is marked as late if it waited in the outbox for this much longer than its lane's `linger`. Events stored
 /// before the connection to Pulsar was established are always late.
@@ -101,7 +101,8 @@ impl BrokerConnection {
 /// The properties that name the run whose events are being sent.
 #[derive(Default)]
 struct RunLabel {
-    id: Option<RunId>,
+    /// The run's first event. Its ID is not unique, because a run can be split between two names.
+    first: Option<Seq>,
     node: String,
     stream: String,
     /// Where the run starts. Removed once an event has carried it.
@@ -422,7 +423,7 @@ impl<'a> DeliverySession<'a> {
     fn label_run(&mut self, seq: Seq) -> bool {
         let runs = self.ids.runs();
         let run = runs.at(seq).unwrap_or(runs.current());
-        if self.run.id != Some(run.id) {
+        if self.run.first != Some(run.first) {
             if run.node != self.run.node && !self.entries.is_empty() {
                 return false;
             }
@@ -430,7 +431,7 @@ impl<'a> DeliverySession<'a> {
             let after = run.after.map(|id| id.to_string());
             let start = RunStart { first: run.first, after: after.as_deref() };
             self.run = RunLabel {
-                id: Some(run.id),
+                first: Some(run.first),
                 start: Some(start.to_string()),
                 stream: stream.to_string(),
                 node: stream.node,

@@ -55,8 +55,9 @@ pub struct Settings {
     pub tag: u64,
     /// The gateway's name.
     pub node: String,
-    /// Whether a lane that was never connected gives all its events that name, because the gateway has joined.
-    pub adopts_unsent: bool,
+    /// For a gateway that joins, the names whose batches it can tag. The cloud would dead-letter the waiting events of
+    /// any other name, so they take this gateway's name.
+    pub tagged_names: Option<Vec<String>>,
     /// The run assigned to events in blocks of formats 1 and 2. It equals the outbox's incarnation, which identified
     /// them.
     pub unnamed_run: RunId,

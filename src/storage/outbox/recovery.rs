@@ -16,7 +16,7 @@ use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::maintenance::KEEP_BYTES_MAX;
-use super::metadata::{LANE_BYTES, RoutesFile, SegmentSummary, is_damage, read_runs, write_loss_log};
+use super::metadata::{LANE_BYTES, SegmentSummary, is_damage, read_runs, write_loss_log};
 use super::metrics::LaneMetrics;
 use super::runs::{RunId, Runs};
 use super::segment;
@@ -106,8 +106,8 @@ fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
         segments.extend(head.map(|head| (segment.first, head.run.unwrap_or(settings.unnamed_run))));
     }
     let mut runs = Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.node);
-    if settings.adopts_unsent && !RoutesFile::in_lane(&settings.dir).exists() {
-        runs.adopt();
+    if let Some(names) = &settings.tagged_names {
+        runs.adopt(state.cursor.confirmed() + 1, names);
     }
     Ok(runs)
 }

@@ -67,12 +67,22 @@ impl Runs {
         }
     }
 
-    /// Gives all runs the current name. Only for a lane that has never sent an event.
-    pub fn adopt(&mut self) {
-        let (node, mut before) = (self.current().node.clone(), None);
-        for run in &mut self.0 {
-            (run.node, run.after) = (node.clone(), run.after.or(before));
-            before = Some(run.id);
+    /// Gives the current name to the events from `from` on, unless their name is in `kept`. A run that also has earlier
+    /// events is split, so that neither name has a gap.
+    pub fn adopt(&mut self, from: Seq, kept: &[String]) {
+        let node = self.current().node.clone();
+        let is_adopted = |run: &Run| run.node != node && !kept.contains(&run.node);
+        let start = self.0.partition_point(|run| run.first < from);
+        if let Some(rest) = self.at(from).filter(|run| run.first < from && is_adopted(run)).cloned() {
+            self.0.insert(start, Run { first: from, ..rest });
+        }
+        let Some(first) = (start..self.0.len()).find(|index| is_adopted(&self.0[*index])) else { return };
+        for index in first..self.0.len() {
+            if is_adopted(&self.0[index]) {
+                self.0[index].node.clone_from(&node);
+            }
+            let before = self.0[..index].last().filter(|before| before.node == self.0[index].node);
+            self.0[index].after = before.map(|before| before.id);
         }
     }
 
@@ -156,9 +166,24 @@ mod tests {
     }
 
     #[test]
+    fn partly_delivered_run_is_split_when_its_rest_is_adopted() {
+        let segments = [(1, RunId(1)), (51, RunId(2))];
+        let mut runs = Runs::start(two_runs().to_save(false), &segments, 60, RunId(3), "b");
+        let unchanged = runs.clone();
+        runs.adopt(21, &["a".to_owned()]);
+        assert_eq!(runs, unchanged);
+        runs.adopt(21, &[]);
+        assert_eq!(outline(&runs), [(1, 1, None), (1, 21, None), (2, 51, Some(1)), (3, 61, Some(2))]);
+        assert_eq!([20, 21].map(|seq| runs.at(seq).unwrap().node.as_str()), ["a", "b"]);
+        let mut again = Runs::start(runs.to_save(false), &segments, 60, RunId(3), "b");
+        again.adopt(30, &[]);
+        assert_eq!(again, runs);
+    }
+
+    #[test]
     fn adopted_runs_have_the_new_name_and_form_one_chain() {
         let mut runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
-        runs.adopt();
+        runs.adopt(1, &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2))]);
         assert!(!runs.has_name_from("a", 1));
     }

@@ -45,7 +45,7 @@ impl HungLane {
         let (dir, config) = config(&[name]);
         let settings = Settings {
             node: String::new(),
-            adopts_unsent: false,
+            tagged_names: None,
             unnamed_run: super::RunId::default(),
             dir: dir.path().join(name),
             tag: 1,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::post;
 use crate::support::files::read_events;
 use crate::support::gateway::Gateway;
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
@@ -19,13 +20,6 @@ use crate::support::server::Server;
 
 /// Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
-
-fn post(gateway: &Gateway, events: u64) {
-    for _ in 0..events {
-        let request = ureq::post(format!("{}/v1/devices/d/events", gateway.url()));
-        assert_eq!(request.header("content-type", "application/json").send("{}").unwrap().status(), 202);
-    }
-}
 
 /// Returns the names under which the audit has events.
 fn audited_names(audit: &Value) -> Vec<&str> {

@@ -378,9 +378,11 @@ fn card_restored_from_before_a_rename_takes_the_new_name_again() {
 }
 
 #[test]
-fn token_file_for_another_name_waits_while_events_have_the_revoked_one() {
+fn backlog_of_a_revoked_name_arrives_under_the_new_one() {
     let mut server = Server::init();
     let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&[])));
+    post(&gateway, 1);
+    gateway.wait_drained(PATIENCE);
     server.succeed(&["nodes", "revoke", "press-7"]);
     wait_state(&mut gateway, "revoked");
     post(&gateway, 2);
@@ -389,11 +391,9 @@ fn token_file_for_another_name_waits_while_events_have_the_revoked_one() {
     let file = gateway.data_dir().join("join-token");
     fs::write(&file, server.join_token(&[])).unwrap();
     gateway.start_again();
-    gateway.wait_status("to say what to do", |status| {
-        status["node"] == "press-7" && status["membership"]["problem"].to_string().contains("nodes replace press-7")
-    });
-    fs::write(&file, server.succeed(&["nodes", "replace", "press-7"])).unwrap();
-    server.wait_delivered(2);
+    let audit = server.wait_delivered(3);
+    assert_eq!((&audit["totals"]["missing"], &audit["forged"]), (&0.into(), &serde_json::json!([])), "{audit}");
+    assert_eq!(server.get("/v1/audit?node=press-8").unwrap()["totals"]["delivered"], 2);
 }
 
 #[test]
