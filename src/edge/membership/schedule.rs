@@ -187,10 +187,12 @@ mod tests {
         let start = Instant::now();
         let mut schedule = Schedule::new(retry(start), start);
         schedule.broker_failed(BrokerFailure::Denied, start);
-        for _ in 0..48 {
-            schedule.failed(retry(start), (false, false), Duration::ZERO, schedule.due.unwrap());
+        let mut second_day = 0;
+        while let Some(now) = schedule.due.filter(|due| *due < start + 2 * DAY) {
+            second_day += usize::from(now >= start + DAY);
+            schedule.failed(retry(start), (false, false), Duration::ZERO, now + MINUTE);
         }
-        assert!(schedule.due.unwrap() > start + DAY && !schedule.awaits_network());
+        assert_eq!((second_day, schedule.awaits_network()), (24, false));
     }
 
     #[test]
