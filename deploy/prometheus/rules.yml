@@ -189,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: another gateway is using the same identity"
-          description: A disk was cloned. Both gateways deliver, but they share one name. Give one of them another node.id.
+          description: A disk was cloned. Both gateways deliver, but they share one name. To rename one, see tidegate nodes.
       - alert: TidegateStrangers
         expr: >-
           sum by (instance) (increase(tidegate_identity_refused_total{reason=~"no-credential|bad-credential|credential-not-taken|locked-out"}[10m]))

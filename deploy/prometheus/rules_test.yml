@@ -535,7 +535,7 @@ tests:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
               summary: "press-7: another gateway is using the same identity"
-              description: A disk was cloned. Both gateways deliver, but they share one name. Give one of them another node.id.
+              description: A disk was cloned. Both gateways deliver, but they share one name. To rename one, see tidegate nodes.
       - {alertname: TidegateCopiedDisk, eval_time: 60m, exp_alerts: []}
   - name: a bridge that receives messages that can never be stored, and one that does not
     interval: 1m

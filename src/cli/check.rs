@@ -1,4 +1,4 @@
-//! `tidegate check FILE`: validates a configuration and prints its errors or its effective settings.
+//! `tidegate check`: validates a configuration and prints its errors or its effective settings.
 
 mod traffic;
 
@@ -13,9 +13,9 @@ use crate::shared::effective_config::{self, EffectiveConfig};
 use crate::shared::error::{EXIT_TEMPORARY, EXIT_USAGE};
 use crate::shared::identity_files::{FileProblems, check_identity_files};
 use crate::shared::service::SERVICE_ENV_HINT;
-use crate::shared::standalone_files;
 use crate::shared::terminal::{print, print_error};
 use crate::shared::text::pluralize;
+use crate::shared::{installed, standalone_files};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
@@ -29,7 +29,7 @@ use tidegate_identity::subject_warnings;
 #[derive(Args, Clone, Debug)]
 pub struct CheckArgs {
     /// Configuration file to check; variables from edge.env or cloud.env in the same directory apply [default: the
-    /// built-in defaults and TIDEGATE_* variables]
+    /// files of a standalone in this directory, or else the installed ones, or else the built-in defaults]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
     /// The same as FILE, as in the other commands
@@ -39,13 +39,29 @@ pub struct CheckArgs {
     mode: ModeArgs,
 }
 
-/// Runs `tidegate check`, which validates a configuration file, or the defaults without one. The environment
-/// variables of this process and of the service apply.
+/// Runs `tidegate check`. The environment variables of this process and of the service apply.
 pub fn run(args: &CheckArgs) -> ExitCode {
-    let report = check(args.config.as_deref().or(args.file.as_deref()), args.mode.given(), &Env::of_process());
-    print(&report.out);
-    print_error(&report.err);
-    ExitCode::from(report.code())
+    let (file, mode, env) = (args.config.as_deref().or(args.file.as_deref()), args.mode.given(), Env::of_process());
+    let found = if file.is_none() { find(Path::new("/"), mode) } else { Vec::new() };
+    let mut reports: Vec<Report> = found.iter().map(|(file, mode)| check(Some(file), Some(*mode), &env)).collect();
+    if reports.is_empty() {
+        reports.push(check(file, mode, &env));
+    }
+    for report in &reports {
+        print(&report.out);
+        print_error(&report.err);
+    }
+    ExitCode::from(reports.iter().map(Report::code).find(|code| *code != 0).unwrap_or(0))
+}
+
+/// Returns the files of a standalone in this directory, or else those in use below `root`.
+fn find(root: &Path, given: Option<Mode>) -> Vec<(PathBuf, Mode)> {
+    let modes = [Mode::Edge, Mode::Cloud].into_iter().filter(|mode| given.is_none_or(|given| given == *mode));
+    let own: Vec<_> = modes.filter_map(|mode| Some((standalone_files::find(mode)?, mode))).collect();
+    let Some((first, second)) = installed::find(root, given).filter(|_| own.is_empty()) else { return own };
+    // The installer's files set no key, so only their names tell the mode.
+    let mode = if first.ends_with("edge.toml") { Mode::Edge } else { Mode::Cloud };
+    std::iter::once((first, mode)).chain(second.map(|file| (file, Mode::Cloud))).collect()
 }
 
 #[derive(Debug)]
@@ -351,6 +367,20 @@ mod tests {
         let report = check(Some(&path), None, &Env::empty());
         writer.join().unwrap().unwrap();
         assert!(report.err.contains("pipe:2:10: uplink.window: "), "{report:?}");
+    }
+
+    #[test]
+    fn check_command_finds_the_installed_files() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("etc/tidegate");
+        let (edge, cloud) = ((dir.join("edge.toml"), Mode::Edge), (dir.join("cloud.toml"), Mode::Cloud));
+        std::fs::create_dir_all(&dir).unwrap();
+        assert_eq!(find(root.path(), None), []);
+        std::fs::write(&cloud.0, "").unwrap();
+        assert_eq!(find(root.path(), None), std::slice::from_ref(&cloud));
+        assert_eq!(find(root.path(), Some(Mode::Edge)), []);
+        std::fs::write(&edge.0, "").unwrap();
+        assert_eq!(find(root.path(), None), [edge, cloud]);
     }
 
     #[test]

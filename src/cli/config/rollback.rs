@@ -72,7 +72,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         }
     }
     if args.how.wait.wait && !started.is_empty() {
-        eprintln!("rollouts {}", started.join(", "));
+        started.iter().for_each(|id| eprintln!("rollout {id}"));
         match wait(&cloud, &started, &args.to_whom.node, args.how.wait.timeout) {
             Ok(text) => out = text,
             Err(e) => failed = Some(merge_errors(failed, e)),

@@ -1,6 +1,6 @@
 //! The checks that `tidegate doctor` runs for a gateway.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use crate::shared::effective_config::{self, EffectiveConfig};
 use crate::shared::target::Target;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
-use tidegate_config::joined::TOKEN_FILE;
+use tidegate_config::joined::{CA_FILE, TOKEN_FILE};
 use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
@@ -60,14 +60,26 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
         budget: Some((config.outbox.max_bytes, "outbox.max_bytes")),
     };
     checks.push(Check::blocking("disk", move || disk::check(&store)));
-    let files = files(&config);
+    let is_missing =
+        |file: &ConfiguredFile| is_managed(&config, &file.path) && matches!(file.path.try_exists(), Ok(false));
+    let (missing, files): (Vec<_>, Vec<_>) = files(&config).into_iter().partition(is_missing);
     checks.push(Check::blocking("permissions", move || permissions::check(&data, &files)));
     let (of_devices, here) = (config.clone(), clock.clone());
     checks.push(Check::blocking("certificates", move || certificates::devices(&of_devices, &here)));
     if config.joined.as_ref().is_none_or(|joined| joined.is_admitted) {
-        checks.push(uplink(&config, run_state, &clock));
+        findings.extend(missing.iter().map(|file| {
+            let (what, why) =
+                (format!("{} is missing", file.path.display()), "the broker cannot be reached without it");
+            Finding::warning("joining", what, why, "start or restart the gateway, which replaces the file")
+        }));
+        checks.extend(missing.is_empty().then(|| uplink(&config, run_state, &clock)));
     }
     checks
+}
+
+/// Returns whether the gateway writes the file itself, because it has joined or is about to.
+fn is_managed(config: &EdgeConfig, path: &Path) -> bool {
+    config.joined.is_some() && [TOKEN_FILE, CA_FILE].iter().any(|name| path == config.node.data_dir.join(name))
 }
 
 fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
@@ -79,7 +91,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
         return Check::new("pulsar", async move { vec![finding] });
     }
     // The check of joining covers a token that renews itself.
-    let is_renewed = config.joined.is_some() && uplink.token_file == Some(config.node.data_dir.join(TOKEN_FILE));
+    let is_renewed = uplink.token_file.as_ref().is_some_and(|file| is_managed(config, file));
     let token = certificates::token(&Credentials::from(uplink), "uplink", clock).filter(|_| !is_renewed);
     let mut known: Vec<Finding> = token.into_iter().collect();
     if let Some(file) = &uplink.ca_file {

@@ -316,7 +316,10 @@ impl CloudClient {
         loop {
             match attempt() {
                 Err(e) if e.code == EXIT_TEMPORARY && tries < ATTEMPTS_MAX => {
-                    eprintln!("tidegate: {}; retrying", e.message);
+                    // The first failure is usually a cloud that has only just been started.
+                    if tries > 1 {
+                        eprintln!("tidegate: {}; retrying", e.message);
+                    }
                     std::thread::sleep(RETRY_DELAY);
                     tries += 1;
                 }

@@ -27,10 +27,10 @@ pub fn document_label(document: &Value) -> String {
     }
 }
 
-/// Formats a timestamp as a human-readable age, such as "5 min ago".
+/// Formats a timestamp as a human-readable age, such as "5 min ago", or "-" if it is unknown.
 pub fn ago(time: &Value) -> String {
     let then = time.as_str().and_then(|text| Timestamp::parse(text).ok());
-    let Some(then) = then else { return "never".to_owned() };
+    let Some(then) = then else { return "-".to_owned() };
     let seconds = (Clock::system().unix_ms() - then.unix_ms()).max(0) / 1000;
     match seconds {
         0..120 => format!("{seconds} s ago"),
@@ -60,8 +60,8 @@ mod tests {
     }
 
     #[test]
-    fn time_is_shown_as_an_age_or_as_never() {
-        assert_eq!(ago(&Value::Null), "never");
+    fn time_is_shown_as_an_age_or_as_unknown() {
+        assert_eq!(ago(&Value::Null), "-");
         assert!(ago(&Value::from("2020-01-01T00:00:00Z")).ends_with(" d ago"));
     }
 

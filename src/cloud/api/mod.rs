@@ -317,6 +317,24 @@ async fn respond<B: Buf + Send + 'static>(
     })
 }
 
+/// Holds an operator's request briefly while this process reads the topics that it needs for the first time.
+async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
+    /// Enough for a small fleet. After that, the handlers respond with 503.
+    const WAIT_MAX: Duration = Duration::from_secs(5);
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+    let is_starting = || match path {
+        ["models", ..] => shared.models.is_starting() || shared.control.is_starting(),
+        ["join-tokens" | "nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+            shared.control.is_starting()
+        }
+        _ => false,
+    };
+    let until = tokio::time::Instant::now() + WAIT_MAX;
+    while is_starting() && tokio::time::Instant::now() < until {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 async fn dispatch<B: Buf>(
     shared: &ApiContext,
     request: &Request,
@@ -324,6 +342,7 @@ async fn dispatch<B: Buf>(
     authorized: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<warp::reply::Response, Problem> {
+    wait_for_start(shared, authorized.path).await;
     let body = match route.body {
         BodyKind::Nothing => Body::default(),
         BodyKind::Json(bytes_max) => {

@@ -379,6 +379,12 @@ impl Control {
         read(&self.lock().state)
     }
 
+    /// Returns whether a control topic is being read for the first time, and none has a problem.
+    pub(crate) fn is_starting(&self) -> bool {
+        let topics = &self.lock().topics;
+        topics.iter().any(|topic| !topic.is_read) && topics.iter().all(|topic| topic.problem.is_none())
+    }
+
     pub(crate) fn topic_state(&self, which: usize) -> TopicState {
         match self.lock().topics.get(which) {
             Some(TopicProgress { is_read: true, .. }) | None => TopicState::Read,

@@ -527,7 +527,9 @@ impl Control {
     pub(super) fn require_read(&self, which: usize, what: &str) -> Result<(), RequestError> {
         match self.topic_state(which) {
             TopicState::Read => Ok(()),
-            TopicState::Reading => Err(RequestError::Unavailable(format!("{what} is still being read; try again"))),
+            TopicState::Reading => {
+                Err(RequestError::Unavailable(format!("the cloud is starting, and still reads {what}")))
+            }
             TopicState::Problem(why) => Err(RequestError::Unavailable(format!("{what} cannot be read: {why}"))),
         }
     }

@@ -228,8 +228,9 @@ fn tls_advice(error: &std::io::Error) -> &'static str {
         Some(rustls::Error::InvalidCertificate(why)) => match why {
             // A different CA with the same name results in `BadSignature`.
             C::UnknownIssuer | C::BadSignature => {
-                "the broker's CA is not trusted: add its certificate to uplink.ca_file, or log in first if the \
-                 network has a captive portal. A proxy that inspects TLS also causes this"
+                "the broker's CA is not trusted: add its certificate to uplink.ca_file (not on a joined gateway, which \
+                 fetches it), or log in first if the network has a captive portal. A proxy that inspects TLS also \
+                 causes this"
             }
             C::NotValidForName | C::NotValidForNameContext { .. } => {
                 "the broker's certificate is for another host name: use that name in uplink.pulsar"

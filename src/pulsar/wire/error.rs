@@ -148,13 +148,14 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         }
         E::TopicNotFound | E::MetadataError => "; if the topic does not exist, run `tidegate provision`",
         E::AuthenticationError => {
-            "; check uplink.token, uplink.token_file or uplink.certificate_file: the credentials are missing, \
-             expired or for another cluster"
+            "; a joined gateway renews its token by itself. Otherwise check uplink.token, uplink.token_file or \
+             uplink.certificate_file: the credentials are missing, expired or for another cluster"
         }
         // Brokers check permissions first, so a client without one cannot learn whether the topic exists.
         E::AuthorizationError => {
-            "; grant the missing permission to the token's role (docs/reference/security.md). If the topic was \
-             deleted, so were its permissions: run `tidegate provision` and `tidegate access grant`"
+            "; a joined gateway gets its permissions by itself, unless it is revoked. Otherwise grant the missing \
+             permission to the token's role (docs/reference/security.md). If the topic was deleted, so were its \
+             permissions: run `tidegate provision` and `tidegate access grant`"
         }
         E::ProducerBusy => {
             "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \

@@ -46,6 +46,8 @@ fn gateway_with_a_token_in_its_image_buffers_then_joins_and_shows_no_secret() {
     post(&gateway, 3);
     gateway.wait_status("to say why it waits", |status| status["membership"]["problem"].is_string());
     let name = gateway.status()["node"].as_str().unwrap().to_owned();
+    let (_, doctor, _) = gateway.cli(&["doctor"]);
+    assert!(doctor.contains("joining") && !doctor.contains("broker.token"), "{doctor}");
     gateway.kill_and_restart();
     assert!(gateway.data_dir().join("join-token").exists());
     server.restart();
@@ -112,6 +114,18 @@ fn spare_with_a_newer_assignment_runs_the_document_of_the_gateway_that_it_replac
     });
     server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
     spare.wait_status("to run it", |status| status["node"] == "press-7" && status["limits"]["batch_events_max"] == 5);
+}
+
+/// Waiting for the device's next event would take over a minute, and `--timeout` would end the push.
+#[test]
+fn trial_of_a_new_log_level_does_not_wait_for_devices() {
+    let mut server = Server::init();
+    let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    post(&gateway, 1);
+    let file = server.path("document.toml");
+    fs::write(&file, "log.level = \"debug\"").unwrap();
+    server.succeed(&["config", "push", file.to_str().unwrap(), "--node", "press-7", "--wait", "--timeout", "45s"]);
 }
 
 #[test]
@@ -196,6 +210,9 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
         server.wait_delivered(round);
         assert_eq!(gateway.status()["membership"]["key"], key);
     }
+    fs::remove_file(gateway.data_dir().join("broker-ca.pem")).unwrap();
+    let (_, doctor, _) = gateway.cli(&["doctor"]);
+    assert!(doctor.contains("broker-ca.pem is missing") && !doctor.contains("uplink.ca_file"), "{doctor}");
 }
 
 #[test]

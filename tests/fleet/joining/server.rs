@@ -79,6 +79,28 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
 }
 
 #[test]
+fn request_right_after_a_start_waits_for_the_cloud() {
+    let mut server = Server::init();
+    for path in ["/v1/models", "/v1/join-tokens"] {
+        server.stop();
+        let (agent, url, bearer) = (server.agent(), format!("{}{path}", server.url()), server.bearer());
+        let first_status = move || {
+            let ask = || {
+                std::thread::sleep(Duration::from_millis(2));
+                agent.get(&url).header("authorization", &bearer).call().ok()
+            };
+            let begun = std::time::Instant::now();
+            std::iter::repeat_with(ask).take_while(|_| begun.elapsed() < PATIENCE).flatten().next().unwrap().status()
+        };
+        std::thread::scope(|scope| {
+            let asking = scope.spawn(first_status);
+            server.restart();
+            assert_eq!(asking.join().unwrap(), 200, "{path}");
+        });
+    }
+}
+
+#[test]
 fn every_command_works_on_the_server_with_only_its_configuration() {
     let mut server = Server::init();
     let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();

@@ -66,7 +66,7 @@ pub fn describe(rollout: &Value) -> String {
     }
     let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
     for node in waiting.iter().take(FAILURES_SHOWN) {
-        add(describe_pending(node));
+        add(describe_pending(rollout, node));
     }
     let more = rollout["waiting_for"].as_u64().unwrap_or(0).saturating_sub(waiting.len().min(FAILURES_SHOWN) as u64);
     if more > 0 {
@@ -94,9 +94,13 @@ pub fn target_label(rollout: &Value) -> String {
     }
 }
 
-pub fn describe_pending(node: &Value) -> String {
+pub fn describe_pending(rollout: &Value, node: &Value) -> String {
     let state = match (node["refused"].as_str(), node["present"] == true) {
         (Some(why), _) => format!("rejected the message: {why}"),
+        // A gateway does not report the start of a trial.
+        (None, true) if !rollout["model"].is_object() => {
+            "online; its trial may wait for the next event from a device, and ends within 85 s by default".to_owned()
+        }
         (None, true) => match (node["model"].as_str(), node["scored"].as_u64()) {
             (Some(became @ ("active" | "shadowing")), Some(scored)) => format!("{became}, {scored} events scored"),
             (Some(became), _) => format!("online, {became}"),

@@ -207,7 +207,7 @@ impl PrintedProgress {
             let name = node["node"].as_str().unwrap_or_default().to_owned();
             let (since, mut reported) = before.get(&name).cloned().unwrap_or_default();
             let since = since.unwrap_or_else(Instant::now);
-            let state = describe_pending(node);
+            let state = describe_pending(rollout, node);
             let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
             if is_due && state != reported {
                 news.push(format!("  {state}"));

@@ -155,6 +155,12 @@ impl Models {
         self.0.catalog.notify(entry, taken);
     }
 
+    /// Returns whether the catalog is being read for the first time, without a problem.
+    pub(crate) fn is_starting(&self) -> bool {
+        let shared = self.lock();
+        !shared.is_read && shared.problem.is_none()
+    }
+
     /// Returns an error until the whole model catalog has been loaded from Pulsar, because answers based on a partial
     /// catalog could be wrong.
     pub(crate) fn require_read(&self) -> Result<(), PublishError> {
@@ -162,7 +168,7 @@ impl Models {
         match &shared.problem {
             _ if shared.is_read => Ok(()),
             Some(why) => Err(PublishError::Catalog(format!("it cannot be read: {why}"))),
-            None => Err(PublishError::Catalog("it is still being read".to_owned())),
+            None => Err(PublishError::Catalog("the cloud is still starting".to_owned())),
         }
     }
 

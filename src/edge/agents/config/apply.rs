@@ -25,8 +25,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             None => tracing::info!("applying the settings of {what}"),
         }
+        let mut may_lock_out = false;
         let applied = match self.load(self.local.clone(), source).await {
             Ok((config, warnings)) => {
+                may_lock_out = trial.is_some() && !self.changes_only_logging(&config).await;
                 warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
                 let same = self.settings == self.settings_of(&config);
                 // Keep the addresses that the fallback search verified with these same settings.
@@ -40,7 +42,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         match applied {
             Ok(_) => {
                 match trial {
-                    Some(_) => self.set_access_baseline(false),
+                    Some(_) if may_lock_out => self.set_access_baseline(false),
+                    Some(_) => {}
                     None => {
                         self.start_proof().await;
                         self.save_verified_addresses().await;

@@ -4,7 +4,7 @@
 //! The check runs if device events were accepted shortly before the switch, or if that is unknown because the process
 //! restarted during the trial. One accepted event passes the check, unless it may have arrived before the switch and
 //! waited for the disk. If no event is accepted, rejections decide: any rejection fails the trial, and none means that
-//! the devices are idle. A site without devices skips the check.
+//! the devices are idle. A site without devices skips the check, and so does a change to `[log]` alone.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
+use tidegate_config::EdgeConfig;
 use tidegate_identity::QUOTA;
 
 /// Interval for polling the count of accepted events.
@@ -112,6 +113,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     fn was_busy(&self) -> bool {
         let now = self.edge.device_access().count().accepted;
         self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)
+    }
+
+    /// Returns whether `config` equals the committed configuration outside `[log]`.
+    pub(super) async fn changes_only_logging(&self, config: &EdgeConfig) -> bool {
+        let committed = self.load(self.local.clone(), self.machine.record().committed.source).await;
+        committed.is_ok_and(|(committed, _)| EdgeConfig { log: config.log.clone(), ..committed } == *config)
     }
 
     /// Saves the current request counts as a baseline for detecting locked-out devices.
