@@ -79,7 +79,7 @@ impl ControlMetrics {
     pub fn members(&self, members: &Members) {
         let (mut pending, mut clones) = (0, 0);
         for (_, gateway) in members.after(None) {
-            pending += i64::from(gateway.awaits_approval());
+            pending += i64::from(gateway.needs_approval());
             clones += gateway.clones() as i64;
         }
         self.pending.set(pending);

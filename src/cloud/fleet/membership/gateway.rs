@@ -119,7 +119,7 @@ impl Gateway {
         }
     }
 
-    pub fn awaits_approval(&self) -> bool {
+    pub fn needs_approval(&self) -> bool {
         self.standing == Standing::Pending || self.claim.is_some()
     }
 

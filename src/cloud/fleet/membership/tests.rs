@@ -226,10 +226,10 @@ fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
     assert_eq!((&log.get("a").profile, log.secrets("a")), (&groups(&["old"]), Some(vec![true])));
     // The replacement of the key that the backup has.
     assert_eq!((log.show_receipt("a", 2, 4), log.show_receipt("a", 3, 6)), (Err(JoinRefusal::NameTaken), Ok(())));
-    assert_eq!((log.clean_up(), log.get("a").key(), log.get("a").awaits_approval()), (vec![], Some(&key(1)), true));
+    assert_eq!((log.clean_up(), log.get("a").key(), log.get("a").needs_approval()), (vec![], Some(&key(1)), true));
     let approval = |n| Change::ClaimApproved { node: "a".into(), key: key(n), cut: Cut::default() };
     assert_eq!((log.apply(approval(2)), log.apply(approval(3))), (Err(JoinRefusal::Other), Ok(())));
-    assert_eq!((log.get("a").key(), log.get("a").awaits_approval()), (Some(&key(3)), false));
+    assert_eq!((log.get("a").key(), log.get("a").needs_approval()), (Some(&key(3)), false));
     assert_eq!((log.secrets("a"), log.clean_up()), (Some(vec![false, true]), vec![withdrawal("a", 1)]));
     // A name that the restored cloud does not know.
     for kind in [ExclusionKind::Revoke, ExclusionKind::Replace(None), ExclusionKind::Remove] {
