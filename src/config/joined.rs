@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_settings_fill_unset_keys_and_override_only_the_name() {
+    fn joined_settings_fill_unset_keys_and_override_only_name_and_token() {
         let dir = tempfile::tempdir().unwrap();
         save(dir.path(), FILES[0], &joined());
         let plain = load(dir.path(), "");
@@ -167,7 +167,8 @@ mod tests {
         assert_eq!(plain.warnings(), [], "a missing token or CA file is left to the renewal");
         let own = load(dir.path(), "[node]\nid = \"mine\"\n[uplink]\ntenant = \"own\"\ntoken = \"t\"");
         let (node, uplink) = (&own.config().node, &own.config().uplink);
-        assert_eq!((&*node.id, &*uplink.tenant, &uplink.token_file), ("press-7", "own", &None));
+        assert_eq!((&*node.id, &*uplink.tenant, &uplink.token), ("press-7", "own", &None));
+        assert_eq!(uplink.token_file, Some(dir.path().join(TOKEN_FILE)));
         assert_eq!(own.names().configured.as_deref(), Some("mine"));
     }
 
@@ -177,8 +178,14 @@ mod tests {
         save(dir.path(), FILES[0], &joined());
         let push = |text| load(dir.path(), "").with(PushedDocument { name: "p", text });
         assert_eq!(push("uplink.batch_events = 7").unwrap().config.uplink.pulsar, joined().pulsar);
-        let refused = push("uplink.pulsar = [\"pulsar+ssl://other\"]").unwrap_err().to_string();
-        assert!(refused.contains("would receive the gateway's secret in uplink.token_file"), "{refused}");
+        for text in [
+            "uplink.pulsar = [\"pulsar+ssl://other\"]",
+            "uplink = { pulsar = [\"pulsar+ssl://other\"], token = \"t\" }",
+            "uplink = { pulsar = [\"pulsar+ssl://other\"], token_file = \"/t\" }",
+        ] {
+            let refused = push(text).unwrap_err().to_string();
+            assert!(refused.contains("would receive the gateway's secret in uplink.token_file"), "{refused}");
+        }
     }
 
     #[test]

@@ -353,25 +353,26 @@ impl<'d> TableReader<'_, 'd> {
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let of_file = self.table_value(key, spec);
         let of_env = self.env_value(key, spec);
-        let is_variable = of_env.is_some();
-        let value = of_env.or(of_file).or_else(|| self.joined_value(key, spec))?;
-        self.record_references(key, spec.kind.resources(&value), is_variable);
+        // The broker accepts a joined gateway's name only with the role in its own token.
+        let is_replaced = self.section == "uplink"
+            && matches!(key, "token" | "token_file")
+            && self.reader.joined().is_some_and(|joined| joined.has_token);
+        let is_overridden = of_env.is_some() || is_replaced;
+        let value = of_env.or(of_file).filter(|_| !is_replaced).or_else(|| self.joined_value(key, spec))?;
+        self.record_references(key, spec.kind.resources(&value), is_overridden);
         Some(value)
     }
 
     /// An invalid value is only a warning, because nobody could correct it in a file.
     fn joined_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         let (path, (joined, data_dir)) = (self.path(key), self.reader.document.joined.as_ref()?);
-        if key == "token_file" && self.reader.is_set(self.path("token")) {
-            return None;
-        }
         let parsed = spec.kind.parse_text(&joined.value(data_dir, (self.section, key))?);
         let warning = |text| Warning(Problem { location: SourceLocation::Default, key: path.to_string(), text });
         parsed.map_err(|text| self.reader.warnings.push(warning(text))).ok()
     }
 
-    fn record_references(&mut self, key: &'static str, resources: Vec<Resource>, is_variable: bool) {
-        let written = self.table.and_then(|table| find(table, key)).filter(|_| !is_variable);
+    fn record_references(&mut self, key: &'static str, resources: Vec<Resource>, is_overridden: bool) {
+        let written = self.table.and_then(|table| find(table, key)).filter(|_| !is_overridden);
         let is_pushed = written.is_some_and(|value| self.reader.document.is_pushed(value.span().start));
         let key = self.path(key);
         self.reader.references.extend(resources.into_iter().map(|resource| Reference { key, resource, is_pushed }));

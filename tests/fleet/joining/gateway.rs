@@ -239,8 +239,6 @@ fn gateway_set_up_by_hand_delivers_beside_a_useless_token_and_joins_without_a_lo
         post(&gateway, 1);
         posted += 1;
     }
-    gateway.edit_config(&format!("token_file = {file:?}"), "");
-    gateway.signal("HUP");
     gateway.wait_joined();
     assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
 }
