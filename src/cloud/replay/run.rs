@@ -137,7 +137,7 @@ impl ReplayTask {
         if !std::mem::replace(&mut at.is_open, true) {
             at.end = part.end;
         }
-        if let Some(senders) = &self.senders {
+        if let Some(senders) = self.senders.as_ref().filter(|senders| senders.is_joinable()) {
             senders.catch_up(Instant::now().into_std()).await.map_err(ReplayError::Source)?;
         }
         job.update_progress(|progress| progress.problem = None);

@@ -34,7 +34,6 @@ struct Inner {
     clock: Clock,
     retention_ms: u64,
     keys_topic: String,
-    /// Whether gateways can join this cloud. If not, storing does not depend on the keys topic.
     is_joinable: bool,
     is_required: bool,
     table: RwLock<HashMap<Box<str>, Sender>>,
@@ -157,6 +156,11 @@ impl Senders {
     /// Records that the entry `position` of the keys topic has been applied.
     pub fn set_read_through(&self, position: EntryId) {
         self.0.read_through.send_replace(Some(position));
+    }
+
+    /// Whether gateways can join this cloud. If not, storing and replaying do not depend on the keys topic.
+    pub fn is_joinable(&self) -> bool {
+        self.0.is_joinable
     }
 
     /// Waits until the table has been filled once. Before that, forged entries would pass.

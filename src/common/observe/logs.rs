@@ -59,7 +59,7 @@ fn log_panics() {
 /// The names that may follow `tidegate::` in `log.level`, and the log targets that each of them selects.
 ///
 /// Every crate has a row. A row also lists the code in other crates that an operator knows by the same name.
-const PARTS: [(&str, &[&str]); 17] = [
+const PARTS: [(&str, &[&str]); 18] = [
     // The embedded broker. The MQTT broker is `mqtt`.
     ("broker", &["tidegate_broker"]),
     ("cli", &["tidegate_cli"]),
@@ -78,12 +78,14 @@ const PARTS: [(&str, &[&str]); 17] = [
             "tidegate_decode",
             "tidegate_downlink",
             "tidegate_identity",
+            "tidegate_membership",
             "tidegate_models",
             "tidegate_uplink",
         ],
     ),
     ("fleet", &["tidegate_fleet", "tidegate_cloud::fleet"]),
     ("identity", &["tidegate_identity"]),
+    ("membership", &["tidegate_membership", "tidegate_cloud::fleet::joining"]),
     ("models", &["tidegate_models", "tidegate_edge::agents::models", "tidegate_cloud::fleet::models"]),
     ("mqtt", &["tidegate_mqtt", "tidegate_edge::ingest::mqtt"]),
     ("pulsar", &["tidegate_pulsar"]),
