@@ -32,6 +32,9 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use load::Load;
 use tempfile::TempDir;
+use tokio::net::TcpListener;
+use warp::{Filter, Reply};
+
 use tidegate_commands::Commands;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
@@ -44,8 +47,6 @@ use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
-use tokio::net::TcpListener;
-use warp::{Filter, Reply};
 
 const SERVERS: [&str; 3] = ["ceiling", "warp", "tidegate"];
 
@@ -223,6 +224,7 @@ async fn tidegate(dir: PathBuf) {
             tls: None,
             ready: Arc::new(AtomicBool::new(true)),
             downlink: Default::default(),
+            vitals: Default::default(),
         },
     );
     tasks.stopping().cancelled().await;

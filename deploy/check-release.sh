@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 . deploy/need.sh
 command -v dpkg >/dev/null 2>&1 || { echo "not checked: the release (dpkg is not installed)"; exit 0; }
 need_rust
-need cc=build-essential python3=python3 shellcheck=shellcheck
+need cc=build-essential python3=python3 shellcheck=shellcheck openssl=openssl
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 checks=0
@@ -35,11 +35,12 @@ edge_name=tidegate-edge-$version-$target edge_program=$work/tidegate-edge-$targe
 (cat "$program" && echo edge) | install /dev/stdin "$edge_program"
 deploy/sbom.py "$edge_program" "$target-unknown-linux-gnu" cc --no-default-features --features edge >"$edge_program.cdx.json"
 export SOURCE_DATE_EPOCH=1700000000
-release() { deploy/release.sh "$target" --programs "$work" "$@" >/dev/null; }
+for key in ours theirs; do openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "$work/$key.key"; done
+release() { deploy/release.sh "$target" --programs "$work" --key "$work/ours.key" "$@" >/dev/null; }
 
 release --out "$files" --tag "v$version"
 deb=tidegate_$version-1_$(dpkg --print-architecture).deb
-(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" {"$name","$edge_name"}.{cdx.json,tar.gz} "$deb" install.sh |
+(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" {"$name","$edge_name"}.{cdx.json,tar.gz} "$deb" install.sh release.pem |
   sort | cmp - <(sort SHA256SUMS)) ||
   no "SHA256SUMS does not list exactly the files of the release"
 dpkg-deb --fsys-tarfile "$files/$deb" | tar -xO ./usr/bin/tidegate | cmp - "$program" || no "the package has another program"
@@ -85,11 +86,15 @@ echo >>"$work/again/$name.tar.gz"
 refuses 'does not match' installer --release "$work/again/$name.tar.gz"
 refuses 'does not match' installer --release "$work/again/renamed.tar.gz"
 refuses 'is not the archive of a release' installer --release "$name-rootfs.tar.gz"
+(cd "$work/again" && sha256sum "$name.tar.gz" >SHA256SUMS)
+refuses 'is not signed with the key' installer --release "$work/again/$name.tar.gz"
+rm "$work/again/SHA256SUMS.sig"
+refuses 'SHA256SUMS.sig: no such file' installer --release "$work/again/$name.tar.gz"
 rm "$work/again/SHA256SUMS"
 refuses 'SHA256SUMS: no such file' installer --release "$work/again/$name.tar.gz"
 refuses 'use --release' installer --binary "$program"
 [ -z "$(ls -A "$root")" ] || no "a refused installation left files behind"
-ok "the installer refuses a damaged, unlisted or wrong archive, and changes nothing"
+ok "the installer refuses a damaged, unlisted, unsigned or wrong archive, and changes nothing"
 
 installer --release "$edge_name.tar.gz" >/dev/null
 cmp "$edge_program" "$installed" || no "the gateways' archive has another program"
@@ -108,12 +113,21 @@ cmp "$work/older" "$installed" || no "the rollback kept the new program"
 [ -z "$(ls -A "$work/tmp")" ] || no "the installer left temporary files"
 ok "the downloaded files alone install, upgrade and roll back"
 
+release --out "$work/theirs" --key "$work/theirs.key"
+refuses "is not signed with the key $root/etc/tidegate/release.pem" installer --release "$work/theirs/$name.tar.gz"
+installer --release "$work/theirs/$name.tar.gz" --no-signature >/dev/null
+cmp "$files/release.pem" "$root/etc/tidegate/release.pem" || no "an unverified release replaced the key"
+installer --release "$work/theirs/$name.tar.gz" --key "$work/theirs/release.pem" >/dev/null
+refuses 'is not signed with the key' installer --release "$name.tar.gz"
+ok "later releases need the first one's signer, until --key names another"
+
+refuses 'cannot sign with' release --out "$work/refused" --key "$files/release.pem"
 refuses 'is not empty' release --out "$files"
 refuses 'the tag is v0.0.0' release --out "$work/refused" --tag v0.0.0
 echo >>"$program"
 refuses 'describes another program' release --out "$work/refused"
 [ ! -e "$work/refused" ] || no "a refused release left files behind"
-ok "a used directory, a wrong tag and an outdated bill of materials stop the release"
+ok "a public key, a used directory, a wrong tag and an outdated bill of materials stop the release"
 
 shellcheck -x deploy/release.sh deploy/check-release.sh
 ok "shellcheck"

@@ -118,6 +118,39 @@ package() {
   ok "reinstalling the package restarts the running service"
 }
 
+# A release is a script that names its version, runs COMMAND, and executes the real program.
+publish() { # VERSION COMMAND
+  # shellcheck disable=SC2016 # "$@" is for the script that is written
+  printf '#!/bin/sh\n[ "$1" = --version ] && echo tidegate %s && exit\n%s\nexec /usr/bin/tidegate "$@"\n' "$1" "$2" >"dist/$1"
+  center release publish "$1" "x86_64=dist/$1"
+}
+center() { tidegate "$@" --config /root/server/cloud.toml; }
+runs() { ready && center nodes press-7 --json | grep "\"software\": *\"$1\"" >/dev/null; }
+
+upgrade_from_the_center() {
+  tidegate init --name localhost --dir /root/server >/dev/null
+  center cloud 2>/root/server/log &
+  eventually center nodes
+  echo TIDEGATE_DOWNLINK_UPGRADE_TRIAL=30s >/etc/tidegate/edge.env
+  systemctl restart tidegate-edge
+  tidegate join "$(center join-token create)" --id press-7
+  before=$(pid)
+  publish 9.0.1 'id -un >/var/lib/tidegate/who'
+  center upgrade 9.0.1 --node press-7 --wait
+  [ "$(cat /var/lib/tidegate/who)" = tidegate ]
+  [ "$(pid)" = "$before" ]
+  systemctl reload tidegate-edge
+  systemctl restart tidegate-edge
+  runs 9.0.1
+  ok "an upgrade from the center runs unprivileged, is committed, and outlasts a restart"
+  publish 9.0.2 'echo broken >&2; exit 64'
+  center upgrade 9.0.2 --node press-7 --wait >/tmp/said 2>&1 || true
+  grep -q 'its last lines: broken' /tmp/said
+  eventually runs 9.0.1
+  center audit
+  ok "a release that exits with 64 is reverted, and every event has arrived"
+}
+
 if [ "$stage" = install ]; then
   install_and_upgrade
   watchdog
@@ -134,6 +167,7 @@ last=$(post)
 waiting=$(curl -fsS $url/v1/status | sed -n 's/.*"backlog_events": *\([0-9]*\).*/\1/p' | head -n 1)
 [ "$waiting" = "$last" ]
 ok "after a power cut: started automatically, all $acknowledged acknowledged events are intact"
+upgrade_from_the_center
 dpkg --purge tidegate
 [ "$(state)" != active ]
 [ -z "$(find /etc /usr -name '*tidegate*')" ] && [ -z "$(ls -A /var/lib/tidegate)" ]

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests Tidegate under a real systemd in a minimal Debian VM (qemu, no KVM needed): installation with deploy/install.sh and with
-# the package, good and bad upgrades, reload, kill -9, the watchdog, a hung disk and a power cut. The steps that run inside
-# the VM are in check-systemd-inside.sh.
+# the package, good and bad upgrades by hand and from the center, reload, kill -9, the watchdog, a hung disk and a power cut.
+# The steps that run inside the VM are in check-systemd-inside.sh.
 # usage: deploy/check-systemd.sh [TIDEGATE]    (target/debug/tidegate, or a static one)
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,7 +14,7 @@ fi
 need qemu-system-x86_64=qemu-system-x86 mmdebstrap=mmdebstrap mke2fs=e2fsprogs shellcheck=shellcheck
 shellcheck -x deploy/check-systemd.sh deploy/check-systemd-inside.sh
 tidegate=$(realpath "${1:-target/debug/tidegate}")
-BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; about 60 are needed on an idle host
+BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; about 200 are needed on an idle host
 work=$(mktemp -d)
 trap '[ -z "${qemu:-}" ] || kill -KILL "$qemu" 2>/dev/null; rm -rf "$work"' EXIT
 

@@ -22,7 +22,10 @@ Running it again changes only what differs. An existing configuration is never m
 
   --role edge|cloud   edge: a gateway between devices and Pulsar; cloud: the cloud side
   --binary FILE       the tidegate binary to install
-  --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; it must match the file SHA256SUMS in the same directory
+  --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; SHA256SUMS and SHA256SUMS.sig must be in the same directory
+  --key FILE          the public key that must have signed the release (default: /etc/tidegate/release.pem, where the first
+                      installation saves it; before that, release.pem beside the archive)
+  --no-signature      check only the checksum, on a machine without openssl
   --join TOKEN        join with a token from "tidegate join-token create"; - reads it from standard input. Implies --role edge.
                       With --root, the token is stored, and each copy of the image joins at its first contact
   --init HOST [...]   run "tidegate init --name HOST" with all further options, so write it last. Implies --role cloud
@@ -64,14 +67,15 @@ fail() { warn "$*"; exit $EXIT_FAILED; }
 # --- arguments
 
 role='' binary='' release='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge='' joins=0 inits=0
+key='' signed=1
 unset token # an exported variable of this name would pass the token on to every child process
 while [ $# -gt 0 ]; do
   case $1 in
-    --role | --binary | --release | --root | --prefix | --service | --wait | --join)
+    --role | --binary | --release | --root | --prefix | --service | --wait | --join | --key)
       [ $# -ge 2 ] || refuse "$1 needs a value; see install.sh --help"
       case $1 in
         --role) role=$2 ;; --binary) binary=$2 ;; --release) release=$2 ;; --root) root=${2%/} ;;
-        --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;; --join) token=$2 joins=1 ;;
+        --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;; --join) token=$2 joins=1 ;; --key) key=$2 ;;
       esac
       shift ;;
     --init) inits=1; shift; break ;;
@@ -80,6 +84,7 @@ while [ $# -gt 0 ]; do
     --uninstall) action=uninstall ;;
     --rollback) action=rollback ;;
     --purge) purge=1 ;;
+    --no-signature) signed=0 ;;
     -h | --help) usage; exit 0 ;;
     *tgjoin1.*) refuse "write the token after --join and a space; see install.sh --help" ;;
     *) refuse "unknown option $1; see install.sh --help" ;;
@@ -101,6 +106,7 @@ case $wait in '' | *[!0-9]*) refuse "--wait must be a number of seconds, not $wa
 case $prefix in /*) ;; *) refuse "--prefix must be an absolute path" ;; esac
 [ -z "$purge" ] || [ $action = uninstall ] || refuse "--purge requires --uninstall"
 [ -z "$binary" ] || [ -z "$release" ] || refuse "--binary and --release exclude each other; use one of them"
+[ -z "$key" ] || [ "${release:+1}$signed" = 11 ] || refuse "--key verifies a release; use it with --release, and without --no-signature"
 if [ -n "$root" ]; then
   [ -d "$root" ] || refuse "--root $root: no such directory"
   root=$(cd "$root" && pwd)
@@ -129,6 +135,7 @@ untried=$program.untried # exists during an upgrade, and after an interrupted on
 share=$root$prefix/share
 config=$root/etc/tidegate/$role.toml
 env_file=$root/etc/tidegate/$role.env
+saved_key=$root/etc/tidegate/release.pem
 case $role in
   edge) data=/var/lib/tidegate other=cloud address=127.0.0.1:8800 ;;
   cloud) data=/var/lib/tidegate-cloud other=edge address=127.0.0.1:8900 ;;
@@ -363,12 +370,32 @@ $why" ;;
   esac
 }
 
+verify_signature() { # SHA256SUMS
+  command -v openssl >/dev/null 2>&1 || refuse "openssl is needed to verify the release; install it, or pass --no-signature"
+  if [ -z "$key" ]; then
+    key=$saved_key
+    [ -e "$key" ] || key=$(dirname "$1")/release.pem
+  fi
+  for file in "$1.sig" "$key"; do
+    [ -f "$file" ] || refuse "$file: no such file; download it from the release"
+  done
+  openssl dgst -sha256 -verify "$key" -signature "$1.sig" "$1" >/dev/null 2>&1 ||
+    refuse "$1 is not signed with the key $key, nothing was changed; download the release again, or pass its key with --key if you trust it"
+}
+
+# Saves the key that has signed this release, so that later releases need the same signer.
+save_key() {
+  [ -z "$key" ] || ! place "$key" "$saved_key" 0644 ||
+    say "later releases must be signed with $saved_key, whose SHA-256 is $(sha256sum <"$saved_key" | cut -d ' ' -f 1)"
+}
+
 # Verifies and unpacks the release. Its binary, service files and examples are then installed.
 unpack_release() {
   sums=$(dirname "$release")/SHA256SUMS
   for file in "$release" "$sums"; do
     [ -f "$file" ] || refuse "$file: no such file; download the archive and SHA256SUMS into one directory"
   done
+  [ $signed = 0 ] || verify_signature "$sums"
   sum=$(sha256sum <"$release") || refuse "cannot compute the checksum of $release; check that it is readable and sha256sum is installed"
   grep -Fqx "${sum%% *}  ${release##*/}" "$sums" ||
     refuse "$release does not match $sums, nothing was changed; download both from the same release again, and keep their names"
@@ -549,6 +576,7 @@ case $action in
     [ -n "$binary" ] || refuse "missing --binary FILE or --release FILE; specify what to install"
     [ -z "$unit" ] || [ -d "$here/$service" ] || refuse "$here/$service is missing; use --release FILE, or the install.sh in the repository"
     install
+    save_key
     [ $joins = 0 ] || join_fleet
     [ $inits = 0 ] || "$program" init --name "$@" ||
       fail "$name is installed, but not set up; correct the problem above, then run: tidegate init --name $*" ;;

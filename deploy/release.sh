@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 usage() {
   cat <<'HELP'
-usage: deploy/release.sh [aarch64] [armv7] [x86_64] [--out DIR] [--programs DIR] [--with HOW] [--tag TAG]
+usage: deploy/release.sh --key FILE [aarch64] [armv7] [x86_64] [--out DIR] [--programs DIR] [--with HOW] [--tag TAG]
 
 Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
 
@@ -16,25 +16,28 @@ Makes the files of a release for the named targets (default: all three). Paths a
   tidegate-VERSION-TARGET-rootfs.tar.gz   the root file system of the container image, for "docker import"
   *.cdx.json                              the bill of materials of each program, in CycloneDX format
   install.sh, SHA256SUMS                  the installer, and the checksums of all other files
+  SHA256SUMS.sig, release.pem             the signature of the checksums, and the public key that verifies it
 
+  --key FILE       the private key that signs the release. Keep it, because gateways remember its public half. Create it with:
+                   openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out FILE
   --out DIR        where to write them; must be new or empty (default: dist/release)
   --programs DIR   do not build; package the programs that deploy/build.sh wrote to DIR
   --with HOW       passed to deploy/build.sh (default: packages, which needs Debian 12 on x86-64)
   --tag TAG        stop unless TAG is "v" and the version in Cargo.toml
 
 Each program is started once, under qemu if it is for another architecture. The same programs, source and tools give the same
-files, byte for byte. Their timestamps are SOURCE_DATE_EPOCH (default: the time of the last commit).
+files, byte for byte, except the signature. Their timestamps are SOURCE_DATE_EPOCH (default: the time of the last commit).
 HELP
 }
 
 fail() { echo "release.sh: $1" >&2; exit "${2:-1}"; }
 
-targets=() out=dist/release programs='' with=packages tag=''
+targets=() out=dist/release programs='' with=packages tag='' key=''
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
     aarch64|armv7|x86_64) targets+=("$1") ;;
-    --out|--programs|--with|--tag)
+    --out|--programs|--with|--tag|--key)
       [ -n "${2:-}" ] || fail "$1 needs a value; see deploy/release.sh --help" 64
       printf -v "${1#--}" %s "$2"
       shift ;;
@@ -45,6 +48,7 @@ done
 [ ${#targets[@]} -gt 0 ] || targets=(aarch64 armv7 x86_64)
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 [ -z "$tag" ] || [ "$tag" = "v$version" ] || fail "the tag is $tag, but Cargo.toml has version $version; change one of them" 64
+[ -n "$key" ] || fail 'missing --key FILE; see deploy/release.sh --help' 64
 [ -z "$(ls -A "$out" 2>/dev/null)" ] || fail "$out is not empty; delete it or choose another --out" 64
 [ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) ||
   fail 'the time of the last commit is unknown; set SOURCE_DATE_EPOCH' 64
@@ -106,7 +110,10 @@ make_deb() {
 }
 
 # Find missing tools before the builds, which take minutes.
-need python3=python3 readelf=binutils cc=build-essential
+need python3=python3 readelf=binutils cc=build-essential openssl=openssl
+# "openssl dgst" verifies on every version that a gateway may have, but not with Ed25519.
+openssl dgst -sha256 -sign "$key" -out /dev/null </dev/null || fail "cannot sign with $key; use an EC or RSA key in PEM format" 64
+openssl pkey -in "$key" -pubout -out "$work/out/release.pem"
 need_rust
 need_cargo_deb
 for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; done
@@ -134,6 +141,7 @@ for target in "${targets[@]}"; do
 done
 cp deploy/install.sh "$work/out"
 (cd "$work/out" && sha256sum -- *) >"$work/SHA256SUMS"
+openssl dgst -sha256 -sign "$key" -out "$work/SHA256SUMS.sig" "$work/SHA256SUMS"
 mkdir -p "$out"
-mv "$work"/out/* "$work/SHA256SUMS" "$out"
+mv "$work"/out/* "$work"/SHA256SUMS* "$out"
 stat -c '%n: %s bytes' "$out"/*

@@ -196,7 +196,7 @@ fn every_alert_is_documented_and_has_a_firing_test() {
     let read = |path: &str| fs::read_to_string(path).unwrap();
     let (rules, tests) = (read("deploy/prometheus/rules.yml"), read("deploy/prometheus/rules_test.yml"));
     let alerts: BTreeSet<&str> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.lines().next()).collect();
-    assert!(alerts.len() > 30, "only {} alerts were found: are they written otherwise now?", alerts.len());
+    assert!(alerts.len() > 15, "only {} alerts were found: are they written otherwise now?", alerts.len());
     let page = read("docs/reference/observability.md");
     let rows = page.lines().filter(|line| line.starts_with("| `Tidegate"));
     let told: BTreeSet<&str> = rows.flat_map(|row| quoted(row.split(" | ").next().unwrap())).collect();

@@ -20,8 +20,19 @@ jobs:
       # The cross compilers and Rust's libraries for ARM are Debian's packages.
       - name: Build
         run: >-
-          docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
-          debian:12 /tidegate/deploy/release.sh --tag "$GITHUB_REF_NAME"
+          docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)" debian:12 sh -ec
+          'for target in aarch64 armv7 x86_64; do for edge in "" --edge; do
+          /tidegate/deploy/build.sh $target --with packages --dir dist $edge; done; done'
+
+      # The key is present only after the builds, which run the code of dependencies.
+      - name: Package and sign
+        env:
+          KEY: ${{ secrets.RELEASE_KEY }}
+        run: >-
+          printenv KEY >"$RUNNER_TEMP/key" &&
+          docker run --rm --volume "$PWD:/tidegate" --volume "$RUNNER_TEMP/key:/key:ro"
+          --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
+          debian:12 /tidegate/deploy/release.sh --programs dist --key /key --tag "$GITHUB_REF_NAME"
 
       - name: Upload
         env:

@@ -1,4 +1,4 @@
-//! `tidegate command`: sends, lists and cancels device commands through a gateway's HTTP API.
+//! `tidegate command`: sends, lists and cancels device commands through a gateway's HTTP API or the cloud.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,13 +13,16 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::shared::args::http_url;
-use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use crate::shared::gateway_client::{GatewayArgs, GatewayClient};
+use crate::shared::remote::{self, Request};
 use crate::shared::terminal::print;
 use crate::shared::text::escape_control;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::Action as Remote;
+use tidegate_fleet::artifact::request::WAIT_S_MAX;
 
 /// Exit code for a command that failed, was rejected by the device, expired or was canceled.
 const EXIT_NOT_DONE: u8 = 1;
@@ -32,7 +35,7 @@ Examples:
   tidegate command send press-7 reboot
   tidegate command send press-7 set-speed --data '{\"rpm\":900}' --wait 30s
   tidegate command send press-7 firmware --file update.bin --id update-2026-02
-  tidegate command send sensor-3 reboot --node press-7 --cloud http://cloud.example:8900
+  tidegate command send sensor-3 reboot --node press-7 --wait 1min      through the cloud
 
 Exit codes: 0 queued, or with --wait completed; 1 failed, rejected by the device, expired or canceled; 64 invalid
 request; 75 no result in time, or the gateway is unreachable (try again).";
@@ -81,20 +84,30 @@ pub struct SendArgs {
     /// ID for the command, which makes retries safe [default: a new one]
     #[arg(long)]
     id: Option<String>,
-    /// Name of the device's gateway, to send the command through the cloud; the result arrives as an event
-    #[arg(long, value_name = "NODE", conflicts_with_all = ["wait", "url"])]
-    node: Option<String>,
     #[command(flatten)]
-    at: GatewayArgs,
-    #[command(flatten)]
-    cloud: CloudUrlArg,
+    at: RouteArgs,
 }
 
+/// Options that reach the gateway directly, or through the cloud.
 #[derive(Args, Clone, Debug)]
-pub struct CloudUrlArg {
+pub struct RouteArgs {
+    /// Name of the device's gateway, to reach it through the cloud
+    #[arg(long, value_name = "NODE", conflicts_with = "url")]
+    node: Option<String>,
+    #[command(flatten)]
+    gateway: GatewayArgs,
     /// With --node: URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
+}
+
+impl RouteArgs {
+    /// Returns the cloud and the gateway's name, if `--node` is given.
+    fn through_cloud(&self) -> Result<Option<(CloudClient, &str)>, CliError> {
+        let GatewayArgs { config, token_file, .. } = self.gateway.clone();
+        let Some(node) = &self.node else { return Ok(None) };
+        Ok(Some((CloudArgs::new(self.cloud.clone(), config, token_file).client()?, node)))
+    }
 }
 
 #[derive(Args, Clone, Debug)]
@@ -105,7 +118,7 @@ pub struct ListArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    at: GatewayArgs,
+    at: RouteArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -115,7 +128,7 @@ pub struct CancelArgs {
     /// ID of the command, as printed by `tidegate command send`
     id: String,
     #[command(flatten)]
-    at: GatewayArgs,
+    at: RouteArgs,
 }
 
 pub fn run(command: &Action) -> ExitCode {
@@ -133,12 +146,32 @@ pub fn run(command: &Action) -> ExitCode {
 fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     let wait = args.wait.as_deref().map(parse_duration).transpose();
     let wait = wait.map_err(|e| CliError::usage(format!("--wait: {e}")))?;
-    if let Some(node) = &args.node {
-        return send_through_cloud(args, node);
+    let (device, mut args) = (&args.device, args.clone());
+    if let Some((cloud, node)) = args.at.clone().through_cloud()? {
+        // A fixed ID makes the request idempotent if the response is lost.
+        let id = args.id.get_or_insert_with(random::uuid_v7).clone();
+        cloud.post(&format!("/v1/nodes/{}{}", encode(node), cloud_path(device)), &body_of(&args)?)?;
+        return await_result(&args, &id, wait, |left| {
+            let wait_s = left.as_secs().min(WAIT_S_MAX.into()) as u32;
+            let action = Remote::CommandState { device: device.clone(), id: id.clone(), wait_s: wait_s.max(1) };
+            let answer = Request::send(&cloud, node, &action)?.wait(&cloud, left)?;
+            Ok(answer.map_or(json!({ "state": "waiting" }), |state| serde_json::from_slice(&state).unwrap_or_default()))
+        });
     }
-    let gateway = GatewayClient::new(&args.at)?;
-    let sent = gateway.call("POST", &path(&args.device, None), Some(body_of(args)?))?;
-    let id = text(&sent["id"]);
+    let gateway = GatewayClient::new(&args.at.gateway)?;
+    let id = text(&gateway.call("POST", &path(device, None), Some(body_of(&args)?))?["id"]);
+    await_result(&args, &id, wait, |left| {
+        gateway.call("GET", &format!("{}?wait={}ms", path(device, Some(&id)), left.min(POLL_MAX).as_millis()), None)
+    })
+}
+
+/// Prints the ID, or with `wait` the result. `state` waits for the command's end for at most the given time.
+fn await_result(
+    args: &SendArgs,
+    id: &str,
+    wait: Option<Duration>,
+    state: impl Fn(Duration) -> Result<Value, CliError>,
+) -> Result<ExitCode, CliError> {
     let Some(wait) = wait else {
         print(&format!("{id}\n"));
         return Ok(ExitCode::SUCCESS);
@@ -146,15 +179,14 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     eprintln!("tidegate: command {id} is queued; waiting for {} to respond", args.device);
     let end = Instant::now() + wait;
     loop {
-        let left = end.saturating_duration_since(Instant::now()).min(POLL_MAX);
-        let place = format!("{}?wait={}ms", path(&args.device, Some(&id)), left.as_millis());
-        let state = gateway.call("GET", &place, None)?;
+        let state = state(end.saturating_duration_since(Instant::now()))?;
         match state["state"].as_str() {
             Some("waiting") if Instant::now() < end => {}
             Some("waiting") => {
+                let node = args.at.node.as_ref().map(|node| format!(" --node {node}")).unwrap_or_default();
                 eprintln!(
                     "tidegate: timed out, but the command is still queued; cancel it with `tidegate command cancel \
-                     {} {id}`",
+                     {} {id}{node}`",
                     args.device
                 );
                 return Ok(ExitCode::from(EXIT_TEMPORARY));
@@ -166,18 +198,6 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
             }
         }
     }
-}
-
-/// Sends the command through the cloud, which signs it. The gateway queues it like a command that was sent locally.
-fn send_through_cloud(args: &SendArgs, node: &str) -> Result<ExitCode, CliError> {
-    let mut args = args.clone();
-    // A fixed ID makes the request idempotent if the response is lost.
-    args.id.get_or_insert_with(random::uuid_v7);
-    let GatewayArgs { config, token_file, .. } = args.at.clone();
-    let cloud = CloudArgs::new(args.cloud.cloud.clone(), config, token_file).client()?;
-    let sent = cloud.post(&format!("/v1/nodes/{}{}", encode(node), cloud_path(&args.device)), &body_of(&args)?)?;
-    print(&format!("{}\n", text(&sent["id"])));
-    Ok(ExitCode::SUCCESS)
 }
 
 fn cloud_path(device: &str) -> String {
@@ -204,38 +224,45 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
 }
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
-    let gateway = GatewayClient::new(&args.at)?;
-    let mut after = String::new();
-    let mut any = false;
-    loop {
-        let found = gateway.call("GET", &format!("{}?wait=0s{after}", path(&args.device, None)), None)?;
-        let commands = found["commands"].as_array().map(Vec::as_slice).unwrap_or_default();
-        for command in commands {
-            any = true;
-            let line = match args.json {
-                true => format!("{command}\n"),
-                false => format!(
-                    "{:<36}  {:<24}  {:<24}  {}\n",
-                    text(&command["id"]),
-                    text(&command["created"]),
-                    text(&command["expires"]),
-                    text(&command["name"])
-                ),
-            };
-            print(&line);
+    let mut commands: Vec<Value> = Vec::new();
+    if let Some((cloud, node)) = args.at.through_cloud()? {
+        let lines = remote::ask(&cloud, node, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
+        commands.extend(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok));
+    } else {
+        let (gateway, mut after) = (GatewayClient::new(&args.at.gateway)?, String::new());
+        loop {
+            let found = gateway.call("GET", &format!("{}?wait=0s{after}", path(&args.device, None)), None)?;
+            let page = found["commands"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let Some(last) = page.last() else { break };
+            after = format!("&after={}", text(&last["id"]));
+            commands.extend_from_slice(page);
         }
-        let Some(last) = commands.last() else { break };
-        after = format!("&after={}", text(&last["id"]));
     }
-    if !any && !args.json {
+    for command in &commands {
+        let [id, created, expires, name] = ["id", "created", "expires", "name"].map(|key| text(&command[key]));
+        print(&if args.json {
+            format!("{command}\n")
+        } else {
+            format!("{id:<36}  {created:<24}  {expires:<24}  {name}\n")
+        });
+    }
+    if commands.is_empty() && !args.json {
         eprintln!("no pending commands for {}", args.device);
     }
     Ok(())
 }
 
-fn cancel(args: &CancelArgs) -> Result<(), CliError> {
-    let gateway = GatewayClient::new(&args.at)?;
-    gateway.call("DELETE", &path(&args.device, Some(&args.id)), None).map(drop)
+fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
+    let Some((cloud, node)) = at.through_cloud()? else {
+        return GatewayClient::new(&at.gateway)?.call("DELETE", &path(device, Some(id)), None).map(drop);
+    };
+    let answer =
+        remote::ask(&cloud, node, &Remote::CancelCommand { device: device.clone(), id: id.clone() }, remote::TIMEOUT);
+    let answer = answer.map_err(|e| if e.code == EXIT_TEMPORARY { e } else { CliError::usage(e) })?;
+    match text(&serde_json::from_slice::<Value>(&answer).unwrap_or_default()["state"]).as_str() {
+        "cancelled" => Ok(()),
+        state => Err(CliError::usage(format!("command {id} has already ended as {state}"))),
+    }
 }
 
 fn path(device: &str, id: Option<&str>) -> String {
@@ -262,9 +289,12 @@ mod tests {
             expires: Some("1h".into()),
             wait: None,
             id: None,
-            node: None,
-            cloud: CloudUrlArg { cloud: None },
-            at: GatewayArgs { url: None, config: None, token_file: None },
+
+            at: RouteArgs {
+                node: None,
+                cloud: None,
+                gateway: GatewayArgs { url: None, config: None, token_file: None },
+            },
         }
     }
 

@@ -2,13 +2,14 @@
 
 use clap::Args;
 
+use crate::diagnostics;
 use crate::shared::args::ConfigArgs;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::terminal::print_warnings;
 use tidegate_common::observe::logs::Logs;
 use tidegate_config::{Env, LocalConfig};
 use tidegate_edge::agents::startup::ConfigInput;
-use tidegate_edge::app;
+use tidegate_edge::{app, upgrade};
 
 pub const AFTER: &str = "\
 First steps, without a configuration file or a broker:
@@ -45,11 +46,19 @@ pub struct EdgeArgs {
 
 pub fn run(args: &EdgeArgs) -> Result<(), CliError> {
     let file = args.config.config.clone();
+    upgrade::launcher::launch(file.as_deref());
+    let diagnostics = Some(diagnostics::of(file.clone()));
     let again = move || LocalConfig::load(file.as_deref(), Env::of_process());
     let local = again().map_err(config_error)?;
     print_warnings(local.warnings());
     let log = &local.config().log;
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
-    let source = ConfigInput { local, reload: Box::new(again), ignore_pushed: args.ignore_pushed };
+    let source = ConfigInput {
+        local,
+        reload: Box::new(again),
+        ignore_pushed: args.ignore_pushed,
+        has_launcher: true,
+        diagnostics,
+    };
     app::edge(source, logs).map_err(CliError::from)
 }

@@ -17,13 +17,25 @@ const COLUMNS_MAX: usize = 100;
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
-    ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log"]),
-    ("Change", &["config", "model", "rollout", "command", "devices"]),
+    ("Look", &["doctor", "nodes", "logs", "tail", "audit", "outbox", "replay"]),
+    ("Change", &["config", "model", "rollout", "command", "devices", "upgrade"]),
     ("Set up", &["init", "join-token", "join", "login", "operators", "keys"]),
 ];
 
 /// Commands that few people need. They are only named, so that the overview fits on one screen.
-const MORE: [&str; 7] = ["broker", "provision", "migrate", "access", "support-bundle", "completions", "man"];
+const MORE: [&str; 11] = [
+    "check",
+    "operator-log",
+    "restart",
+    "release",
+    "broker",
+    "provision",
+    "migrate",
+    "access",
+    "support-bundle",
+    "completions",
+    "man",
+];
 
 pub const AFTER_COMPLETIONS: &str = "\
 Install for all users (as root; takes effect in new shells):

@@ -13,8 +13,9 @@ use crate::shared::error::CliError;
 use crate::shared::service::{act_as_service, load_error, service_env};
 use crate::shared::terminal::print;
 use crate::shared::{installed, local_process};
+use tidegate_common::sys::files;
 use tidegate_common::sys::files::LockHolder;
-use tidegate_config::joined::{CA_FILE, TOKEN_FILE};
+use tidegate_config::joined::{CA_FILE, NO_UPGRADES_FILE, TOKEN_FILE};
 use tidegate_config::{EdgeConfig, LocalConfig, Mode};
 use tidegate_fleet::join::{JoinToken, TokenKind};
 use tidegate_membership::{JoinError, JoinOptions, JoinResult};
@@ -62,6 +63,9 @@ pub struct JoinArgs {
     /// Join with a new key although this gateway has joined, or runs with an uplink of its own
     #[arg(long)]
     force: bool,
+    /// Refuse `tidegate upgrade` from the center
+    #[arg(long)]
+    no_upgrades: bool,
 }
 
 pub fn run(args: &JoinArgs) -> Result<(), CliError> {
@@ -75,6 +79,12 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
         return Err(CliError::usage(text));
     }
     let service = act_as_service(dir)?;
+    let marker = dir.join(NO_UPGRADES_FILE);
+    let noted = match args.no_upgrades {
+        true => files::create_data_dir(dir).and_then(|()| files::replace(&marker, b"")),
+        false => files::remove_if_exists(&marker),
+    };
+    noted.map_err(|e| CliError::cannot_write(&marker, &e))?;
     if args.store || args.run {
         tidegate_membership::store_token(&local.config().node, &token).map_err(CliError::temporary)?;
         drop(service);

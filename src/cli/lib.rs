@@ -17,6 +17,8 @@ mod cloud;
 mod command;
 mod config;
 mod devices;
+#[cfg(feature = "edge")]
+mod diagnostics;
 mod doctor;
 #[cfg(feature = "edge")]
 mod edge;
@@ -28,6 +30,7 @@ mod join;
 mod join_token;
 mod keys;
 mod login;
+mod logs;
 #[cfg(feature = "cloud")]
 mod migrate;
 mod model;
@@ -37,7 +40,9 @@ mod operator_log;
 mod operators;
 mod outbox;
 pub mod provision;
+mod release;
 mod replay;
+mod restart;
 mod rollout;
 mod shared;
 #[cfg(all(feature = "edge", feature = "cloud"))]
@@ -115,6 +120,18 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Collect diagnostics into one archive, without secrets
     SupportBundle(support_bundle::SupportArgs),
+    /// Read a gateway's log from the center
+    #[command(after_long_help = logs::AFTER)]
+    Logs(logs::LogsArgs),
+    /// Restart gateways from the center
+    #[command(after_long_help = restart::AFTER)]
+    Restart(restart::RestartArgs),
+    /// Sign and list releases of Tidegate for gateways
+    #[command(subcommand)]
+    Release(release::ReleaseCommand),
+    /// Roll a published release out to gateways
+    #[command(after_long_help = release::upgrade::AFTER)]
+    Upgrade(Box<release::upgrade::UpgradeArgs>),
     /// Sign, push and roll back gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -186,7 +203,11 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    let done = match cli.command {
+    run(cli.command)
+}
+
+fn run(command: Command) -> ExitCode {
+    let done = match command {
         #[cfg(all(feature = "edge", feature = "cloud"))]
         Command::Standalone(args) => standalone::run(&args),
         #[cfg(feature = "edge")]
@@ -205,6 +226,10 @@ pub fn main() -> ExitCode {
         Command::Check(args) => return check::run(&args),
         Command::Doctor(args) => return doctor::run(&args),
         Command::SupportBundle(args) => support_bundle::run(&args),
+        Command::Logs(args) => logs::run(&args),
+        Command::Restart(args) => restart::run(&args),
+        Command::Release(command) => release::run(&command).map(|out| print(&out)),
+        Command::Upgrade(args) => release::upgrade::run(&args).map(|out| print(&out)),
         Command::Config(command) => config::run(&command),
         Command::Model(command) => model::run(&command),
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),

@@ -10,17 +10,19 @@ use crate::shared::error::CliError;
 use crate::shared::node_state::{groups, labels, state};
 use crate::shared::table::table;
 use crate::shared::text::{ago, document_label, text};
+use tidegate_common::event::Timestamp;
 use tidegate_config::node_id;
 
 pub const AFTER: &str = "\
   tidegate nodes --group plant-7
-  tidegate nodes press-7 --json
+  tidegate nodes --health
+  tidegate nodes press-7               with its health, and the details of its problems
   tidegate nodes set press-7 --group plant-7 --label line=2
   tidegate nodes revoke press-7
   tidegate nodes replace press-7
 
-STATE is \"ok\" when the gateway runs its assigned document and models. \"local\" means the local configuration without a
-pushed document.
+STATE is \"ok\" when the gateway runs its assigned documents and models, and reports no problem. \"local\" means the local
+configuration without a pushed document.
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
 
@@ -35,6 +37,9 @@ pub struct NodesArgs {
     /// Show only the gateways in this group
     #[arg(long)]
     group: Option<String>,
+    /// Show disk, flash wear, link usage, certificates, clock and restarts
+    #[arg(long)]
+    health: bool,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -165,7 +170,56 @@ fn list(args: &NodesArgs) -> Result<String, CliError> {
         return Ok("no gateway has reported yet; add one with \"tidegate join-token create\"\n".to_owned());
     }
     let head = ["NODE", "GROUPS", "LABELS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
-    Ok(table(&head, &nodes.iter().flat_map(rows).collect::<Vec<_>>()))
+    let overview = table(&head, &nodes.iter().flat_map(rows).collect::<Vec<_>>());
+    Ok(match (args.health, &nodes[..]) {
+        (true, _) => health(&nodes),
+        (false, [node]) if args.node.is_some() && !node["health"].is_null() => {
+            format!("{overview}\n{}", health(&nodes))
+        }
+        (false, _) => overview,
+    })
+}
+
+/// Returns a table with the figures of the last heartbeats, and then each problem with its cause.
+fn health(nodes: &[Value]) -> String {
+    let row = |node: &Value| {
+        let health = &node["health"];
+        let size = |key: &str| {
+            health[key].as_f64().map(|bytes| {
+                if bytes < 1e9 { format!("{:.1} MB", bytes / 1e6) } else { format!("{:.1} GB", bytes / 1e9) }
+            })
+        };
+        let expiry = health["certificate_expiry_s"].as_i64().map(|at| Timestamp::from_unix_ms(at.saturating_mul(1000)));
+        let cells = [
+            Some(text(node, "node")),
+            size("free_bytes"),
+            size("flash_bytes_per_day"),
+            size("link_bytes"),
+            expiry.map(|at| at.to_string().chars().take(10).collect()),
+            node["clock_offset_ms"].as_f64().map(|ms| format!("{:+.1} s", ms / 1000.0)),
+            health["restarts"].as_u64().map(|count| count.to_string()),
+            health["link_error"].as_str().map(str::to_owned),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
+    };
+    let head = [
+        "NODE",
+        "FREE DISK",
+        "FLASH PER DAY",
+        "LINK SINCE START",
+        "CERTIFICATE",
+        "CLOCK",
+        "RESTARTS",
+        "LAST LINK ERROR",
+    ];
+    let mut out = table(&head, &nodes.iter().map(row).collect::<Vec<_>>());
+    for node in nodes {
+        for problem in node["problems"].as_array().into_iter().flatten() {
+            let [severity, summary, detail] = ["severity", "summary", "detail"].map(|key| text(problem, key));
+            out += &format!("\n{}: {severity}: {summary}: {detail}\n", text(node, "node"));
+        }
+    }
+    out
 }
 
 /// Returns the gateway's row, and one row per machine if it has clones.

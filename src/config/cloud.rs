@@ -302,6 +302,8 @@ section! {
         /// Public keys used to verify the signatures of configuration documents. Documents signed with any other key
         /// are rejected. Use the same keys as in `downlink.artifact_keys` on the gateways.
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Public keys that may sign releases. Use the same keys as in `downlink.release_keys` on the gateways.
+        release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// Public keys used to verify the keyring, a signed list of trusted and revoked keys. Use the same keys as in
         /// `downlink.root_keys` on the gateways.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);

@@ -41,6 +41,17 @@ pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
     compare(&named(old), &named(new), NOT_NAMED)
 }
 
+/// Returns each key of `config` that has a value, with that value in TOML syntax and secrets hidden.
+pub fn values(config: &EdgeConfig) -> Vec<(String, String)> {
+    // The arguments of a command line may contain secrets.
+    let shown = |entry: Entry| match (entry.key, entry.is_default) {
+        (ORDER, _) => None,
+        ("health_command", false) => Some((entry.name(), "(a command line; not shown)".to_owned())),
+        _ => Some((entry.name(), entry.shown?)),
+    };
+    entries(config).into_iter().filter_map(shown).collect()
+}
+
 /// One key and value of a configuration that has been flattened for comparison.
 ///
 /// Arrays such as `[[lane]]` get an extra entry that records the order of their tables.

@@ -391,6 +391,13 @@ section! {
         /// Public keys that may sign assignments, the messages that tell a gateway which configuration to run. The
         /// cloud holds the private keys (`control.controller_key`).
         controller_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Public keys that may sign releases of Tidegate itself. Keep their private keys away from the cloud.
+        release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Whether `tidegate upgrade` may replace the running program with a signed release.
+        upgrades: bool = false, key(Flag).default_note("true after `tidegate join`, otherwise false").example("true");
+        /// How long a new release must run, deliver an event and serve devices before the upgrade is committed.
+        upgrade_trial: Duration = Duration::from_secs(600),
+            key(Time(Duration::from_secs(1), Duration::from_secs(86_400)));
         /// IDs of signing keys that are never trusted, even if a keyring lists them.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
         /// Further files that a pushed document may name. Without an entry here, a key in a document can name only the

@@ -18,6 +18,8 @@ pub const FILES: [&str; 2] = ["membership", "membership.copy"];
 /// The files in the data directory that stand in for `uplink.token_file` and `uplink.ca_file`.
 pub const TOKEN_FILE: &str = "broker.token";
 pub const CA_FILE: &str = "broker-ca.pem";
+/// The empty file that `tidegate join --no-upgrades` leaves in the data directory.
+pub const NO_UPGRADES_FILE: &str = "no-upgrades";
 
 /// Enough for a trust bundle of the maximum size in both its signed and its parsed form.
 const FILE_BYTES_MAX: u64 = 512 << 10;
@@ -43,6 +45,7 @@ pub struct Joined {
     pub root_keys: Vec<String>,
     pub artifact_keys: Vec<String>,
     pub controller_keys: Vec<String>,
+    pub release_keys: Vec<String>,
 }
 
 /// The names that the local configuration suggests for a gateway that joins.
@@ -85,6 +88,8 @@ impl Joined {
             ("downlink", "root_keys") => self.root_keys.join(","),
             ("downlink", "artifact_keys") => self.artifact_keys.join(","),
             ("downlink", "controller_keys") => self.controller_keys.join(","),
+            ("downlink", "release_keys") => self.release_keys.join(","),
+            ("downlink", "upgrades") if !data_dir.join(NO_UPGRADES_FILE).exists() => true.to_string(),
             _ => return None,
         };
         (!text.is_empty()).then_some(text)

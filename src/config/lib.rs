@@ -20,6 +20,7 @@ pub mod generate;
 pub mod inference;
 pub mod joined;
 pub mod key_text;
+pub mod layers;
 mod link;
 mod load;
 mod local_config;

@@ -103,7 +103,7 @@ impl Document {
     }
 
     /// Returns `[node]`, and whether it sets `id`. Errors are left to the reading of the whole document.
-    fn node(&self, env: &Env) -> Option<(Node, bool)> {
+    pub(super) fn node(&self, env: &Env) -> Option<(Node, bool)> {
         let root = self.parse().ok()?;
         let mut reader = ConfigReader::new(self, &root, env);
         Some((reader.section(), reader.is_set(KeyPath::of::<Node>("id"))))

@@ -1,14 +1,15 @@
 //! The gateway's local configuration, on which pushed documents can be overlaid.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
-use super::joined::LocalNames;
+use super::joined::{Joined, LocalNames};
 use super::overlay::{self, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
 use super::reader::FileChecks;
+use super::table::variable;
 
 /// An in-memory snapshot of the local configuration file and the environment variables.
 ///
@@ -38,6 +39,30 @@ impl LocalConfig {
     /// Returns the same file and variables with the current settings from joining. Blocks on disk I/O.
     pub fn refreshed(&self) -> Result<Self, ConfigErrors> {
         Self::of(self.document.clone(), self.env.clone())
+    }
+
+    /// Returns `node.data_dir`, even if other keys of the file are invalid or belong to a newer release.
+    pub fn data_dir(path: Option<&Path>, env: &Env) -> Option<PathBuf> {
+        Document::load(path).ok()?.node(env).map(|(node, _)| node.data_dir)
+    }
+
+    /// Returns where the local value of `key`, such as `uplink.window`, is from: "variable", "local file", "joining" or
+    /// "default".
+    pub fn source_of(&self, key: &str) -> &'static str {
+        let (section, name) = key.split_once(['.', ' ']).unwrap_or((key, ""));
+        let root = self.document.parse().unwrap_or_default();
+        let is_in_file = root.get(section).is_some_and(|value| match value.get_ref().as_table() {
+            Some(table) => table.contains_key(name),
+            None => true,
+        });
+        let is_joined =
+            |(joined, dir): &(Joined, PathBuf)| key == "node.id" || joined.value(dir, (section, name)).is_some();
+        match () {
+            () if self.env.get(&variable(section, name)).is_some() => "variable",
+            () if is_in_file => "local file",
+            () if self.document.joined.as_ref().is_some_and(is_joined) => "joining",
+            () => "default",
+        }
     }
 
     pub fn names(&self) -> LocalNames {

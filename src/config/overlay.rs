@@ -16,10 +16,11 @@ use super::confinement;
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
+use super::layers::{LAYERS_MAX, VARIABLES};
 use super::problem::{ConfigErrors, Problem, Warning};
 use super::reader::{ConfigReader, FileChecks, OtherMode, UNLESS_RESOLVED, bare};
 use super::table::{Section, key, section, variable};
-use super::value_types::{Count, Instant, Optional};
+use super::value_types::{Count, Instant, List, Optional, Text};
 use tidegate_common::event::time::Timestamp;
 
 /// Maximum size of a configuration pushed from the cloud. After base64 encoding, it must fit into one 1 MiB Pulsar
@@ -30,6 +31,9 @@ pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
+/// Maximum number of gateways that share one document as their own layer. More belong in a group.
+const NODES_MAX: usize = 1024;
+
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
     "document" => Header {
@@ -37,6 +41,12 @@ section! {
         version: Option<u64> = None, key(Optional(Count(1, VERSION_MAX))).example("12");
         /// Time after which gateways refuse to accept this configuration.
         expires: Option<Timestamp> = None, key(Optional(Instant)).example("2027-01-31T12:00:00Z");
+        /// The group whose layer this document is. Without this key and `nodes`, it is the fleet layer.
+        group: Option<String> = None, key(Optional(Text(64))).example("\"plant-7\"");
+        /// The gateways whose own layer this document is.
+        nodes: Vec<String> = Vec::new(), key(List(Text(64), NODES_MAX)).example("[\"press-7\"]");
+        /// The layers without which a gateway rejects this document: "fleet" or "group:NAME".
+        needs: Vec<String> = Vec::new(), key(List(Text(128), LAYERS_MAX)).example("[\"fleet\"]");
     }
 }
 
@@ -45,7 +55,6 @@ section! {
 enum Rule {
     All,
     Except(&'static [&'static str]),
-    Only(&'static [&'static str]),
     Never,
 }
 
@@ -79,7 +88,7 @@ const RULES: [(&str, Rule); 18] = [
     ("uplink", Rule::Except(&["tenant", "proxy", "proxy_user", "proxy_password_file"])),
     ("trace", Rule::All),
     // The log format must suit the site's log collector.
-    ("log", Rule::Only(&["level"])),
+    ("log", Rule::Except(&["format"])),
 ];
 
 /// Pairs of mutually exclusive keys, such as `token` and `token_file`. If a pushed configuration sets one, the local
@@ -112,7 +121,10 @@ impl Header {
     pub fn of(name: &str, text: &str) -> Result<Self, ConfigErrors> {
         let document = Document::new(name, text.to_owned());
         let mut root = document.parse().map_err(ConfigErrors::new)?;
-        let header_entry = root.remove_entry(Self::NAME);
+        let mut header_entry = root.remove_entry(Self::NAME);
+        if let Some((_, DeValue::Table(table))) = header_entry.as_mut().map(|(name, value)| (name, value.get_mut())) {
+            table.remove(VARIABLES);
+        }
         let root: DeTable<'_> = header_entry.into_iter().collect();
         // Environment variables must not override signed metadata.
         let env = Env::empty();
@@ -270,7 +282,7 @@ impl<'d> MergedTables<'d> {
     }
 }
 
-fn others(section: &str, key: &str) -> impl Iterator<Item = &'static str> {
+pub(super) fn others(section: &str, key: &str) -> impl Iterator<Item = &'static str> {
     let pair = ALTERNATIVES.into_iter().find(|(of, pair)| *of == section && pair.contains(&key));
     pair.into_iter().flat_map(|(_, pair)| pair).filter(move |other| *other != key)
 }
@@ -280,7 +292,6 @@ impl Rule {
         match self {
             Self::All => true,
             Self::Except(keys) => !keys.contains(&key),
-            Self::Only(keys) => keys.contains(&key),
             Self::Never => false,
         }
     }

@@ -197,7 +197,7 @@ fn every_config_section_has_a_rule_for_what_pushed_documents_may_override() {
         for key in keys.iter().filter(|key| key.name.ends_with("listen")) {
             assert!(!rule.allows(key.name), "{section}.{}", key.name);
         }
-        let (Rule::Except(named) | Rule::Only(named)) = rule else { panic!("{section}") };
+        let Rule::Except(named) = rule else { panic!("{section}") };
         assert!(named.iter().all(|name| keys.iter().any(|key| key.name == *name)), "{section} {named:?}");
     }
 }

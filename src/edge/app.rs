@@ -6,6 +6,7 @@ mod running_edge;
 mod status_line;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tokio::signal::unix::SignalKind;
 use crate::agents::startup::{AgentContext, ConfigInput, StartupPlan};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
+use crate::ingest::http::health::{self, Vitals};
 use crate::ingest::http::{HttpContext, Listener};
 use crate::ingest::http_settings::Settings;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
@@ -23,6 +25,7 @@ use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
+use crate::upgrade;
 use tidegate_commands::Commands;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
@@ -57,23 +60,33 @@ const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
 /// Time limit for exporting the remaining spans at shutdown.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
+/// Time after which a start no longer counts as failed.
+const GOOD_START: Duration = Duration::from_secs(30);
+
 /// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
 ///
-/// When the gateway gets a new name or key by joining, it stops in the same way and executes the program again.
+/// For a new name or key, an upgrade or an operator's request, it stops in the same way and executes the program again.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
+    let archive = logs.archive().clone();
     let prepared = PreparedGateway::new(source, logs)?;
-    run(async {
+    let result = run(async {
         let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
         let gateway = prepared.start().await?;
         let (tasks, service) = (gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line()));
         tokio::select! {
             biased;
             () = stop.requested(&tasks, service) => return exit_result(&tasks, gateway.stop().await),
-            () = gateway.membership.restart_requested() => sd_notify::reloading(),
+            () = gateway.restart_requested() => sd_notify::reloading(),
         }
         exit_result(&tasks, gateway.stop().await)?;
+        archive.flush();
         if stop_during_restart.has_arrived() { Ok(()) } else { Err(restart()) }
-    })
+    });
+    if let Err(error) = &result {
+        archive.note(&format!("the gateway ends with an error: {error}"));
+    }
+    archive.flush();
+    result
 }
 
 /// A gateway that has bound its ports and chosen its configuration, but does not serve yet.
@@ -102,6 +115,10 @@ impl PreparedGateway {
             source.local = source.local.refreshed().map_err(unavailable)?;
         }
         let plan = StartupPlan::load(&source)?;
+        // The store's lock shows that no other process uses the directory.
+        if plan.store.is_some() {
+            logs.archive().open(&source.local.config().node.data_dir);
+        }
         if plan.startup.config.log != source.local.config().log {
             logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
         }
@@ -134,6 +151,11 @@ impl Gateway {
     /// Returns the task groups whose failure must stop the process.
     pub fn tasks(&self) -> [&Tasks; 2] {
         [&self.ingest, &self.uplink]
+    }
+
+    /// Completes when the gateway needs the program to be started again.
+    pub async fn restart_requested(&self) {
+        self.membership.restart_requested().await;
     }
 
     /// Returns a function that formats the current status for the service manager.
@@ -217,17 +239,34 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         bridges: edge.bridges.statuses(),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
+        vitals: vitals(&config.node.data_dir, &inference),
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
-    let context = agent_context(edge, &source, status, clock, commands.clone(), &metrics);
+    let context = agent_context(edge, &source, &gateway);
     let membership = context.membership.clone();
     plan.start_agents(source, context, &metrics, hang_up)?;
     watch_routes(&uplink);
+    note_good_start(&ingest, &config.node.data_dir);
     inference.wait_until_loaded().await;
     mqtt.start(&ingest, mqtt_ctx, &metrics);
     listener.start(&ingest, gateway);
     Ok(Gateway { http, ingest, uplink, spans, links, membership, outbox, commands, state_store, broker, forwarder })
+}
+
+fn vitals(data_dir: &Path, inference: &Inference) -> Vitals {
+    Vitals::start(data_dir, inference.clone(), upgrade::programs::Programs::of(data_dir).fallback())
+}
+
+/// Tells the launcher that this start has worked, after a while or at a clean stop.
+fn note_good_start(tasks: &Tasks, data_dir: &Path) {
+    let (programs, group) = (upgrade::programs::Programs::of(data_dir), tasks.clone());
+    tasks.spawn_contained("good start", async move {
+        group.stopping().run_until_cancelled(tokio::time::sleep(GOOD_START)).await;
+        if group.failure().is_none() {
+            let _ = tokio::task::spawn_blocking(move || programs.clear_failed_starts()).await;
+        }
+    });
 }
 
 /// Makes failed links try again as soon as the machine has a new address or route.
@@ -270,21 +309,28 @@ fn mqtt_context<'c>(
 ///
 /// Its connection to the cloud runs in the uplink's task group, so it outlives ingest and can send the final `Leaving`
 /// report.
-fn agent_context(
-    mut edge: RunningEdge,
-    source: &ConfigInput,
-    status: Status,
-    clock: Clock,
-    commands: Commands,
-    metrics: &Metrics,
-) -> AgentContext<RunningEdge> {
+fn agent_context(mut edge: RunningEdge, source: &ConfigInput, gateway: &HttpContext) -> AgentContext<RunningEdge> {
+    let HttpContext { downlink: status, clock, commands, ref metrics, .. } = gateway.clone();
+    let gateway = gateway.clone();
+    let health = Box::new(move || health::check(&gateway));
     let multiplexer = edge.uplink.multiplexer(&edge.uplink_tasks);
     let link = Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
     let link_use = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
     let membership = Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), link_use, metrics);
-    AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher, membership }
+    AgentContext {
+        tasks: edge.tasks.clone(),
+        edge,
+        link,
+        status,
+        clock,
+        commands,
+        inference,
+        publisher,
+        membership,
+        health,
+    }
 }
 
 struct Components {

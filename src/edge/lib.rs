@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Configuration, commands and models travel in the opposite direction. The [`agents`] apply configuration and models,
-//! and [`app`] wires all parts together.
+//! [`upgrade`] replaces the program, and [`app`] wires all parts together.
 //!
 //! The directories `commands`, `decode`, `downlink`, `identity`, `membership`, `models` and `uplink` are crates of
 //! their own, so that a change to ingest does not compile them again.
@@ -18,3 +18,4 @@ pub mod app;
 mod blocking;
 pub mod inference;
 pub mod ingest;
+pub mod upgrade;

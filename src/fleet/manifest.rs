@@ -4,7 +4,8 @@
 //! {"name":"press-anomaly","version":7,"format":"onnx","size":52428800,"blake3":"<64 hexadecimal digits>",
 //!  "parent":6,"metadata":{"trained_on":"lake/2026-10","recall":"0.91"}}
 //! ```
-//! The JSON is wrapped in a DSSE envelope of type [`MEDIA_TYPE`] and signed with an *artifact key*. It does not depend
+//! The JSON is wrapped in a DSSE envelope of type [`MEDIA_TYPE`] and signed with an *artifact key*, or for a
+//! [`release`](crate::release) with a *release key*. It does not depend
 //! on how the file is chunked or transferred, so any tool with Ed25519, BLAKE3 and JSON can create a manifest.
 
 use std::collections::BTreeMap;
@@ -83,8 +84,8 @@ pub enum ManifestError {
     #[error("the model manifest is not signed; sign it with a key from {}", Role::Artifact.key())]
     Unsigned,
     /// The signing key is unknown or has a different role.
-    #[error("the model manifest is signed by {key}, which is not in {}; sign it with a key listed there", Role::Artifact.key())]
-    UnknownKey { key: String },
+    #[error("the manifest is signed by {key}, which is not in {}; sign it with a key listed there", role.key())]
+    UnknownKey { key: String, role: Role },
     #[error("the model manifest is signed by the revoked key {key}; sign it again with another key")]
     RevokedKey { key: KeyId },
     #[error(
@@ -192,8 +193,11 @@ impl SignedManifest {
             let found = envelope.payload_type().chars().take(ECHO_MAX).collect();
             return Err(ManifestError::WrongType { found });
         }
-        let signer = signer(&envelope, trust)?;
-        let manifest = Manifest::read(envelope.unverified_payload())?;
+        // The signature covers the name, so a key cannot sign for another role than its own.
+        let read = Manifest::read(envelope.unverified_payload());
+        let is_release = read.as_ref().is_ok_and(|manifest| crate::release::is_reserved(manifest.name.as_str()));
+        let signer = signer(&envelope, trust, if is_release { Role::Release } else { Role::Artifact })?;
+        let manifest = read?;
         Ok(Self { manifest, envelope, signer })
     }
 
@@ -219,18 +223,18 @@ impl SignedManifest {
 
 /// Returns the ID of the trusted key that signed the envelope. If no signature is valid, returns the most informative
 /// error.
-fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestError> {
+fn signer(envelope: &Envelope, trust: &TrustStore, role: Role) -> Result<KeyId, ManifestError> {
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
     for signature in envelope.signatures() {
-        let this = match trust.try_keys(&signed, signature, Role::Artifact) {
+        let this = match trust.try_keys(&signed, signature, role) {
             Ok(key) => return Ok(key),
             Err(failures) => match failures.last().copied() {
                 Some(Failure::Revoked(key)) => ManifestError::RevokedKey { key },
                 Some(Failure::BadSignature(key)) => ManifestError::BadSignature { key },
                 _ => {
                     let hint = signature.key_id.as_deref().unwrap_or("a key without an id");
-                    ManifestError::UnknownKey { key: hint.chars().take(ECHO_MAX).collect() }
+                    ManifestError::UnknownKey { key: hint.chars().take(ECHO_MAX).collect(), role }
                 }
             },
         };

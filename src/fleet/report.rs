@@ -8,15 +8,16 @@
 //! [`MEDIA_TYPE`] and the exact bytes of the first line, so the signature is not valid for any other payload type.
 //! Unlike documents, reports use no DSSE envelope: they are frequent, and base64 would double their size.
 
-use serde::{Deserialize, Serialize};
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
 
 use super::artifact::envelope::pae;
 use super::artifact::model::ModelName;
 use super::artifact::{PublicKey, SecretKey, Sha256Digest};
 use super::assignment_number::{AssignmentNumber, is_zero};
+use crate::artifact::request::AnswerPart;
+use crate::health::Health;
 
 /// The DSSE payload type under which a node signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
@@ -145,7 +146,11 @@ pub enum ReportBody {
         /// The status of the node's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         models: Vec<ModelStatus>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        health: Option<Box<Health>>,
     },
+    /// A part of the answer to the request `id`. The other fields of such a report say nothing.
+    Answer { id: String, part: AnswerPart },
     /// The node is shutting down cleanly.
     Leaving,
     /// Reports the final outcome of a configuration change, such as committed, reverted or rejected.
@@ -491,7 +496,7 @@ mod tests {
     fn model_reports_match_wire_format_and_omit_empty_fields() {
         let json = |what: &ReportBody| serde_json::to_string(what).unwrap();
         let name = ModelName::parse("press-anomaly").unwrap();
-        let none = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+        let none = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None };
         assert_eq!(json(&none), r#"{"present":{"uptime_s":1,"next_s":60,"lanes":[]}}"#);
         let fetching = Some(FetchProgress { version: 8, bytes: 5, of_bytes: 9 });
         let model = ModelStatus {
@@ -502,7 +507,8 @@ mod tests {
             fetching,
             scores: None,
         };
-        let some = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model] };
+        let some =
+            ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model], health: None };
         let models =
             r#"[{"name":"press-anomaly","version":7,"shadow":6,"fetching":{"version":8,"bytes":5,"of_bytes":9}}]"#;
         assert_eq!(json(&some), format!(r#"{{"present":{{"uptime_s":1,"next_s":60,"lanes":[],"models":{models}}}}}"#));

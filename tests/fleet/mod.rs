@@ -1,5 +1,6 @@
 //! Tests the control plane: documents, trials, rollouts and the control link.
 
+mod center;
 mod control;
 mod control_link;
 mod hostile_configs;

@@ -8,8 +8,7 @@ use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
 use crate::support::gateway::Gateway;
-use crate::support::keys::Keys;
-use crate::support::keys::key;
+use crate::support::keys::{Keys, key};
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::site::Site;
 use crate::support::trial::Step;
@@ -137,7 +136,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
     let keys = Keys::usual();
     let signed = document_envelope(&text).signed_by(&keys.artifact);
-    let with = |assignment, document| InboxMessage { keyring: None, assignment, document: Some(document) }.encode();
+    let with = |assignment, document| InboxMessage { keyring: None, assignment, documents: vec![document] }.encode();
     let mut expired = of(&name, 9);
     expired.expires_at = Some(in_seconds(-60));
     let ours = |assignment: tidegate_fleet::artifact::Assignment| assignment.to_envelope().signed_by(&keys.controller);

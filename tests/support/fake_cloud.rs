@@ -6,6 +6,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use pulsar::consumer::InitialPosition;
+
+use super::broker::Broker;
+use super::keys::Keys;
+use super::provision;
+use super::pulsar_client::{Client, client, send};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -15,11 +20,6 @@ use tidegate_fleet::artifact::{
 };
 use tidegate_fleet::report::{GatewayReport, ModelOutcome, Outcome, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names;
-
-use super::broker::Broker;
-use super::keys::Keys;
-use super::provision;
-use super::pulsar_client::{Client, client, send};
 
 /// Timeout for any step, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -117,7 +117,7 @@ impl FakeCloud {
     pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssignment>) -> String {
         let assignment = Assignment { models, ..assignment(node, number, None) };
         let assignment = assignment.to_envelope().signed_by(&self.keys.controller);
-        InboxMessage { keyring: None, assignment, document: None }.encode()
+        InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode()
     }
 
     /// Returns the outcomes and reasons that `node` reported for this assignment and version, in order and
@@ -160,7 +160,7 @@ impl FakeCloud {
         InboxMessage {
             keyring: None,
             assignment: assignment.to_envelope().signed_by(&self.keys.controller),
-            document: text.map(|text| document_envelope(&text).signed_by(&self.keys.artifact)),
+            documents: text.map(|text| document_envelope(&text).signed_by(&self.keys.artifact)).into_iter().collect(),
         }
     }
 
@@ -178,6 +178,7 @@ impl FakeCloud {
             artifact_keys: Vec::new(),
             controller_keys: Vec::new(),
             revoked: revoked.iter().map(|key| key.public().id()).collect(),
+            release_keys: Vec::new(),
         };
         keyring.to_envelope().signed_by(&self.keys.root)
     }
@@ -302,9 +303,13 @@ pub fn assignment(node: &str, number: u64, text: Option<&str>) -> Assignment {
         number,
         issued_at: in_seconds(0),
         expires_at: None,
-        document: text.map(|text| DocumentRef { sha256: Sha256Digest::of(text.as_bytes()), version: number }),
+        documents: text
+            .map(|text| DocumentRef { sha256: Sha256Digest::of(text.as_bytes()), version: number })
+            .into_iter()
+            .collect(),
         models: Vec::new(),
         reason: "a test".to_owned(),
         by: "anna".to_owned(),
+        labels: Default::default(),
     }
 }

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use tokio::signal::unix::{SignalKind, signal};
+
 use tidegate_commands::{Commands, EventStore, EventStoreError, Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
@@ -23,14 +25,12 @@ use tidegate_downlink::trial::TrialRecord;
 use tidegate_downlink::trial::slots::Slots;
 use tidegate_edge::agents::config::device_access::{AccessCounts, DeviceAccess};
 use tidegate_edge::agents::config::gateway::{ProbeRequest, Reconfigurable};
-use tidegate_edge::agents::startup::ConfigInput;
-use tidegate_edge::agents::startup::{AgentContext, StartupPlan};
+use tidegate_edge::agents::startup::{AgentContext, ConfigInput, StartupPlan};
 use tidegate_edge::inference::Inference;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, LaneProgress, ReportBody, RunningConfig};
 use tidegate_pulsar::wire::Multiplexer;
 use tidegate_storage::journal;
 use tidegate_uplink::AddressAllowlist;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The `http.max_batch` value that makes a document fail its trial.
 pub const BAD: usize = 666;
@@ -139,7 +139,13 @@ impl SimulatedGateway {
         assert!(self.process.is_none(), "{} runs", self.name);
         let path = self.dir().join("edge.toml");
         let read = move || LocalConfig::load(Some(&path), Env::empty());
-        let source = ConfigInput { local: read().unwrap(), reload: Box::new(read), ignore_pushed: false };
+        let source = ConfigInput {
+            local: read().unwrap(),
+            reload: Box::new(read),
+            ignore_pushed: false,
+            has_launcher: false,
+            diagnostics: None,
+        };
         let choice = StartupPlan::load(&source).unwrap();
         let (tasks, link_tasks, clock) = (Tasks::new(), Tasks::new(), Clock::system());
         let metrics = Metrics::default();
@@ -162,6 +168,7 @@ impl SimulatedGateway {
             inference: Inference::new(&choice.startup.config, &metrics),
             publisher: Arc::new(NoBroker),
             membership: Default::default(),
+            health: Box::new(Default::default),
         };
         choice.start_agents(source, kept, &metrics, signal(SignalKind::hangup()).unwrap()).unwrap();
         self.process = Some(Process { tasks, link_tasks, link });
@@ -270,7 +277,8 @@ impl Reconfigurable for Devices {
             let uptime_s = count.fetch_add(1, Ordering::Relaxed);
             let record = tokio::task::spawn_blocking(move || record(&pushed)).await.unwrap();
             let (committed, trial): (RunningConfig, Option<RunningConfig>) = status::running(&record);
-            let what = ReportBody::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+            let what =
+                ReportBody::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None };
             let (node, incarnation) = (node.id, INCARNATION.to_owned());
             let software = "simulated".to_owned();
             // The config agent's own reports carry the accepted number.

@@ -7,6 +7,7 @@ use super::DocumentFile;
 use crate::shared::error::CliError;
 use crate::shared::service::service_env;
 use crate::shared::text::pluralize;
+use tidegate_config::layers::LayerDocument;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
@@ -47,6 +48,11 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let text = DocumentFile::document(&args.file)?;
     let name = args.file.display().to_string();
+    let document = LayerDocument::parse(&name, &text).map_err(|errors| invalid_document(&name, &errors))?;
+    if !document.scope.variables.is_empty() || !document.scope.needs.is_empty() && args.config.is_none() {
+        document.check(&name).map_err(|errors| invalid_document(&name, &errors))?;
+        return Ok(format!("{name}: ok so far; a push checks the result and the policy for each gateway\n"));
+    }
     let local_file = args.config.as_deref();
     let env = service_env(local_file);
     let overlaid = validate(&name, &text, local_file, &env)?;

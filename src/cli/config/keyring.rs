@@ -62,6 +62,9 @@ pub struct Args {
     /// Public key that gateways use to verify control messages from the cloud; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     controller_key: Vec<String>,
+    /// Public key that may sign releases of Tidegate; can be repeated
+    #[arg(long, value_name = "PUBLIC KEY")]
+    release_key: Vec<String>,
     /// ID of a key to revoke; can be repeated
     #[arg(long, value_name = "KEY ID")]
     revoke: Vec<String>,
@@ -94,6 +97,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         issued_at: Timestamp::from_unix_ms(Clock::system().unix_ms() / 1000 * 1000),
         artifact_keys: keys("--artifact-key", &args.artifact_key)?,
         controller_keys: keys("--controller-key", &args.controller_key)?,
+        release_keys: keys("--release-key", &args.release_key)?,
         revoked: revoked.map_err(|e| CliError::usage(format!("--revoke: {e}")))?,
     };
     let envelope = keyring.to_envelope().signed_by(&key);

@@ -1,21 +1,26 @@
 //! `tidegate config`: validates, signs, pushes and rolls back configuration documents for gateways.
 
+mod apply;
 mod check;
 mod diff;
 mod history;
 mod keyring;
 mod push;
 mod rollback;
+mod show;
 mod sign;
 mod verify;
 
 use std::path::Path;
 
 use clap::Subcommand;
+use serde_json::Value;
 
+use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
 use crate::shared::files::read;
 use crate::shared::terminal::print;
+use tidegate_config::layers::{Labels, Layer, LayerDocument};
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind};
 
@@ -27,6 +32,7 @@ To push a configuration document to gateways:
   tidegate config verify press.signed --config edge.toml
   tidegate nodes                      lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
+  tidegate config show --node press-7
   tidegate config history --node press-7";
 
 #[derive(Subcommand, Clone, Debug)]
@@ -50,6 +56,12 @@ pub enum ConfigCommand {
     /// Sign a configuration document and roll it out
     #[command(after_long_help = push::AFTER)]
     Push(Box<push::Args>),
+    /// Make the fleet's configuration match a directory
+    #[command(after_long_help = apply::AFTER)]
+    Apply(Box<apply::Args>),
+    /// Print a gateway's effective configuration and its sources
+    #[command(after_long_help = show::AFTER)]
+    Show(show::Args),
     /// Return gateways to an earlier configuration
     #[command(after_long_help = rollback::AFTER)]
     Rollback(Box<rollback::Args>),
@@ -66,11 +78,37 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Keyring(args) => keyring::run(args)?,
         ConfigCommand::Verify(args) => verify::run(args)?,
         ConfigCommand::Push(args) => push::run(args)?,
+        ConfigCommand::Apply(args) => apply::run(args)?,
+        ConfigCommand::Show(args) => show::run(args)?,
         ConfigCommand::Rollback(args) => rollback::run(args)?,
         ConfigCommand::History(args) => history::run(args)?,
     };
     print(&out);
     Ok(())
+}
+
+/// Fetches a stored document from the cloud, without verifying its signature.
+fn fetch(cloud: &CloudClient, sha256: &str) -> Result<LayerDocument, CliError> {
+    let json = cloud.get(&format!("/v1/documents/{sha256}"))?.to_string();
+    let envelope = Envelope::decode(json.as_bytes()).map_err(CliError::usage)?;
+    LayerDocument::parse(sha256, &String::from_utf8_lossy(envelope.unverified_payload())).map_err(CliError::usage)
+}
+
+/// Returns the layers that are assigned to a gateway, with the digests of their documents.
+fn layers_of(node: &Value) -> Vec<(Layer, String)> {
+    let layer =
+        |entry: &Value| Some((Layer::parse(entry["layer"].as_str()?).ok()?, entry["sha256"].as_str()?.to_owned()));
+    node["assignment"]["layers"].as_array().into_iter().flatten().filter_map(layer).collect()
+}
+
+/// Returns whether a gateway is among those that `layer` is for.
+fn is_within(node: &Value, layer: &Layer) -> bool {
+    let Layer::Group(group) = layer else { return true };
+    node["groups"].as_array().is_some_and(|groups| groups.iter().any(|own| *own == **group))
+}
+
+fn labels_of(node: &Value) -> Labels {
+    serde_json::from_value(node["labels"].clone()).unwrap_or_default()
 }
 
 /// Contents of a document file: plain TOML or a signed envelope.

@@ -1,16 +1,20 @@
 //! `tidegate config push`: signs a document, uploads it to the cloud, and starts its rollout.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::sign;
-use crate::shared::cloud_client::{CloudArgs, CloudClient};
+use serde_json::Value;
+
+use super::check::invalid_document;
+use super::{DocumentFile, is_within, layers_of, sign};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
 use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, print_cloud_warnings};
 use crate::shared::server_files::ARTIFACT_KEY;
-use tidegate_config::ConfigErrors;
-use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
-use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_config::layers::Layer;
+use tidegate_config::overlay::{Header, VERSION_MAX};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
 
 pub(super) const AFTER: &str = "\
 The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
@@ -21,6 +25,11 @@ reachable, and otherwise reverts on its own.
   tidegate config push press.toml --sign anna.key --group plant-7 --reason \"larger batches\"
   tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --require-approval
   tidegate config push press.signed --all         already signed with \"tidegate config sign\"
+
+A gateway runs up to three kinds of layers, each from its own push: the fleet's (--all), its groups' (--group, in the
+order of their names) and its own (--node). A later layer replaces single keys of an earlier one, and a push replaces
+only its own layer. \"${NAME}\" in a string is the gateway's label NAME; list its allowed values in
+[document.variables].
 
 With --node, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%, 10%,
 50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
@@ -63,55 +72,78 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     // Validate the options before contacting the cloud.
     let plan = args.how.plan(!args.to.group.is_empty() || args.to.all)?;
     let cloud = args.at.client()?;
-    let envelope = envelope(args, &cloud)?;
-    let stored = cloud.post("/v1/documents", &envelope)?;
+    let name = args.file.display().to_string();
+    let envelope = match DocumentFile::read(&args.file)? {
+        DocumentFile::Signed(_) => {
+            let envelope = sign::envelope(&args.file, args.version, args.expires.as_deref())?;
+            args.sign.as_deref().map(secret_key).transpose()?.iter().fold(envelope, Envelope::signed_by)
+        }
+        DocumentFile::Text(text) => {
+            let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY);
+            let key = key.map_err(|e| CliError { message: format!("{name} is not signed: {e}"), ..e })?;
+            let expires = args.expires.as_deref().map(sign::parse_expiry).transpose()?;
+            let header = Header { version: args.version, expires, ..scope(&cloud, &args.to)? };
+            complete(&cloud, header, &name, &text)?.signed_by(&key)
+        }
+    };
+    let (version, sha256) = store(&cloud, &envelope)?;
+    let id = args.how.id(&format!("push-{version}"));
+    let request = RolloutRequest { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
+    request.run(&cloud, "/v1/rollouts", &[("document", sha256)])
+}
+
+/// Uploads a signed document, and returns its version and its digest.
+pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<(u64, Value), CliError> {
+    let mut stored = cloud.post("/v1/documents", &envelope.encode())?;
     print_cloud_warnings(&stored);
     let version = stored["version"].as_u64().unwrap_or(0);
     eprintln!("stored as version {version}, sha256 {}", stored["sha256"].as_str().unwrap_or_default());
-    let id = args.how.id(&format!("push-{version}"));
-    let request = RolloutRequest { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
-    request.run(&cloud, "/v1/rollouts", &[("document", stored["sha256"].clone())])
+    Ok((version, stored["sha256"].take()))
 }
 
-/// Returns the signed document as JSON, signing it first if it is plain text or `--sign` is given.
-fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
-    let mut version = args.version;
-    let is_text = matches!(super::DocumentFile::read(&args.file)?, super::DocumentFile::Text(_));
-    if !is_text && args.sign.is_none() {
-        let envelope = sign::envelope(&args.file, version, args.expires.as_deref())?;
-        return Ok(envelope.encode());
+/// Returns the target of a push to `to`. It needs the layers below it that all of its gateways have now.
+fn scope(cloud: &CloudClient, to: &TargetArgs) -> Result<Header, CliError> {
+    let layer = to.layer()?;
+    let mut gateways = Vec::new();
+    for group in &to.group {
+        gateways.extend(cloud.get_all("/v1/nodes", &format!("&group={}", encode(group)))?);
     }
-    let Some(key) = args.sign.clone().or(args.at.offline_key(ARTIFACT_KEY)?) else {
-        let name = args.file.display();
-        return Err(CliError::usage(format!(
-            "{name} is not signed; pass an artifact key with --sign FILE, such as the artifact.key of `tidegate init`"
-        )));
+    for node in &to.node {
+        gateways.push(cloud.find(&format!("/v1/nodes/{}", encode(node)))?.unwrap_or_default());
+    }
+    // A group's future gateways need not be in the other groups of today's.
+    let is_needed = |node: &Value, own: &Layer| {
+        *own == Layer::Fleet || layer == Layer::Gateway && *own < layer && is_within(node, own)
     };
-    let key = secret_key(&key)?;
-    if is_text && version.is_none() {
-        let (name, text) = (args.file.display().to_string(), super::DocumentFile::document(&args.file)?);
-        let refused = |errors: ConfigErrors| super::check::invalid_document(&name, &errors);
-        check_alone(PushedDocument { name: &name, text: &text }).map_err(refused)?;
-        if Header::of(&name, &text).map_err(refused)?.version.is_none() {
-            version = Some(next_version(args, cloud)?);
-        }
-    }
-    Ok(sign::envelope(&args.file, version, args.expires.as_deref())?.signed_by(&key).encode())
+    let below =
+        |node: &Value| layers_of(node).into_iter().map(|(own, _)| own).filter(|own| is_needed(node, own)).collect();
+    let common = gateways.iter().map(below).reduce(|all: BTreeSet<Layer>, own| &all & &own);
+    let needs = common.iter().flatten().map(Layer::to_string).collect();
+    Ok(Header { group: to.group.first().cloned(), nodes: to.node.clone(), needs, ..Header::default() })
 }
 
-/// Returns the next unused version number for a configuration document.
+/// Adds `header` to `text`, and validates the result. Without a version, it gets the cloud's next one.
 ///
-/// If the text is unchanged, reuses the latest version, so that an interrupted push can resume.
-fn next_version(args: &Args, cloud: &CloudClient) -> Result<u64, CliError> {
-    let known = cloud.get("/v1/documents?limit=1")?;
-    let highest = known["version_max"].as_u64().unwrap_or(0);
-    if highest > 0 {
-        let again = sign::envelope(&args.file, Some(highest), args.expires.as_deref())?;
-        if known["items"][0]["sha256"] == Sha256Digest::of(again.unverified_payload()).to_string() {
-            return Ok(highest);
+/// If the text is that of the latest version, that version is used again, so that an interrupted push can resume.
+pub(super) fn complete(cloud: &CloudClient, header: Header, name: &str, text: &str) -> Result<Envelope, CliError> {
+    let own = Header::of(name, text).map_err(|errors| invalid_document(name, &errors))?;
+    let with_version = |version| sign::with_header(&Header { version: Some(version), ..header.clone() }, name, text);
+    // Errors must name the lines of the operator's file, if the additions would move them.
+    let draft = with_version(header.version.or(own.version).unwrap_or(1))?;
+    let (_, warnings) =
+        sign::validated(name, &draft).map_err(|error| sign::validated(name, text).err().unwrap_or(error))?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let text = match header.version.or(own.version) {
+        Some(_) => draft,
+        None => {
+            let known = cloud.get("/v1/documents?limit=1")?;
+            let highest = known["version_max"].as_u64().unwrap_or(0);
+            let again = with_version(highest.max(1))?;
+            let is_same = known["items"][0]["sha256"] == Sha256Digest::of(again.as_bytes()).to_string();
+            if is_same { again } else { with_version(highest + 1)? }
         }
-    }
-    Ok(highest + 1)
+    };
+    Ok(Envelope::new(PayloadKind::Config, text.into_bytes()))
 }
 
 #[cfg(test)]
@@ -164,7 +196,16 @@ mod tests {
         let id = rollout.clone();
         order(
             &mut state,
-            EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
+            EventKind::Created {
+                layer: None,
+                rollout,
+                target: None,
+                model: None,
+                plan,
+                reason,
+                audience,
+                rollback: false,
+            },
         );
         order(&mut state, EventKind::Enrolled { rollout: id.clone(), nodes });
         let given = order(&mut state, EventKind::Started { rollout: id });

@@ -12,6 +12,9 @@ use crate::shared::rollout::wait::wait;
 use crate::shared::text::document_label;
 
 pub(super) const AFTER: &str = "\
+A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--node). A gateway that
+never had that layer takes back its last change instead.
+
 Without --to, each gateway returns to the last document that it ran successfully before the current one, ignoring
 aborted rollouts. If that differs between gateways, one rollout per document starts, all at the same time. With --group
 or --all, the rollouts that are undone are also closed for those gateways, so a gateway that joins later receives the
@@ -19,6 +22,7 @@ earlier document. To undo an unfinished rollout, use \"tidegate rollout abort\".
 
   tidegate config rollback --node press-7 --wait
   tidegate config rollback --group plant-7 --to 12
+  tidegate config rollback --node press-7 --to none    removes its own layer
   tidegate config rollback --all --to local     only the local configuration, no document
 
 All gateways roll back at the same time unless you pass --waves and --soak. A rollback can start even when the limit on
@@ -32,7 +36,7 @@ is unreachable, or --timeout expired; 130 interrupted by Ctrl-C. With several ro
 pub struct Args {
     #[command(flatten)]
     to_whom: TargetArgs,
-    /// Document to return to: a version, a SHA-256, or "local" for the local configuration
+    /// Document to return to: a version, a SHA-256, "none" to remove the layer, or "local" to remove all layers
     #[arg(long, value_name = "VERSION")]
     to: Option<String>,
     #[command(flatten)]
@@ -46,16 +50,19 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let (targets, ends) = match &args.to {
         // This rollout has the same audience, so no earlier rollout needs to be closed.
-        Some(to) => (vec![(document(&cloud, to)?, args.to_whom.clone())], BTreeSet::new()),
+        Some(to) if to == "none" => {
+            (vec![([Value::Null, json!(args.to_whom.layer()?)], args.to_whom.clone())], BTreeSet::new())
+        }
+        Some(to) => (vec![([document(&cloud, to)?, Value::Null], args.to_whom.clone())], BTreeSet::new()),
         None => previous_documents(&cloud, &args.to_whom)?,
     };
     let id = args.how.id("rollback");
     // Start all rollouts before waiting for any. A rejected one does not prevent the others.
     let (mut started, mut out, mut failed) = (Vec::new(), String::new(), None);
-    for (i, (document, to)) in targets.iter().enumerate() {
+    for (i, ([document, layer], to)) in targets.iter().enumerate() {
         let id = if targets.len() == 1 { id.clone() } else { format!("{id}-{}", i + 1) };
         let request = RolloutRequest { id: &id, to, plan: &plan, how: &args.how, rollback: true };
-        match request.send(&cloud, "/v1/rollouts", &[("document", document.clone())]) {
+        match request.send(&cloud, "/v1/rollouts", &[("document", document.clone()), ("layer", layer.clone())]) {
             Ok(rollout) => {
                 out += &describe(&rollout);
                 started.push(id);
@@ -120,8 +127,8 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
     }
 }
 
-/// A rollback plan: the SHA-256 of each configuration document to restore, with the gateways to restore it on.
-type Targets = Vec<(Value, TargetArgs)>;
+/// A rollback plan: the SHA-256 and the layer of each document to restore, with the gateways to restore it on.
+type Targets = Vec<([Value; 2], TargetArgs)>;
 
 /// Plans a rollback by grouping the selected gateways by their previous configuration.
 ///
@@ -156,18 +163,32 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
         rollout["stage"] == "completed" && (groups || rollout["audience"]["all"] == true)
     };
     let completed: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
-    let (mut targets, mut ends) = (BTreeMap::<String, (Value, TargetArgs)>::new(), BTreeSet::new());
+    let own_layer = json!(to.layer().ok());
+    let (mut targets, mut ends) = (BTreeMap::<String, ([Value; 2], TargetArgs)>::new(), BTreeSet::new());
     for node in &nodes {
-        let previous = &node["previous"];
-        if previous.is_null() {
+        let all = node["previous"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let Some(previous) = all.iter().find(|entry| entry["layer"] == own_layer).or(all.first()) else {
             eprintln!("{}: skipped, because no previous document is known", name(node));
             continue;
-        }
-        let key = previous["sha256"].to_string();
-        let none = || (previous["sha256"].clone(), TargetArgs { node: Vec::new(), group: Vec::new(), all: false });
+        };
+        let key = previous.to_string();
+        let none = || {
+            (
+                [previous["sha256"].clone(), previous["layer"].clone()],
+                TargetArgs { node: Vec::new(), group: Vec::new(), all: false },
+            )
+        };
         targets.entry(key).or_insert_with(none).1.node.push(name(node));
-        ends.extend(source_rollout(&completed, node).and_then(|rollout| rollout["id"].as_str()).map(str::to_owned));
-        eprintln!("{}: rolling back to {}", name(node), document_label(previous));
+        ends.extend(
+            source_rollout(&completed, node, &previous["layer"])
+                .and_then(|rollout| rollout["id"].as_str())
+                .map(str::to_owned),
+        );
+        let layer = previous["layer"].as_str().unwrap_or_default();
+        match previous["sha256"].is_null() {
+            true => eprintln!("{}: removing the {layer} layer", name(node)),
+            false => eprintln!("{}: rolling back to {} of the {layer} layer", name(node), document_label(previous)),
+        }
     }
     if targets.is_empty() {
         return Err(CliError::usage("there is nothing to roll back to; select a version with --to"));
@@ -178,18 +199,15 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
     Ok((targets.into_values().collect(), ends))
 }
 
-fn source_rollout<'r>(completed: &[&'r Value], node: &Value) -> Option<&'r Value> {
-    let assigned = &node["assignment"];
+fn source_rollout<'r>(completed: &[&'r Value], node: &Value, layer: &Value) -> Option<&'r Value> {
+    let mut layers = node["assignment"]["layers"].as_array().into_iter().flatten();
+    let assigned = layers.find(|own| own["layer"] == *layer).unwrap_or(&Value::Null);
     let is_of = |audience: &Value| {
         let has = |group: &Value| node["groups"].as_array().is_some_and(|groups| groups.contains(group));
         audience["all"] == true || audience["groups"].as_array().into_iter().flatten().any(has)
     };
-    let named = completed.iter().copied().find(|rollout| rollout["id"] == assigned["document_rollout"]);
-    // After an abort, the assignment refers to the aborted rollout. The document then comes from the newest rollout
-    // that still applies to the gateway.
-    named.or_else(|| {
-        let newest =
-            completed.iter().copied().find(|r| r["model"].is_null() && is_of(&r["audience"]) && !is_of(&r["retired"]));
-        newest.filter(|rollout| rollout["document"]["sha256"] == assigned["sha256"])
-    })
+    // The document comes from the newest rollout of its layer that still applies to the gateway.
+    let newest =
+        completed.iter().copied().find(|r| r["layer"] == *layer && is_of(&r["audience"]) && !is_of(&r["retired"]));
+    newest.filter(|rollout| rollout["document"]["sha256"] == assigned["sha256"])
 }

@@ -8,13 +8,15 @@ use crate::shared::error::CliError;
 use crate::shared::files::{secret_key, write_output};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
+use tidegate_config::Warning;
+use tidegate_config::layers::LayerDocument;
+use tidegate_config::overlay::{Header, VERSION_MAX};
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 pub(super) const AFTER: &str = "\
-The document is validated first and is not signed if it has errors. --version and --expires are appended as a [document]
-section, which the signature covers. A document that already has this section is signed unchanged.
+The document is validated first and is not signed if it has errors. --version and --expires are added to its [document]
+section, which the signature covers. It is the fleet layer unless that section has group = \"NAME\" or nodes = [\"NAME\"].
 
 Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 
@@ -61,59 +63,64 @@ pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>)
             if envelope.kind() != Some(PayloadKind::Config) {
                 return Err(CliError::usage(format!("{name} is not a configuration document")));
             }
-            check_alone(PushedDocument { name: &name, text }).map_err(|errors| invalid_document(&name, &errors))?;
-            Ok(envelope)
+            validated(&name, text).map(|_| envelope)
         }
         DocumentFile::Text(text) => {
-            let text = with_header((version, expires), &name, text)?;
-            let checked = check_alone(PushedDocument { name: &name, text: &text })
-                .map_err(|errors| invalid_document(&name, &errors))?;
-            checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            let expires = expires.map(parse_expiry).transpose()?;
+            let text = with_header(&Header { version, expires, ..Header::default() }, &name, &text)?;
+            validated(&name, &text)?.1.iter().for_each(|warning| eprintln!("warning: {warning}"));
             Ok(Envelope::new(PayloadKind::Config, text.into_bytes()))
         }
     }
 }
 
-/// Appends a `[document]` section with the version and expiry, or checks that the existing section matches them.
-fn with_header(
-    (version, expires): (Option<u64>, Option<&str>),
-    name: &str,
-    mut text: String,
-) -> Result<String, CliError> {
-    let header = Header::of(name, &text).map_err(|errors| invalid_document(name, &errors))?;
-    let expires = expires.map(parse_expiry).transpose()?;
+/// Parses a document, and checks it as far as that is possible without a gateway.
+pub(super) fn validated(name: &str, text: &str) -> Result<(LayerDocument, Vec<Warning>), CliError> {
+    let checked = LayerDocument::parse(name, text).and_then(|document| Ok((document.check(name)?, document)));
+    checked.map(|(warnings, document)| (document, warnings)).map_err(|errors| invalid_document(name, &errors))
+}
+
+/// Adds to the `[document]` section what `wanted` has and the section lacks. Another version or expiry is an error.
+pub(super) fn with_header(wanted: &Header, name: &str, text: &str) -> Result<String, CliError> {
+    let header = Header::of(name, text).map_err(|errors| invalid_document(name, &errors))?;
     let clash = |what: &str, given: String| {
         CliError::usage(format!(
             "{name}: the {what} in [document] differs from {given}; change the file, or omit the option"
         ))
     };
-    let has_header = header.version.is_some() || header.expires.is_some();
-    if has_header {
-        if let (None, Some(version)) = (header.version, version) {
-            return Err(CliError::usage(format!(
-                "{name}: [document] has no version; add version = {version} to it, and omit --version"
-            )));
+    let mut lines = String::new();
+    match (header.version, wanted.version) {
+        (Some(own), Some(given)) if own != given => return Err(clash("version", format!("--version {given}"))),
+        (None, Some(given)) => lines += &format!("version = {given}\n"),
+        (None, None) => {
+            let text = format!("{name} has no version; pass --version, or add [document] version = 1 to the file");
+            return Err(CliError::usage(text));
         }
-        if let Some(given) = version.filter(|given| Some(*given) != header.version) {
-            return Err(clash("version", format!("--version {given}")));
-        }
-        if let Some(given) = expires.filter(|given| Some(*given) != header.expires) {
-            return Err(clash("expiry", format!("--expires {given}")));
-        }
-    } else if let Some(version) = version {
-        // Append at the end: line numbers stay the same, and no existing key ends up in the new section.
-        text.push_str(if text.is_empty() || text.ends_with('\n') { "" } else { "\n" });
-        text.push_str(&format!("\n[document]\nversion = {version}\n"));
-        if let Some(expires) = expires {
-            text.push_str(&format!("expires = {expires}\n"));
-        }
+        _ => {}
     }
-    if version.or(header.version).is_none() {
-        return Err(CliError::usage(format!(
-            "{name} has no version; pass --version, or add [document] version = 1 to the file"
-        )));
+    match (header.expires, wanted.expires) {
+        (Some(own), Some(given)) if own != given => return Err(clash("expiry", format!("--expires {given}"))),
+        (None, Some(given)) => lines += &format!("expires = {given}\n"),
+        _ => {}
     }
-    Ok(text)
+    let has_target = header.group.is_some() || !header.nodes.is_empty();
+    let additions = [
+        ("group", wanted.group.clone().filter(|_| !has_target).map(toml::Value::from)),
+        ("nodes", (!has_target && !wanted.nodes.is_empty()).then(|| wanted.nodes.clone().into())),
+        ("needs", (header.needs.is_empty() && !wanted.needs.is_empty()).then(|| wanted.needs.clone().into())),
+    ];
+    lines.extend(additions.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))));
+    let section = toml_edit::Document::parse(text)
+        .ok()
+        .and_then(|all| all.get("document")?.as_table().filter(|own| !own.is_implicit())?.span());
+    // At the end, line numbers stay the same, and no existing key ends up in the new section.
+    let (at, title) = match section {
+        _ if lines.is_empty() => return Ok(text.to_owned()),
+        Some(span) => (text[span.start..].find('\n').map_or(text.len(), |end| span.start + end + 1), ""),
+        None => (text.len(), "\n[document]\n"),
+    };
+    let (before, after) = text.split_at(at);
+    Ok([before, if before.is_empty() || before.ends_with('\n') { "" } else { "\n" }, title, &lines, after].concat())
 }
 
 /// Parses `--expires`: a timestamp, or a duration from now.

@@ -11,7 +11,7 @@ use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{EdgeConfig, Env};
 use tidegate_fleet::artifact::acceptance::verify_document;
-use tidegate_fleet::artifact::{Assignment, Command, Envelope, PayloadKind, Rejection, TrustStore};
+use tidegate_fleet::artifact::{Assignment, Command, DocumentRef, Envelope, PayloadKind, Rejection, TrustStore};
 
 pub(super) const AFTER: &str = "\
 Verifies the signature against the keys in the gateway's local configuration ([downlink]) and in --keyring, checks the
@@ -96,10 +96,9 @@ fn keyring(envelope: Envelope, trust: &TrustStore) -> Result<String, Rejection> 
 fn assignment(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {
     let assignment = Assignment::of(&trust.verify(envelope, PayloadKind::Assignment)?)?;
     assignment.check_applies_to(node, Some(now))?;
-    let what = match assignment.document {
-        Some(document) => format!("document version {}, sha256 {}", document.version, document.sha256),
-        None => "local configuration only".to_owned(),
-    };
+    let name = |document: &DocumentRef| format!("document version {}, sha256 {}", document.version, document.sha256);
+    let documents: Vec<String> = assignment.documents.iter().map(name).collect();
+    let what = if documents.is_empty() { "local configuration only".to_owned() } else { documents.join("; ") };
     Ok(format!("assignment {} of {node}: {what}", assignment.assignment_number()))
 }
 

@@ -1,19 +1,22 @@
-//! `tidegate devices`: manages devices and their credentials in the devices file.
+//! `tidegate devices`: manages devices and their credentials in the devices file, or from the center.
 //!
 //! A running gateway reloads the file within seconds.
 
+mod central;
 mod edit;
 
+use std::fmt;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
+use edit::{DevicesText, EditError, hashes, quoted};
 
+use self::central::{CentralArgs, CentralList};
 use crate::shared::error::CliError;
 use crate::shared::service::{load_error, service_env};
 use crate::shared::standalone_files::given_or_found;
-use crate::shared::terminal::print_warnings;
-use edit::{DevicesText, EditError, hashes, quoted};
+use crate::shared::terminal::{print, print_warnings};
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
 use tidegate_identity::devices_file::{Device, Role};
@@ -25,6 +28,12 @@ The devices file is --file, or else identity.devices_file of --config (or TIDEGA
 TIDEGATE_IDENTITY_DEVICES_FILE). A running gateway reloads it within two seconds and disconnects only the devices that
 changed.
 
+With --node or --group, the command changes a list in the cloud instead. It is signed with an artifact key, holds only
+hashes, and reaches the gateways within seconds, or when they return. It adds to their files; a device that any list or
+file disables is disabled.
+
+  tidegate devices add pump-3 --group plant-7 --wait
+  tidegate devices disable pump-3 --node press-7
   tidegate devices add press-7 --file devices.toml     prints a token, only once
   curl -H \"authorization: Bearer $TOKEN\" …             HTTP
   mosquitto_pub -u press-7 -P \"$TOKEN\" …               MQTT: the token is the password
@@ -64,6 +73,8 @@ pub struct DevicesFileArgs {
     /// Gateway configuration file that sets identity.devices_file
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    central: CentralArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -143,15 +154,28 @@ impl From<NoRandomness> for CliError {
 }
 
 pub fn run(command: &DevicesCommand) -> Result<(), CliError> {
+    let which = match command {
+        DevicesCommand::List(which) => return list_all(which),
+        DevicesCommand::Add(AddArgs { which, .. })
+        | DevicesCommand::Rotate(RotateArgs { which, .. })
+        | DevicesCommand::Disable(NameArgs { which, .. })
+        | DevicesCommand::Enable(NameArgs { which, .. })
+        | DevicesCommand::Remove(NameArgs { which, .. }) => which,
+    };
+    change(command)?;
+    which.central.list(which.config.as_deref())?.map_or(Ok(()), |list| list.report_delivery())
+}
+
+fn change(command: &DevicesCommand) -> Result<(), CliError> {
     match command {
         DevicesCommand::Add(args) => add(args),
-        DevicesCommand::List(which) => list(&which.find()?),
+        DevicesCommand::List(_) => Ok(()),
         DevicesCommand::Disable(args) => disable(args, true),
         DevicesCommand::Enable(args) => disable(args, false),
         DevicesCommand::Remove(args) => {
             let file = args.which.find()?;
-            file.edit(|text| Ok(text.remove(&args.name)?))?;
-            let (name, path) = (&args.name, file.path.display());
+            file.edit(|text| file.with_entry(text, &args.name, |text| text.remove(&args.name)))?;
+            let (name, path) = (&args.name, &file);
             print_note(&format!(
                 "removed {name}. An entry remains in {path} to block its credentials, including any certificate or \
                  JWT with this name"
@@ -190,7 +214,7 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
         was_removed = text.is_removed(&args.name);
         Ok(text.add(&args.name, &entries)?)
     })?;
-    print_note(&format!("added {} to {}", args.name, file.path.display()));
+    print_note(&format!("added {} to {}", args.name, file));
     if was_removed {
         print_note(
             "this device had been removed, so its old certificate or JWT is now valid again. If the device was \
@@ -207,7 +231,10 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
 
 fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
     let file = args.which.find()?;
-    file.edit(|text| Ok(text.set(&args.name, "disabled", disabled.then_some("true"))?))?;
+    file.edit(|text| match disabled {
+        true => file.with_entry(text, &args.name, |text| text.set(&args.name, "disabled", Some("true"))),
+        false => Ok(text.set(&args.name, "disabled", None)?),
+    })?;
     print_note(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
     Ok(())
 }
@@ -246,8 +273,8 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
     print_secret(&secret)
 }
 
-fn list(file: &DevicesFile) -> Result<(), CliError> {
-    let name = file.path.display().to_string();
+fn list(file: &DeviceStore) -> Result<(), CliError> {
+    let name = file.to_string();
     let text = file.read()?.ok_or_else(|| {
         CliError::usage(format!(
             "the devices file {name} does not exist; check the path, or create it with `tidegate devices add`"
@@ -268,6 +295,16 @@ fn list(file: &DevicesFile) -> Result<(), CliError> {
     }
     // Ignore a closed pipe (`| head`).
     let _ = std::io::stdout().write_all(out.as_bytes());
+    Ok(())
+}
+
+/// Lists a file, a group's list, or a gateway's own list and those of its groups.
+fn list_all(which: &DevicesFileArgs) -> Result<(), CliError> {
+    let DeviceStore::Central(own) = which.find()? else { return list(&which.find()?) };
+    for central in own.with_groups()? {
+        print(&format!("{central}\n"));
+        list(&DeviceStore::Central(Box::new(central)))?;
+    }
     Ok(())
 }
 
@@ -316,6 +353,60 @@ fn print_note(text: &str) {
     eprintln!("tidegate: {text}");
 }
 
+/// Where the devices are kept.
+enum DeviceStore {
+    File(DevicesFile),
+    Central(Box<CentralList>),
+}
+
+impl fmt::Display for DeviceStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(file) => file.path.display().fmt(f),
+            Self::Central(list) => list.fmt(f),
+        }
+    }
+}
+
+impl DeviceStore {
+    fn read(&self) -> Result<Option<String>, CliError> {
+        match self {
+            Self::File(file) => file.read(),
+            Self::Central(list) => list.read().map(Some),
+        }
+    }
+
+    fn edit(&self, change: impl FnOnce(&DevicesText<'_>) -> Result<String, CliError>) -> Result<(), CliError> {
+        match self {
+            Self::File(file) => file.edit(change),
+            Self::Central(list) => list.edit(|old| change(&DevicesText::new(&list.to_string(), old)?)),
+        }
+    }
+
+    /// Applies `change` to the entry of `name`. A central list gets one first, to block a device from another list.
+    fn with_entry(
+        &self,
+        text: &DevicesText<'_>,
+        name: &str,
+        change: impl FnOnce(&DevicesText<'_>) -> Result<String, EditError>,
+    ) -> Result<String, CliError> {
+        if matches!(self, Self::File(_)) || text.device(name).is_ok() {
+            return Ok(change(text)?);
+        }
+        print_note(&format!(
+            "{name} was not in {self}; check the spelling, unless it is in another list or a gateway's file"
+        ));
+        Ok(change(&DevicesText::new(&self.to_string(), &text.add(name, &[])?)?)?)
+    }
+
+    fn print_config_hint(&self) {
+        match self {
+            Self::File(file) => file.print_config_hint(),
+            Self::Central(_) => {}
+        }
+    }
+}
+
 #[derive(Debug)]
 struct DevicesFile {
     path: PathBuf,
@@ -324,7 +415,14 @@ struct DevicesFile {
 }
 
 impl DevicesFileArgs {
-    fn find(&self) -> Result<DevicesFile, CliError> {
+    fn find(&self) -> Result<DeviceStore, CliError> {
+        match self.central.list(self.config.as_deref())? {
+            Some(list) => Ok(DeviceStore::Central(Box::new(list))),
+            None => self.find_file().map(DeviceStore::File),
+        }
+    }
+
+    fn find_file(&self) -> Result<DevicesFile, CliError> {
         if let Some(path) = &self.file {
             return Ok(DevicesFile { path: path.clone(), unnamed: self.config.is_none() });
         }
@@ -335,7 +433,7 @@ impl DevicesFileArgs {
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {
             CliError::usage(
-                "no devices file; pass --file FILE, or pass --config with a configuration that contains:\n\
+                "no devices file; pass --node, --group or --file, or --config with a configuration that contains:\n\
                  [identity]\nmode = \"required\"\ndevices_file = \"/etc/tidegate/devices.toml\"",
             )
         })?;
@@ -394,6 +492,7 @@ mod tests {
     fn missing_devices_file_fails_listing_and_is_created_by_add() {
         let dir = tempfile::tempdir().unwrap();
         let file = DevicesFile { path: dir.path().join("devices.toml"), unnamed: true };
+        let file = DeviceStore::File(file);
         let error = list(&file).unwrap_err();
         assert!(error.code == EXIT_USAGE && error.message.contains("does not exist; check the path"), "{error}");
         file.edit(|text| Ok(text.add("press-7", &[])?)).unwrap();

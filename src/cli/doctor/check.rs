@@ -108,7 +108,7 @@ mod tests {
             Check::blocking("broken", || panic!("planted")),
         ];
         let found = Check::run_all(checks);
-        let names: Vec<_> = found.iter().map(|finding| finding.check).collect();
+        let names: Vec<_> = found.iter().map(|finding| &*finding.check).collect();
         assert_eq!(names, ["one", "other", "broken"]);
         assert!(found[2].what.contains("a bug in Tidegate"), "{found:?}");
     }

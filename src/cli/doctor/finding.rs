@@ -1,12 +1,13 @@
 //! Findings of `tidegate doctor` and their text output. A finding has a state, a consequence and a remedy. [pure]
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::shared::text::pluralize;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Ok,
@@ -16,28 +17,34 @@ pub enum Level {
     Error,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// Short name of the check, stable across versions.
-    pub check: &'static str,
+    pub check: Cow<'static, str>,
     pub level: Level,
     /// Human-readable description of what the check observed.
     pub what: String,
     /// The consequence of the problem. Empty for [`Level::Ok`].
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// How to fix the problem, usually a command or a configuration key. May be empty.
-    #[serde(rename = "do", skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "do", default, skip_serializing_if = "String::is_empty")]
     pub remedy: String,
 }
 
 impl Finding {
     pub fn ok(check: &'static str, what: impl Into<String>) -> Self {
-        Self { check, level: Level::Ok, what: what.into(), why: String::new(), remedy: String::new() }
+        Self { check: check.into(), level: Level::Ok, what: what.into(), why: String::new(), remedy: String::new() }
     }
 
     pub fn warning(check: &'static str, what: impl Into<String>, why: &str, remedy: impl Into<String>) -> Self {
-        Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), remedy: remedy.into() }
+        Self {
+            check: check.into(),
+            level: Level::Warning,
+            what: what.into(),
+            why: why.to_owned(),
+            remedy: remedy.into(),
+        }
     }
 
     pub fn error(check: &'static str, what: impl Into<String>, why: &str, remedy: impl Into<String>) -> Self {

@@ -11,6 +11,7 @@ use crate::shared::local_process;
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
+use tidegate_fleet::release::Version;
 
 const NAME: &str = "gateway";
 
@@ -83,7 +84,8 @@ fn status_findings(status: &Value, pid: Option<u32>) -> Vec<Finding> {
     let hours = status["uptime_seconds"].as_u64().unwrap_or_default() / 3600;
     let process = pid.map_or_else(String::new, |pid| format!(", process {pid}"));
     let mut findings = vec![Finding::ok(NAME, format!("version {version}, running for {hours} h{process}"))];
-    if version != env!("CARGO_PKG_VERSION") {
+    // A newer one comes from `tidegate upgrade`.
+    if Version::parse(&version).ok() < Some(Version::own()) {
         let what = format!("version {version} is running, but this binary is version {}", env!("CARGO_PKG_VERSION"));
         findings = vec![Finding::warning(
             NAME,
@@ -201,7 +203,7 @@ mod tests {
         let ill =
             json!({ "state": "down", "last_error": "no way; check it", "warning": "deduplication is OFF; run it" });
         let found = said(lane(ill, json!("full; make room")));
-        let outs: Vec<_> = found.iter().skip(1).map(|f| (f.check, f.remedy.as_str())).collect();
+        let outs: Vec<_> = found.iter().skip(1).map(|f| (&*f.check, f.remedy.as_str())).collect();
         assert_eq!(outs, [("outbox", "make room"), ("lanes", "run it"), ("lanes", "check it")]);
         let mut dead = lane(json!({ "state": "up" }), Value::Null);
         dead["dead_letters"] = json!(3);

@@ -32,6 +32,7 @@ use self::check::Check;
 use self::finding::{Finding, Level};
 use crate::shared::args::{ConfigArgs, ModeArgs};
 use crate::shared::error::CliError;
+use crate::shared::remote::RemoteArgs;
 use crate::shared::service::act_as_service;
 use crate::shared::standalone_files;
 use crate::shared::target::{ReadFailure, Target};
@@ -39,6 +40,7 @@ use crate::shared::terminal::print;
 use tidegate_config::Mode;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::LoadedConfig;
+use tidegate_fleet::artifact::Action;
 use tidegate_storage::service_user::UserGuard;
 
 pub use self::disk::used_bytes;
@@ -51,6 +53,7 @@ edge.env or cloud.env in the same directory. Some checks require root. In the di
 \"tidegate standalone\", or with one of its files, it checks both of its parts instead.
 
   sudo tidegate doctor
+  tidegate doctor --node press-7      from the center; also --group
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
 
 It takes at most 15 s, even without a network, and is safe to run while the gateway is running.
@@ -70,6 +73,8 @@ pub struct DoctorArgs {
     /// Print the findings as JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
 }
 
 pub struct Report {
@@ -91,6 +96,12 @@ impl Report {
 }
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
+    if args.remote.is_given() {
+        return ask_gateways(args).unwrap_or_else(|e| {
+            eprintln!("tidegate: {}", e.message);
+            ExitCode::from(e.code)
+        });
+    }
     let (file, mode) = (args.config.config.as_deref(), args.mode.given());
     let of_standalone =
         |mode| file.map_or_else(|| standalone_files::find(mode), |file| standalone_files::sibling(file, mode));
@@ -105,6 +116,24 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     }
     print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
     if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
+}
+
+/// Lets gateways examine themselves. Their JSON has one line per gateway.
+fn ask_gateways(args: &DoctorArgs) -> Result<ExitCode, CliError> {
+    let (cloud, mut code) = (args.remote.client(args.config.config.as_deref())?, ExitCode::SUCCESS);
+    args.remote.ask_all(&cloud, &Action::Doctor, |node, answer| {
+        let mut report: serde_json::Map<_, _> = serde_json::from_slice(&answer).unwrap_or_default();
+        let findings = report.get("findings").and_then(|all| serde_json::from_value::<Vec<Finding>>(all.clone()).ok());
+        let findings = findings
+            .ok_or_else(|| CliError::usage(format!("{node}: its answer cannot be read; upgrade this program")))?;
+        if findings.iter().any(|finding| finding.level == Level::Error) {
+            code = ExitCode::from(EXIT_UNHEALTHY);
+        }
+        report.insert("node".to_owned(), node.into());
+        print(&if args.json { format!("{}\n", json!(report)) } else { format!("{node}\n{}\n", list(&findings)) });
+        Ok(())
+    })?;
+    Ok(code)
 }
 
 /// Runs all checks for `target`, each with a timeout.

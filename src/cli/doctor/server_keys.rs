@@ -6,7 +6,7 @@ use super::certificates;
 use super::finding::Finding;
 use crate::shared::bundle;
 use crate::shared::server_certificate::ServerCertificate;
-use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS, offline_key};
+use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS, offline_key};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_storage::service_user;
@@ -37,10 +37,13 @@ fn offline_keys(config_file: &Path) -> Option<Finding> {
     // The service's user cannot look into that directory.
     let _root = service_user::act_as_root();
     let is_here = |name: &&str| offline_key(config_file, name).is_some();
-    let here: Vec<&str> = ROOT_KEYS.into_iter().chain([ARTIFACT_KEY]).filter(is_here).collect();
+    let here: Vec<&str> = ROOT_KEYS.into_iter().chain([ARTIFACT_KEY, RELEASE_KEY]).filter(is_here).collect();
     let why = match here[..] {
         [] => return None,
         [ARTIFACT_KEY] => "whoever takes over this server can push any configuration or model to every gateway",
+        [RELEASE_KEY] | [ARTIFACT_KEY, RELEASE_KEY] => {
+            "whoever takes over this server can run any program on every gateway"
+        }
         _ => {
             "whoever takes over this server can push any configuration or model to every gateway and redirect its \
              data, and with both root keys can keep the fleet until you visit each gateway"

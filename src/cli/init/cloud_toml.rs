@@ -31,7 +31,7 @@ pub fn text(
     place: &Place,
     pulsar: Option<&cloud::Pulsar>,
     [root, spare]: [&PublicKey; 2],
-    artifact: &PublicKey,
+    [artifact, release]: [&PublicKey; 2],
 ) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let own = |key: &str, file: &str| format!("{key} = \"{CONFIG_DIR}/{SERVICE_DIR}/{file}\"\n");
@@ -69,7 +69,8 @@ pub fn text(
          [[lane]]\nname = \"telemetry\"\n\n\
          [[sink]]\nkind = \"files\"\ndir = \"{data}/events\"\n\n\
          [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\
-         artifact_keys = [\"{artifact}\"]\nroot_keys = [\n  \"{root}\",\n  \"{spare}\",\n]\n\n\
+         artifact_keys = [\"{artifact}\"]\nrelease_keys = [\"{release}\"]\n\
+         root_keys = [\n  \"{root}\",\n  \"{spare}\",\n]\n\n\
          [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n\n\
          [models]\ndir = \"{data}/models\"\n",
         tenant = quoted(&args.tenant),

@@ -21,7 +21,7 @@ use crate::shared::error::CliError;
 use crate::shared::files::{create_secret_key, replace};
 use crate::shared::operators;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
-use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS};
+use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -159,12 +159,19 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliEr
     create_secret_key(&own.join("controller.key"))?;
     let offline = |name| create_secret_key(&dir.join(OFFLINE_DIR).join(name));
     let (root, spare, artifact) = (offline(ROOT_KEYS[0])?, offline(ROOT_KEYS[1])?, offline(ARTIFACT_KEY)?);
+    let release = offline(RELEASE_KEY)?;
 
     // The configuration loads only if these files exist.
     for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
         replace(&dir.join(file), b"", mode)?;
     }
-    let text = cloud_toml::text(args, place, pulsar.as_ref(), [root.public(), spare.public()], artifact.public());
+    let text = cloud_toml::text(
+        args,
+        place,
+        pulsar.as_ref(),
+        [root.public(), spare.public()],
+        [artifact.public(), release.public()],
+    );
     replace(&dir.join(CONFIG_FILE), text.as_bytes(), 0o640)?;
     let (config, _) = CloudConfig::load(Some(&dir.join(CONFIG_FILE)), &Env::empty()).map_err(CliError::usage)?;
 
@@ -234,7 +241,7 @@ fn summary(args: &InitArgs, place: &Place, login: &str, is_started: bool) -> Str
          Next:\n{start}  {sudo}tidegate join-token create{option}\n\n\
          To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
          tidegate login {login}\n\n\
-         Move {offline} off this server, and keep two copies. Whoever has its root keys and artifact key\n\
+         Move {offline} off this server, and keep two copies. Whoever has its keys\n\
          controls every gateway. Until then, pushes from this server need no --sign.\n",
         args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default()
     )

@@ -226,7 +226,7 @@ fn replace_ca(
 }
 
 /// Returns all that gateways take from `bundle`, with labels.
-fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 9] {
+fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 10] {
     let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect();
     let fingerprints = |cas: &[CaCertificate]| cas.iter().map(|ca| ca.fingerprint().into()).collect();
     let broker = &bundle.broker;
@@ -239,6 +239,7 @@ fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 9] {
         ("tenant, cluster", vec![broker.tenant.clone(), broker.cluster.clone()]),
         ("root keys", ids(&bundle.root_keys)),
         ("artifact keys", ids(&bundle.artifact_keys)),
+        ("release keys", ids(&bundle.release_keys)),
         ("controller keys", ids(&bundle.controller_keys)),
     ]
 }

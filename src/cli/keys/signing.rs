@@ -11,6 +11,7 @@ pub(super) const AFTER: &str = "\
 Each key has one of three roles:
   artifact    signs documents; an operator keeps it, and the cloud must not have it
   controller  signs assignments, which say which gateway runs which document; the cloud keeps it
+  release     signs the programs of an upgrade; the cloud must not have it
   root        signs keyrings, which add and revoke the other keys; keep it in a safe
 
 Configure two root keys on every gateway from the start, so that one can revoke the other remotely.
@@ -27,6 +28,8 @@ enum Role {
     Artifact,
     /// Signs control messages from the cloud to gateways
     Controller,
+    /// Signs releases of Tidegate for `tidegate upgrade`
+    Release,
     /// Signs keyrings, which add and revoke the other keys
     Root,
 }
@@ -46,6 +49,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let (setting, signs) = match args.role {
         Role::Artifact => ("artifact_keys", "documents"),
         Role::Controller => ("controller_keys", "assignments"),
+        Role::Release => ("release_keys", "releases"),
         Role::Root => ("root_keys", "keyrings"),
     };
     Ok(format!(

@@ -13,6 +13,7 @@ use clap::Subcommand;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 
 const AFTER: &str = "\
 The author of a model signs it with a key that both the gateways (downlink.artifact_keys) and the cloud
@@ -81,5 +82,8 @@ fn parse_name(text: &str) -> Result<ModelName, String> {
          as press-anomaly"
             .to_owned()
     };
+    if release::is_reserved(text) {
+        return Err("this name is reserved; see `tidegate release`".to_owned());
+    }
     ModelName::parse(text).ok_or_else(wrong)
 }

@@ -1,18 +1,17 @@
 //! `tidegate model publish`: signs a model version and uploads it to the cloud.
 
 use std::fs::File;
-use std::io::{self, Cursor, Read};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::manifest::{ManifestArgs, hash_file, sign_manifest};
 use super::{parse_name, self_test};
-use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::files::read;
 use crate::shared::server_files::ARTIFACT_KEY;
+use crate::shared::upload;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 
@@ -35,8 +34,6 @@ gateway compare its answers with those from training. docs/reference/inference.m
 If the connection or the cloud fails midway, the file is uploaded again and publishing resumes where it stopped.
 
 Exit codes: 0 published; 64 rejected; 75 the cloud or its broker is unreachable (repeat the command to resume).";
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
@@ -66,7 +63,7 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let known = fetch_model(&cloud, &args.name)?;
+    let known = upload::catalog_entry(&cloud, args.name.as_str())?;
     let highest = known["highest"].as_u64().unwrap_or(0);
     let envelope = envelope(args, highest)?;
     let manifest = Manifest::unverified(envelope.as_bytes())
@@ -81,14 +78,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             manifest.version, args.name
         )));
     }
-    let path = format!("/v1/models/{}/versions", encode(args.name.as_str()));
-    let body = || {
-        let file = File::open(&args.file).map_err(|e| CliError::cannot_read(&args.file, &e))?;
-        let line = Cursor::new(format!("{envelope}\n").into_bytes());
-        let size = line.get_ref().len() as u64 + manifest.size;
-        Ok((ProgressReader::new(line.chain(file), size), size))
-    };
-    let stored = cloud.upload(&path, body)?;
+    let open = || File::open(&args.file).map_err(|e| CliError::cannot_read(&args.file, &e));
+    let stored = upload::version(&cloud, &manifest, &envelope, open)?;
     if args.json {
         return Ok(format!("{stored}\n"));
     }
@@ -97,12 +88,6 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         "model {} version {} is published: sent a pack of {} bytes for a file of {} bytes\n",
         args.name, stored["version"], bytes, stored["size"]
     ))
-}
-
-/// Fetches the model's catalog entry, or JSON null if it has never been published.
-fn fetch_model(cloud: &CloudClient, name: &ModelName) -> Result<Value, CliError> {
-    let found = cloud.find(&format!("/v1/models/{}", encode(name.as_str())))?;
-    Ok(found.unwrap_or_default())
 }
 
 /// Returns the signed manifest as one line of JSON, read from `--manifest` or signed now.
@@ -133,33 +118,4 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
     };
     let version = args.version.unwrap_or(highest + 1);
     Ok(sign_manifest((&args.name, version), &args.file, &args.about, &key)?.encode())
-}
-
-/// A reader that periodically prints upload progress to stderr.
-struct ProgressReader<R> {
-    inner: R,
-    read: u64,
-    total: u64,
-    last_report: Instant,
-}
-
-impl<R> ProgressReader<R> {
-    fn new(inner: R, total: u64) -> Self {
-        Self { inner, read: 0, total, last_report: Instant::now() }
-    }
-}
-
-impl<R: Read> Read for ProgressReader<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(to)?;
-        self.read += read as u64;
-        let is_all = self.read == self.total && read > 0;
-        if self.last_report.elapsed() >= PROGRESS_INTERVAL || (is_all && self.total > (8 << 20)) {
-            self.last_report = Instant::now();
-            let megabytes = |bytes: u64| bytes as f64 / 1e6;
-            let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
-            eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total));
-        }
-        Ok(read)
-    }
 }

@@ -137,6 +137,7 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         root_keys: keys(&config.control.root_keys).map_err(CliError::usage)?,
         artifact_keys: keys(&config.control.artifact_keys).map_err(CliError::usage)?,
         controller_keys,
+        release_keys: keys(&config.control.release_keys).map_err(CliError::usage)?,
     })
 }
 
@@ -191,6 +192,7 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
         ("pulsar.ca_file", !config.is_embedded && broker.cas != wanted_broker.cas),
         ("control.root_keys", bundle.root_keys != wanted.root_keys),
         ("control.artifact_keys", bundle.artifact_keys != wanted.artifact_keys),
+        ("control.release_keys", bundle.release_keys != wanted.release_keys),
         ("control.controller_key", bundle.controller_keys != wanted.controller_keys),
     ];
     let mut found: Vec<String> =

@@ -21,6 +21,7 @@ use super::target::Target;
 use super::{endpoint, files, http_agent, server_files, standalone_files};
 use tidegate_common::security::tls;
 use tidegate_config::Mode;
+use tidegate_fleet::artifact::SecretKey;
 
 /// Timeout for a response from the cloud's API. It is long because the cloud writes each change to Pulsar and reads it
 /// back before it responds.
@@ -171,10 +172,37 @@ impl CloudArgs {
         Ok(config.and_then(|config| server_files::offline_key(&config, name)))
     }
 
+    /// Reads the signing key in the `given` file, or else [`Self::offline_key`].
+    pub fn signing_key(&self, given: Option<&Path>, name: &str) -> Result<SecretKey, CliError> {
+        let missing = || {
+            CliError::usage(format!("no signing key; pass one with --sign FILE, such as the {name} of `tidegate init`"))
+        };
+        match given {
+            Some(file) => files::secret_key(file),
+            None => files::secret_key(&self.offline_key(name)?.ok_or_else(missing)?),
+        }
+    }
+
     /// Returns the saved login, unless an option or a standalone in this directory names the cloud.
     fn login(&self) -> Result<Option<Login>, CliError> {
         let is_named = self.cloud.is_some() || self.config.is_some() || standalone_files::find(Mode::Cloud).is_some();
         if is_named { Ok(None) } else { Login::load() }
+    }
+}
+
+/// [`CloudArgs`] for a command that has a `--config` of its own.
+#[derive(Args, Clone, Debug)]
+pub struct CloudAddressArgs {
+    /// With --node or --group: URL of the cloud's API [default: from the configuration, or from `tidegate login`]
+    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
+    cloud: Option<String>,
+    #[command(flatten)]
+    shown: CloudCredentials,
+}
+
+impl CloudAddressArgs {
+    pub fn with(&self, config: Option<&Path>) -> CloudArgs {
+        CloudArgs { cloud: self.cloud.clone(), config: config.map(Path::to_owned), shown: self.shown.clone() }
     }
 }
 
@@ -341,6 +369,27 @@ impl CloudClient {
                 None => return Ok(items),
             }
         }
+    }
+
+    /// Returns the gateways that are named, in one of `groups`, or all. A name or group without a gateway is an error.
+    pub fn nodes(&self, names: &[String], groups: &[String], all: bool) -> Result<Vec<Value>, CliError> {
+        let mut found = if all { self.get_all("/v1/nodes", "")? } else { Vec::new() };
+        for name in names {
+            let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate nodes` lists them"));
+            found.push(self.find(&format!("/v1/nodes/{}", encode(name)))?.ok_or_else(unknown)?);
+        }
+        for group in groups {
+            let members = self.get_all("/v1/nodes", &format!("&group={}", encode(group)))?;
+            if members.is_empty() {
+                return Err(CliError::usage(format!(
+                    "the group {group} has no gateways; `tidegate nodes` shows the groups"
+                )));
+            }
+            found.extend(members);
+        }
+        found.sort_by(|a, b| a["node"].as_str().cmp(&b["node"].as_str()));
+        found.dedup_by(|a, b| a["node"] == b["node"]);
+        Ok(found)
     }
 
     fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, CliError> {

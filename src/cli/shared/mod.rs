@@ -23,6 +23,7 @@ pub mod node_state;
 pub mod operators;
 #[cfg(feature = "cloud")]
 pub mod pulsar_args;
+pub mod remote;
 pub mod rollout;
 #[cfg(feature = "cloud")]
 pub mod server;
@@ -35,3 +36,4 @@ pub mod table;
 pub mod target;
 pub mod terminal;
 pub mod text;
+pub mod upload;

@@ -2,6 +2,9 @@
 
 use serde_json::Value;
 
+use super::text::text;
+use tidegate_fleet::release;
+
 /// Returns the groups of a gateway or join token, for a table.
 pub fn groups(owner: &Value) -> String {
     owner["groups"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(",")
@@ -75,17 +78,23 @@ pub fn state(node: &Value) -> String {
             (false, None) => "pending".to_owned(),
         });
     }
+    parts.extend(node["problems"].as_array().into_iter().flatten().map(|problem| text(problem, "summary")));
     parts.extend(model_failures(&node["models"]));
-    // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
-    if let Some(how) = node["ahead"].as_str() {
-        let taken = &node["accepted"];
-        let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
-        let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-        let remedy =
-            if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
-        parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"));
+    parts.extend(upgrade_progress(&node["models"]));
+    if node["lacks_device_lists"] == true {
+        parts.push("lacks the newest device list".to_owned());
     }
+    parts.extend(number_conflict(node));
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
+}
+
+fn upgrade_progress(models: &Value) -> Option<String> {
+    let own = |key: &str| models[key].as_array()?.iter().find(|model| model["name"] == release::NAME);
+    let assigned = own("assigned").filter(|assigned| assigned["mode"] != "off")?;
+    match own("reported").filter(|told| told["version"] == assigned["version"]) {
+        None => Some("downloading an upgrade".to_owned()),
+        Some(told) => (told["outcome"] == "fetched").then(|| "upgrade on trial".to_owned()),
+    }
 }
 
 /// Describes each assigned model that the gateway rejected or reverted, with the reason.
@@ -96,8 +105,20 @@ fn model_failures(models: &Value) -> impl Iterator<Item = String> {
         let outcome = told["outcome"].as_str().filter(|outcome| matches!(*outcome, "refused" | "reverted"))?;
         assigned.iter().find(|model| model["name"] == told["name"] && model["version"] == told["version"])?;
         let (name, reason) = (told["name"].as_str()?, told["reason"].as_str()?);
-        Some(format!("model {name} {} {outcome}: {reason}", told["version"]))
+        let what =
+            if name == release::NAME { "upgrade".to_owned() } else { format!("model {name} {}", told["version"]) };
+        Some(format!("{what} {outcome}: {reason}"))
     })
+}
+
+fn number_conflict(node: &Value) -> Option<String> {
+    // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
+    let how = node["ahead"].as_str()?;
+    let taken = &node["accepted"];
+    let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
+    let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
+    let remedy = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
+    Some(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"))
 }
 
 #[cfg(test)]

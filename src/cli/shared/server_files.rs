@@ -18,6 +18,7 @@ use tidegate_storage::service_user;
 pub const OFFLINE_DIR: &str = "offline-keys";
 
 pub const ARTIFACT_KEY: &str = "artifact.key";
+pub const RELEASE_KEY: &str = "release.key";
 
 /// The first key is for use. The second is a spare, which can revoke the first.
 pub const ROOT_KEYS: [&str; 2] = ["root-1.key", "root-2.key"];

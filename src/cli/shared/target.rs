@@ -51,6 +51,13 @@ impl Target {
         Self { file, env, mode, other: other.flatten(), read_failure }
     }
 
+    /// Uses the `file` and the variables with which this process runs.
+    #[cfg(feature = "edge")]
+    pub fn of_this_process(file: Option<PathBuf>, mode: Mode) -> Self {
+        let env = file.iter().fold(Env::of_process(), |env, file| standalone_files::env_for(file, env));
+        Self { file, env, mode: Some(mode), other: None, read_failure: None }
+    }
+
     pub fn load(&self) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
         let Some(path) = self.file.as_deref() else {
             return mode::load_as(None, self.mode.unwrap_or(Mode::Edge), &self.env);

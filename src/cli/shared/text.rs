@@ -16,10 +16,14 @@ pub fn text(value: &Value, key: &str) -> String {
     value[key].as_str().unwrap_or_default().to_owned()
 }
 
-/// Returns a short label for a configuration document, such as "version 12".
+/// Returns a short label for a configuration document, such as "version 12" or "fleet 12 + gateway 3".
 ///
 /// Without a version, uses the start of the SHA-256. The gateway's own configuration is labeled "local".
 pub fn document_label(document: &Value) -> String {
+    if let Some(layers) = document["layers"].as_array().filter(|layers| layers.len() > 1) {
+        let label = |layer: &Value| format!("{} {}", text(layer, "layer"), layer["version"]);
+        return layers.iter().map(label).collect::<Vec<_>>().join(" + ");
+    }
     match (document["version"].as_u64(), document["sha256"].as_str()) {
         (Some(version), _) => format!("version {version}"),
         (None, Some(sha256)) => sha256.chars().take(12).collect(),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use crate::diagnostics;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::server::Server;
 use crate::shared::terminal::{print, print_warnings};
@@ -66,7 +67,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {
-        let stop = StopSignals::listen()?;
+        let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
         let server = Server::start(&cloud, listener).await.map_err(in_file(&cloud_file))?;
         let gateway = gateway.start().await.map_err(in_file(&edge_file))?;
         let post = local_url("http", gateway.http);
@@ -80,9 +81,13 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
         let tasks = [gateway.tasks().to_vec(), server.tasks()].concat();
         let (of_gateway, of_cloud) = (gateway.status_line(), server.cloud.status_line());
         let status = move || format!("{}; {}", of_gateway(), of_cloud());
-        stop.requested(&tasks, Service::ready(&server.cloud.tasks, status)).await;
+        let is_restart = tokio::select! {
+            () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, status)) => false,
+            () = gateway.restart_requested() => true,
+        };
         // The gateway stops first, while the broker can still confirm its last events.
-        exit_result(&tasks, gateway.stop().await & server.stop().await)
+        exit_result(&tasks, gateway.stop().await & server.stop().await)?;
+        if is_restart && !stop_during_restart.has_arrived() { Err(run::restart()) } else { Ok(()) }
     })?)
 }
 
@@ -131,7 +136,14 @@ impl Setup {
         // Both parts warn about an unknown variable.
         warnings.retain(|warning| !local.warnings().contains(warning));
         print_warnings(&[local.warnings(), &warnings].concat());
-        let gateway = ConfigInput { local, reload: Box::new(reload), ignore_pushed: args.ignore_pushed };
+        let diagnostics = Some(diagnostics::of(Some(edge_file.clone())));
+        let gateway = ConfigInput {
+            local,
+            reload: Box::new(reload),
+            ignore_pushed: args.ignore_pushed,
+            has_launcher: false,
+            diagnostics,
+        };
         Ok(Self { edge_file, cloud_file, gateway, cloud })
     }
 }

@@ -15,13 +15,16 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use self::archive::Archive;
+use self::parts::LogSource;
 use self::redact::Redactor;
 use crate::shared::args::ConfigArgs;
 use crate::shared::error::CliError;
+use crate::shared::remote::RemoteArgs;
 use crate::shared::target::Target;
 use crate::shared::terminal::print;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::text::escape_lines;
+use tidegate_fleet::artifact::Action;
 
 pub const AFTER: &str = "\
 The bundle contains the configuration without secrets, the output of \"tidegate doctor\", the status and metrics of the
@@ -32,6 +35,7 @@ doctor\". If a cloud process has control.operators_file and requires a token for
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate support-bundle
+  tidegate support-bundle --node press-7      from the center; --group writes one file per gateway
   tar xzOf tidegate-support-*.tar.gz | less
 
 Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";
@@ -47,25 +51,25 @@ pub struct SupportArgs {
     /// Log file to include, if the log is not in the service's default location
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
+    #[command(flatten)]
+    remote: RemoteArgs,
 }
 
 pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     let clock = Clock::system();
     let now_s = clock.unix_ms_or_zero() / 1000;
+    if args.remote.is_given() {
+        return fetch(args, now_s);
+    }
     let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}.tar.gz", name(now_s))));
-    let wrong = |e: io::Error| match e.kind() {
-        io::ErrorKind::AlreadyExists => {
-            CliError::usage(format!("{} already exists; choose another name with --out", out.display()))
-        }
-        _ => CliError::temporary(format!("cannot write {}: {e}; choose another location with --out", out.display())),
-    };
-    // Create the file first, so that a bad path fails before 15 seconds of checks. It is private from the start.
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&out).map_err(wrong)?;
+    let wrong = |e| write_error(&out, e);
+    // Create the file first, so that a bad path fails before 15 seconds of checks.
+    let mut file = create(&out).map_err(wrong)?;
     let target = Target::resolve(args.config.config.as_deref(), None);
     if let Some(note) = target.note() {
         eprintln!("tidegate: {note}");
     }
-    let bundle = parts::gather(&target, args.log.as_deref());
+    let bundle = parts::gather(&target, args.log.as_deref().map_or(LogSource::Service, LogSource::File));
     let written = write(&bundle, now_s).and_then(|bytes| file.write_all(&bytes).and_then(|()| file.sync_all()));
     if let Err(e) = written {
         let _ = std::fs::remove_file(&out);
@@ -73,6 +77,47 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     }
     print(&contents(&out, &bundle));
     Ok(())
+}
+
+/// Gets the bundles of gateways through the cloud.
+fn fetch(args: &SupportArgs, now_s: u64) -> Result<(), CliError> {
+    if args.log.is_some() || args.out.is_some() && !args.remote.is_single() {
+        return Err(CliError::usage("--log needs a local process, and --out a single --node"));
+    }
+    let cloud = args.remote.client(args.config.config.as_deref())?;
+    args.remote.ask_all(&cloud, &Action::SupportBundle, |node, archive| {
+        let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}-{node}.tar.gz", name(now_s))));
+        create(&out).and_then(|mut file| file.write_all(&archive)).map_err(|e| write_error(&out, e))?;
+        print(&format!("{}\n", out.display()));
+        Ok(())
+    })
+}
+
+/// Returns the archive that a gateway sends to the center.
+#[cfg(feature = "edge")]
+pub fn of_running_gateway(target: &Target) -> io::Result<Vec<u8>> {
+    write(&parts::gather(target, LogSource::Kept), Clock::system().unix_ms_or_zero() / 1000)
+}
+
+/// Returns what removes the secrets of a gateway that runs `config`.
+#[cfg(feature = "edge")]
+pub fn redactor(config: &tidegate_config::edge::EdgeConfig) -> Redactor {
+    Redactor::new(parts::edge_secrets(config))
+}
+
+/// Creates a new file that is private from the start.
+fn create(path: &Path) -> io::Result<std::fs::File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
+fn write_error(out: &Path, error: io::Error) -> CliError {
+    let out = out.display();
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => {
+            CliError::usage(format!("{out} already exists; choose another name with --out"))
+        }
+        _ => CliError::temporary(format!("cannot write {out}: {error}; choose another location with --out")),
+    }
 }
 
 pub struct BundleFile {

@@ -33,6 +33,16 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes read from a token or password file in order to redact its content.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
+#[derive(Clone, Copy)]
+pub enum LogSource<'p> {
+    /// The service manager's log.
+    Service,
+    File(&'p Path),
+    /// The log that a gateway keeps in its data directory.
+    #[cfg(feature = "edge")]
+    Kept,
+}
+
 struct ProcessInfo {
     /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
@@ -46,7 +56,7 @@ struct ProcessInfo {
 }
 
 /// Collects and redacts all files. Takes up to about 15 s for the doctor's checks, plus the time to read the journal.
-pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
+pub fn gather(target: &Target, log: LogSource<'_>) -> Bundle {
     let report = doctor::examine(target);
     let part = |name, description, text| BundleFile { name, description, text };
     let mut parts = vec![
@@ -88,7 +98,16 @@ pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
             "edge"
         }
     };
-    parts.push(part("log.txt", "the end of the log", log_of(role, log)));
+    let log = match log {
+        LogSource::Service => log_of(role, None),
+        LogSource::File(file) => log_of(role, Some(file)),
+        #[cfg(feature = "edge")]
+        LogSource::Kept => {
+            let dir = tidegate_config::LocalConfig::data_dir(target.file.as_deref(), &target.env);
+            dir.map(|dir| tidegate_common::observe::logs::archive::read(&dir)).unwrap_or_default()
+        }
+    };
+    parts.push(part("log.txt", "the end of the log", log));
     Bundle::new(parts, &Redactor::new(secrets))
 }
 
@@ -104,17 +123,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
         let value = if is_program { "(a command line; not shown)" } else { &change.new };
         let _ = writeln!(text, "{} = {value}", change.key);
     }
-    let mut secrets: Vec<String> = read_secret(&local.node.data_dir.join(local_token::FILE)).into_iter().collect();
-    secrets.extend(local.joined.iter().flat_map(|joined| joined.tag_secrets.values().cloned()));
-    for config in [&running.config, local] {
-        let uplink = &config.uplink;
-        let bridges = config.bridges.iter().map(|bridge| (&bridge.password, &bridge.password_file));
-        for (given, file) in bridges.chain([(&uplink.token, &uplink.token_file)]) {
-            secrets.extend(secret(given.as_ref(), file.as_deref()));
-        }
-        secrets.extend(secret(None, config.trace.token_file.as_deref()));
-        secrets.extend(secret(None, uplink.proxy_password_file.as_deref()));
-    }
+    let secrets = [edge_secrets(&running.config), edge_secrets(local)].concat();
     ProcessInfo {
         role: "edge",
         listen: local.http.listen,
@@ -124,6 +133,19 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
         outbox: Some(outbox::render_status(local)),
         secrets,
     }
+}
+
+pub fn edge_secrets(config: &EdgeConfig) -> Vec<String> {
+    let mut secrets: Vec<String> = read_secret(&config.node.data_dir.join(local_token::FILE)).into_iter().collect();
+    secrets.extend(config.joined.iter().flat_map(|joined| joined.tag_secrets.values().cloned()));
+    let uplink = &config.uplink;
+    let bridges = config.bridges.iter().map(|bridge| (&bridge.password, &bridge.password_file));
+    for (given, file) in bridges.chain([(&uplink.token, &uplink.token_file)]) {
+        secrets.extend(secret(given.as_ref(), file.as_deref()));
+    }
+    secrets.extend(secret(None, config.trace.token_file.as_deref()));
+    secrets.extend(secret(None, uplink.proxy_password_file.as_deref()));
+    secrets
 }
 
 fn cloud(config: &CloudConfig) -> ProcessInfo {

@@ -10,13 +10,14 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::commands::CommandRequest;
+use crate::fleet::commands::{ActionOrder, CommandRequest};
 use crate::fleet::node_filter::{NodeFilter, NodeStateFilter};
 use crate::fleet::operator_requests::{RenumberRequest, RequestError, RolloutActionRequest, RolloutRequest};
 use crate::fleet::rollout::NodeId;
 use crate::fleet::state::is_node;
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::artifact::device_list::ListOwner;
 
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     match request.method {
@@ -38,6 +39,22 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
                 .node(node)
                 .ok_or_else(|| Problem::not_found(format!("the gateway {node:?} has never reported")))?;
             Ok(json(StatusCode::OK, &view))
+        }
+        ["nodes", node, "requests", id] => {
+            require_loaded(control, REPORTS)?;
+            let from = query.get("offset").map_or(Ok(0), str::parse);
+            let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
+            Ok(json(StatusCode::OK, &json!({ "parts": control.answer_parts(node, id, from) })))
+        }
+        ["device-lists", owner] => {
+            require_loaded(control, DOCUMENTS)?;
+            let owner = ListOwner::try_from((*owner).to_owned()).map_err(Problem::bad_request)?;
+            let list = control.device_list(&owner);
+            Ok(typed(
+                StatusCode::OK,
+                "application/json",
+                list.ok_or_else(|| Problem::not_found(format!("{owner} has no device list")))?,
+            ))
         }
         ["documents"] => {
             require_loaded(control, DOCUMENTS)?;
@@ -79,6 +96,18 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
                 "warnings": stored.warnings,
             });
             Ok(json_with_summary(status(!stored.already_stored), &answer, about))
+        }
+        ("POST", ["device-lists"]) => {
+            let list = control.upload_device_list(body, by).await?;
+            let about = format!("device list of {}, version {}", list.owner, list.version);
+            Ok(json_with_summary(StatusCode::CREATED, &json!({ "version": list.version }), about))
+        }
+        ("POST", ["nodes", node, "requests"]) => {
+            let order: ActionOrder = parse_json(body)?;
+            let about = order.action.describe();
+            let (id, expires) = Box::pin(control.request(node, order, by)).await?;
+            let answer = json!({ "id": id, "expires": expires.to_string() });
+            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         ("POST", ["keyrings"]) => {
             let ring = control.upload_keyring(body, by).await?;

@@ -324,7 +324,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
         ["models", ..] => shared.models.is_starting() || shared.control.is_starting(),
-        ["join-tokens" | "nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+        ["join-tokens" | "nodes" | "device-lists" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
             shared.control.is_starting()
         }
         _ => false,
@@ -362,7 +362,7 @@ async fn dispatch<B: Buf>(
             Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
         }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
-        ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+        ["nodes" | "device-lists" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
         }
         _ => get(shared, request, authorized),

@@ -12,18 +12,20 @@ use super::operators::{Operator, Role};
 use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
-use crate::fleet::commands::CommandRequest;
+use crate::fleet::commands::{ActionOrder, CommandRequest};
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
 use crate::fleet::node_requests::{
     ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenView,
 };
+use crate::fleet::node_view::NodeView;
 use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
-use crate::fleet::views::{DocumentView, HistoryView, NodeView, RolloutView};
+use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
 use crate::history::store::ReadingsView;
 use crate::replay::{ReplayRequest, ReplayView};
 use tidegate_common::openapi::{self, AddSchema, content, reference};
 use tidegate_common::{schema_types, untyped_bodies};
+use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
 use tidegate_fleet::join::{Greeting, JoinReply};
 
@@ -109,6 +111,25 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "CommandRequest",
         "201 SentCommand",
     ),
+    (
+        "POST /v1/nodes/{node}/requests",
+        "Asks a gateway for a diagnosis, or restarts it",
+        "ActionOrder",
+        "201 SentCommand",
+    ),
+    (
+        "GET /v1/nodes/{node}/requests/{request}",
+        "Returns the parts of a gateway's answer that have arrived",
+        "",
+        "200 Answer",
+    ),
+    ("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or node:NAME", "", "200 Envelope"),
+    (
+        "POST /v1/device-lists",
+        "Stores a signed device list, and sends it to its gateways",
+        "Envelope",
+        "201 StoredDeviceList",
+    ),
     ("GET /v1/documents", "Lists the stored configuration documents, newest first", "", "200 DocumentPage"),
     ("GET /v1/documents/{sha256}", "Returns one signed configuration document", "", "200 Envelope"),
     (
@@ -180,6 +201,8 @@ untyped_bodies! {
     Envelope { #[serde(rename = "payloadType")] payload_type: String, payload: String, signatures: Vec<Signature> }
     Signature { #[serde(default, skip_serializing_if = "String::is_empty")] keyid: String, sig: String }
     StoredDocument { sha256: Sha256Digest, version: u64, warnings: Vec<String> }
+    Answer { parts: Vec<AnswerPart> }
+    StoredDeviceList { version: u64 }
     StoredKeyring { version: u64, warnings: Vec<String> }
     RolloutList { items: Vec<RolloutView> }
     CreatedRollout { rollout: Option<RolloutView>, warnings: Vec<String> }
@@ -196,18 +219,20 @@ fn schemas() -> Map<String, Value> {
     let requests: &[AddSchema] = schema_types! {
         ActionRequest, RenumberRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
         ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
+        ActionOrder,
     };
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, ReadingsView, Operator, operator_log::View,
         HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList,
+        Greeting, JoinReply, JoinTokenList, Answer, StoredDeviceList,
     };
     openapi::schemas(requests, responses)
 }
 
 /// Example values for path parameters.
-const EXAMPLES: [(&str, &str); 5] = [
+const EXAMPLES: [(&str, &str); 6] = [
+    ("owner", "group:plant-7"),
     ("node", "press-7"),
     ("device", "sensor-3"),
     ("rollout", "push-1"),

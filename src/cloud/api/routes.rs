@@ -97,6 +97,12 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/nodes/{node}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
     post("/v1/nodes/{node}/set", ACTION_BYTES_MAX),
     post("/v1/nodes/{node}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
+    post("/v1/nodes/{node}/requests", ACTION_BYTES_MAX),
+    // Logs name devices and addresses.
+    Route { role: Operator, ..view("/v1/nodes/{node}/requests/{request}", &["offset"]) },
+    // A list has the hashes of passwords.
+    Route { role: Operator, ..view("/v1/device-lists/{owner}", &[]) },
+    post("/v1/device-lists", ENVELOPE_BYTES_MAX),
     view("/v1/documents", &["after", "limit"]),
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },

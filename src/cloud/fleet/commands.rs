@@ -1,5 +1,5 @@
-//! Signs device commands and publishes them to the gateway's command topic. The cloud keeps no state about a command:
-//! the device's result arrives as a `tidegate.command.result` event.
+//! Signs device commands and requests for a gateway, and publishes them to its command topic. The cloud keeps no state
+//! about either: a device's result arrives as a `tidegate.command.result` event, and an answer in the reports.
 
 use std::time::Duration;
 
@@ -8,15 +8,18 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::membership::Standing;
 use super::operator_requests::RequestError;
+use super::rollout::NodeId;
 use super::state::is_node;
-use super::{COMMAND_LOCKS, Control};
+use super::{COMMAND_LOCKS, Control, REPORTS};
 use crate::topics::OutgoingMessage;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
-use tidegate_fleet::artifact::{Command, PayloadKind, TrustStore};
+use tidegate_fleet::artifact::request::AnswerPart;
+use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, SecretKey, TrustStore};
 use tidegate_pulsar::names;
 
 /// Default lifetime of a command, the same as on a gateway.
@@ -47,6 +50,17 @@ pub struct CommandRequest {
     datacontenttype: Option<String>,
 }
 
+/// Request body of `POST /v1/nodes/{node}/requests`.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ActionOrder {
+    pub action: Action,
+    /// Time for which the request waits for a gateway that is offline, as a duration string. The default is 24h.
+    #[serde(default)]
+    expires_in: Option<String>,
+}
+
 impl Control {
     /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
     pub async fn command(
@@ -56,20 +70,8 @@ impl Control {
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
         let refused = |text: String| Err(RequestError::Invalid(text));
-        let Some(key) = &self.0.key else {
-            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
-                 process that has the key";
-            return Err(RequestError::Unavailable(text.to_owned()));
-        };
-        if !is_node(node) {
-            return refused(format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _"));
-        }
-        let expires_in = match request.expires_in.as_deref().map(parse_duration) {
-            None => EXPIRES_IN,
-            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
-            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
-            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
-        };
+        let key = self.signing_key_for(node)?;
+        let (issued_at, expires_at) = self.lifetime(request.expires_in.as_deref())?;
         let (payload, content_type) = match (request.data, request.data_base64) {
             (Some(_), Some(_)) => {
                 return refused("the command has both data and data_base64; send only one of them".to_owned());
@@ -84,8 +86,6 @@ impl Control {
             },
             (None, None) => (Vec::new(), None),
         };
-        let issued_ms = self.0.clock.unix_ms();
-        let wait_ms = signed_millis(expires_in);
         let command = Command {
             node: node.to_owned(),
             device: device.to_owned(),
@@ -93,8 +93,8 @@ impl Control {
             name: request.name,
             content_type,
             payload,
-            issued_at: Timestamp::from_unix_ms(issued_ms),
-            expires_at: Timestamp::from_unix_ms(issued_ms.saturating_add(wait_ms)),
+            issued_at,
+            expires_at,
             by: by.to_owned(),
         };
         let envelope = command.to_envelope().signed_by(key);
@@ -103,14 +103,80 @@ impl Control {
         if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
             return refused(refusal.to_string());
         }
+        self.enqueue(node, &envelope).await.map(|()| (command.id, command.expires_at))
+    }
+
+    /// Signs an operator's request and publishes it to the gateway's command topic. Returns its ID and expiry time.
+    pub async fn request(&self, node: &str, order: ActionOrder, by: &str) -> Result<(String, Timestamp), RequestError> {
+        if matches!(order.action, Action::DeviceLists { .. }) {
+            return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
+        }
+        order.action.check().map_err(RequestError::Invalid)?;
+        self.send_request(node, order.action, order.expires_in.as_deref(), by).await
+    }
+
+    pub(super) async fn send_request(
+        &self,
+        node: &str,
+        action: Action,
+        expires_in: Option<&str>,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
+        let key = self.signing_key_for(node)?;
+        let (issued_at, expires_at) = self.lifetime(expires_in)?;
+        let (node, id, by) = (node.to_owned(), random::hex16(), by.to_owned());
+        let request = GatewayRequest { node, id, action, issued_at, expires_at, by };
+        self.enqueue(&request.node, &request.to_envelope().signed_by(key)).await.map(|()| (request.id, expires_at))
+    }
+
+    /// Returns the parts of an answer that have arrived, starting at the index `from`.
+    pub fn answer_parts(&self, node: &str, id: &str, from: usize) -> Vec<AnswerPart> {
+        self.with(|state| state.answers.get(&NodeId::from(node), id).into_iter().skip(from).cloned().collect())
+    }
+
+    /// Returns the controller key, if there is one and `node` can ever read what it signs.
+    fn signing_key_for(&self, node: &str) -> Result<&SecretKey, RequestError> {
+        let Some(key) = &self.0.key else {
+            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
+                 process that has the key";
+            return Err(RequestError::Unavailable(text.to_owned()));
+        };
+        if !is_node(node) {
+            let text = format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _");
+            return Err(RequestError::Invalid(text));
+        }
+        self.require_read(REPORTS, "the reports topic")?;
+        let name = NodeId::from(node);
+        match self.with(|state| (state.is_known(&name), state.members.get(&name).map(|gateway| gateway.standing))) {
+            (false, _) => {
+                Err(RequestError::NotFound(format!("there is no gateway {node}; \"tidegate nodes\" lists them")))
+            }
+            (_, Some(Standing::Revoked)) => Err(RequestError::Conflict(format!(
+                "{node} is revoked and receives nothing; run \"tidegate nodes replace {node}\" first"
+            ))),
+            _ => Ok(key),
+        }
+    }
+
+    /// Returns the current time, and the time that is `expires_in` later.
+    fn lifetime(&self, expires_in: Option<&str>) -> Result<(Timestamp, Timestamp), RequestError> {
+        let refused = |text: String| Err(RequestError::Invalid(text));
+        let expires_in = match expires_in.map(parse_duration) {
+            None => EXPIRES_IN,
+            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
+            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
+            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
+        };
+        let now_ms = self.0.clock.unix_ms();
+        Ok((Timestamp::from_unix_ms(now_ms), Timestamp::from_unix_ms(now_ms.saturating_add(signed_millis(expires_in)))))
+    }
+
+    async fn enqueue(&self, node: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message =
             OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
         let topic = names::commands_topic(&self.0.tenant, node);
         let turn = node.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
         let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
-        match self.0.inboxes.send(&topic, &message, || true).await {
-            Ok(()) => Ok((command.id, command.expires_at)),
-            Err(why) => Err(RequestError::Unavailable(why.to_string())),
-        }
+        self.0.inboxes.send(&topic, &message, || true).await.map_err(|why| RequestError::Unavailable(why.to_string()))
     }
 }

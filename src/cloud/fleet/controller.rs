@@ -7,16 +7,18 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::gate_monitor::GateMonitor;
+use super::layers::{self, LayerChange};
 use super::number_conflicts::NumberConflict;
 use super::registry::{NEXT_S_MAX, ReportedState};
 use super::rollout::{
-    Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, TargetDigest, UnixMs,
-    Verdict, VerdictModel,
+    Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Stack, UnixMs, Verdict,
+    VerdictModel,
 };
 use super::state::{ControlState, artifact};
-use super::{AppendError, Control, LOG, LeaderTerm, REPORTS, SharedState};
+use super::{AppendError, Control, DOCUMENTS, LOG, LeaderTerm, REPORTS, SharedState};
 use crate::topics::LeaderLease;
 use tidegate_common::sys::duration::millis;
+use tidegate_config::layers::Labels;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
@@ -264,7 +266,8 @@ impl Control {
         let SharedState { state, topics, .. } = &mut *shared;
         let timeout = REJECTION_TIMEOUT.min(self.0.config.absent_after);
         // Until the reports are read, the fleet may include gateways that were removed later.
-        let mut due = if topics[REPORTS].is_read { process_reports(state, watch, timeout) } else { Vec::new() };
+        let is_read = topics[REPORTS].is_read && topics[DOCUMENTS].is_read;
+        let mut due = if is_read { process_reports(state, watch, timeout) } else { Vec::new() };
         let reports_current = topics[REPORTS].is_current;
         due.extend(state.decide(lead_ms, reports_current));
         if reports_current {
@@ -299,24 +302,31 @@ impl Control {
 
 #[derive(Default)]
 struct MissingAssignments {
-    /// Whether any rollout also targets gateways that appear or join its groups after it has started.
-    has_audience: bool,
+    labels: Vec<(NodeId, Labels)>,
     joins: BTreeMap<RolloutId, Vec<NodeId>>,
-    lost: BTreeMap<TargetDigest, Vec<NodeId>>,
+    stacks: BTreeMap<Stack, Vec<NodeId>>,
 }
 
 impl MissingAssignments {
     fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (node, seen): (&NodeId, &ReportedState)) {
-        let joins = self.has_audience.then(|| state.rollouts.to_join(node, state.members.groups(node))).flatten();
-        if let Some(rollout) = joins {
-            if watch.tried.insert((node.clone(), rollout.clone(), seen.first_seen_ms)) {
-                self.joins.entry(rollout.clone()).or_default().push(node.clone());
+        match state.layer_change(node) {
+            Ok(Some(LayerChange::Join(rollout, labels))) => {
+                if watch.tried.insert((node.clone(), rollout.clone(), seen.first_seen_ms)) {
+                    self.labels.extend(labels.map(|labels| (node.clone(), labels)));
+                    self.joins.entry(rollout).or_default().push(node.clone());
+                }
             }
-        } else if watch.reports_since.is_some()
-            && let Some(document) = lost_document(state, node, seen)
-        {
-            // All reports have been read, so the node's reported state is current.
-            self.lost.entry(document).or_default().push(node.clone());
+            Ok(Some(LayerChange::Assign(stack))) => {
+                watch.tried.retain(|(tried, ..)| tried != node);
+                self.stacks.entry(stack).or_default().push(node.clone());
+            }
+            // The gateway's view shows the error.
+            Ok(None) | Err(_) => {
+                // Once all reports have been read, the node's reported state is current.
+                if let Some(stack) = watch.reports_since.and_then(|_| lost_document(state, node, seen)) {
+                    self.stacks.entry(stack).or_default().push(node.clone());
+                }
+            }
         }
     }
 
@@ -325,10 +335,10 @@ impl MissingAssignments {
         let joins = self.joins.into_iter().flat_map(move |(rollout, nodes)| {
             chunks(nodes).into_iter().map(move |nodes| EventKind::Enrolled { rollout: rollout.clone(), nodes })
         });
-        let lost = self.lost.into_iter().flat_map(move |(document, nodes)| {
-            chunks(nodes).into_iter().map(move |nodes| EventKind::Assigned { nodes, target: Some(document) })
+        let stacks = self.stacks.into_iter().flat_map(move |(stack, nodes)| {
+            chunks(nodes).into_iter().map(move |nodes| EventKind::Assigned { nodes, target: stack.clone() })
         });
-        joins.chain(lost)
+        layers::labeled(self.labels).into_iter().chain(joins).chain(stacks)
     }
 }
 
@@ -338,7 +348,7 @@ impl MissingAssignments {
 ///
 /// The gateway must report the loss. Running the local configuration is not enough, because it may have abandoned a
 /// document that cut off its link. A gateway that lost all its state retries its latest assignment first.
-fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<TargetDigest> {
+fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<Stack> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
     let document = lost.and_then(|lost| state.rollouts.kept_document(node, Some(lost.n)));
@@ -354,11 +364,11 @@ fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
 }
 
 fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeout: Duration) -> Vec<EventKind> {
-    let mut lacking =
-        MissingAssignments { has_audience: state.rollouts.has_audience(), ..MissingAssignments::default() };
+    let mut lacking = MissingAssignments::default();
     let (mut reports, epoch) = (Vec::<NodeVerdict>::new(), state.documents.trust().epoch());
     for node in state.fleet.take_fresh() {
         let Some(seen) = state.fleet.get(&node) else { continue };
+        state.lists_to_check.insert(node.clone());
         // The same number from another log, with a different document, is not a success of this assignment.
         let is_other = state.rollouts.assignment(&node).is_some_and(|assigned| {
             seen.has_other_document(AssignmentNumber::new(epoch, assigned.number), assigned.target.map(artifact))

@@ -1,12 +1,14 @@
-//! Indexes the signed documents and the newest keyring from the documents topic. [pure]
+//! Indexes the signed documents, the newest device lists and the newest keyring from the documents topic. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::topics::EntryId;
 use tidegate_common::event::Timestamp;
+use tidegate_config::layers::{LayerDocument, Scope};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
-use tidegate_fleet::artifact::{Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::{DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
 
 /// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
 pub const CACHED_MAX: usize = 100;
@@ -26,6 +28,7 @@ pub struct DocumentInfo {
     pub sha256: Sha256Digest,
     /// The version from the `[document]` section.
     pub version: u64,
+    pub scope: Scope,
     /// Time after which gateways reject the document.
     pub expires: Option<Timestamp>,
     /// Size of the text, in bytes.
@@ -61,10 +64,18 @@ pub struct Documents {
     order: VecDeque<Sha256Digest>,
     cached: VecDeque<(Sha256Digest, Arc<Envelope>)>,
     cached_bytes: usize,
+    device_lists: BTreeMap<ListOwner, StoredList>,
+}
+
+/// The newest device list of one owner.
+pub struct StoredList {
+    pub version: u64,
+    pub envelope: Envelope,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum DocumentUpdate {
+    DeviceList,
     Document(Sha256Digest),
     /// A known document was stored again. Its new signatures replace the old ones.
     NewSignatures(Sha256Digest),
@@ -97,11 +108,17 @@ impl Documents {
             self.keyring = Some(envelope);
             return Ok(DocumentUpdate::Keyring(self.trust.keyring_version()));
         }
+        if envelope.kind() == Some(PayloadKind::DeviceList) {
+            let DeviceList { owner, version, .. } = self.check_device_list(&envelope)?;
+            self.device_lists.insert(owner, StoredList { version, envelope });
+            return Ok(DocumentUpdate::DeviceList);
+        }
         let verified = self.trust.verify(envelope.clone(), PayloadKind::Config)?;
         let unreadable = |why: String| Rejection::Document { why };
         let text = std::str::from_utf8(verified.payload())
             .map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
-        let Header { version, expires } = Header::of("document", text).map_err(|e| unreadable(e.to_string()))?;
+        let document = LayerDocument::parse("document", text).map_err(|e| unreadable(e.to_string()))?;
+        let LayerDocument { header: Header { version, expires, .. }, scope, .. } = document;
         let version = version.ok_or_else(|| unreadable("[document] version is missing".to_owned()))?;
         let sha256 = Sha256Digest::of(verified.payload());
         // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
@@ -111,7 +128,7 @@ impl Documents {
         let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
         let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
-        let known = DocumentInfo { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, position };
+        let known = DocumentInfo { sha256, version, scope, expires, bytes, signer, keys, by, at_ms, sets, position };
         let before = self.known.insert(sha256, known);
         self.cache(sha256, envelope);
         if before.is_some() {
@@ -119,6 +136,21 @@ impl Documents {
         }
         self.order.push_back(sha256);
         Ok(DocumentUpdate::Document(sha256))
+    }
+
+    /// Verifies a device list, and that it is newer than the stored one. Of two concurrent changes, the first wins.
+    pub fn check_device_list(&self, envelope: &Envelope) -> Result<DeviceList, Rejection> {
+        let list = DeviceList::of(&self.trust.verify(envelope.clone(), PayloadKind::DeviceList)?)?;
+        match self.device_lists.get(&list.owner) {
+            Some(stored) if stored.version >= list.version && stored.envelope != *envelope => {
+                Err(Rejection::DeviceListOlder { version: list.version, accepted: stored.version })
+            }
+            _ => Ok(list),
+        }
+    }
+
+    pub fn device_list(&self, owner: &ListOwner) -> Option<&StoredList> {
+        self.device_lists.get(owner)
     }
 
     /// Returns whether the index holds more than [`KNOWN_MAX`] documents.
@@ -242,6 +274,7 @@ mod tests {
             artifact_keys: artifact.into_iter().map(|n| key(n).public().clone()).collect(),
             controller_keys: Vec::new(),
             revoked: revoked.into_iter().map(|n| key(n).public().id()).collect(),
+            release_keys: Vec::new(),
         };
         let text = "[document]\nversion = 1\n";
         let envelope = ring(2, vec![2], vec![1]).to_envelope().signed_by(&key(9)).encode();
@@ -277,6 +310,7 @@ mod tests {
     fn document_store_never_evicts_documents_in_use() {
         let mut documents = trusting(1, 2);
         let known = |n: usize| DocumentInfo {
+            scope: LayerDocument::parse("", "").unwrap().scope,
             sha256: Sha256Digest::of(&n.to_le_bytes()),
             version: n as u64,
             expires: None,

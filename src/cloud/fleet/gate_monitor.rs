@@ -117,6 +117,7 @@ mod tests {
         let (reason, audience) = (String::new(), Audience::default());
         for what in [
             EventKind::Created {
+                layer: None,
                 rollout: id.clone(),
                 target: None,
                 model: Some(model),
@@ -158,7 +159,11 @@ mod tests {
         let scores = Some(ModelScores { active: Some(run), ..ModelScores::default() });
         let name = ModelName::parse("press").unwrap();
         let model = ModelStatus { name, version: Some(7), previous: None, shadow: None, fetching: None, scores };
-        say(fleet, heard_ms, report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes, models: vec![model] });
+        say(
+            fleet,
+            heard_ms,
+            report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes, models: vec![model], health: None },
+        );
     }
 
     fn counted(gated: &mut GateMonitor, rollouts: &Rollouts, fleet: &Fleet) -> Vec<(Verdict, String)> {

@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::rollout::{
-    Assignment, Author, Event, EventKind, EventRejection, NodeId, RolloutId, Rollouts, TargetDigest, UnixMs, Verdict,
+    Assignment, Author, Event, EventKind, EventRejection, NodeId, RolloutId, Rollouts, Stack, TargetDigest, UnixMs,
+    Verdict,
 };
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
 /// Maximum number of history entries in memory. The rollout log has all of them.
@@ -46,8 +48,7 @@ pub struct HistoryEntry {
 pub struct Change {
     pub number: u64,
     pub at_ms: UnixMs,
-    /// Hash of the assigned document, or `None` for the local configuration.
-    pub target: Option<TargetDigest>,
+    pub target: Stack,
     /// The rollout that sent this configuration to the gateway, possibly as part of a rollback.
     pub rollout: Option<RolloutId>,
     /// Whether the assignment succeeded or failed on the gateway, with the reason and the time at which it was logged.
@@ -90,6 +91,7 @@ impl History {
                 }
                 return;
             }
+            (EventKind::Labeled { .. }, _) => return,
             (EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| _ = self.nodes.remove(node)),
             (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
                 // Aborting a model rollout leaves the document in place.
@@ -111,7 +113,7 @@ impl History {
     }
 
     fn change(&mut self, node: &NodeId, assignment: Option<Assignment>) {
-        let Some(Assignment { number, target, at_ms, rollout, .. }) = assignment else { return };
+        let Some(Assignment { number, stack: target, at_ms, rollout, .. }) = assignment else { return };
         let change = Change { number, at_ms, target, rollout, outcome: None, reverted: false };
         self.nodes.entry(node.clone()).or_default().push(change);
     }
@@ -145,18 +147,24 @@ impl History {
         self.nodes.get(node).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
 
-    /// Returns the last document that the node ran successfully before its current one. `Some(None)` is the local
-    /// configuration, and `None` means unknown.
-    pub fn previous(&self, node: &NodeId) -> Option<Option<TargetDigest>> {
-        let mut changes = self.changes(node);
-        let now = changes.next()?.target;
-        if let Some(before) = changes.filter(|change| change.is_good()).find(|change| change.target != now) {
-            return Some(before.target);
+    /// Returns, for each layer, the last document that the node ran successfully before its current one. `None` means
+    /// that it had no such layer. The layer that has changed last comes first.
+    pub fn previous(&self, node: &NodeId) -> Vec<(Layer, Option<TargetDigest>)> {
+        let changes: Vec<&Change> = self.changes(node).collect();
+        let Some((now, earlier)) = changes.split_first() else { return Vec::new() };
+        let is_complete = self.nodes.get(node).is_some_and(|changes| !changes.is_truncated);
+        // Before its first assignment, the node ran its local configuration.
+        let local = Stack::default();
+        let good = earlier.iter().filter(|change| change.is_good()).map(|change| &change.target);
+        let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();
+        for before in good.chain(is_complete.then_some(&local)) {
+            for (layer, _) in now.target.layers().iter().rev().chain(before.layers()) {
+                if before.get(layer) != now.target.get(layer) && !found.iter().any(|(of, _)| of == layer) {
+                    found.push((layer.clone(), before.get(layer)));
+                }
+            }
         }
-        // Before its first assignment the node ran its local configuration. That does not help if it runs it now, or if
-        // the list is truncated.
-        let all = self.nodes.get(node).is_some_and(|changes| !changes.is_truncated);
-        (all && now.is_some()).then_some(None)
+        found
     }
 }
 
@@ -219,6 +227,7 @@ impl HistoryEntry {
             EventKind::Absent { rollout, .. } => name("absent", Some(rollout)),
             EventKind::Departed { .. } => name("departed", None),
             EventKind::Assigned { .. } => name("assigned", None),
+            EventKind::Labeled { .. } => name("labeled", None),
             EventKind::ModelAssigned { .. } => name("assigned-model", None),
             EventKind::Raised { .. } => name("raised", None),
         }
@@ -227,7 +236,7 @@ impl HistoryEntry {
                 (self.target, self.reason) = (*target, reason.clone())
             }
             EventKind::Created { model: Some(model), reason, .. } => self.reason = describe_model(model, reason),
-            EventKind::Assigned { target, .. } => self.target = *target,
+            EventKind::Assigned { target, .. } => self.target = target.documents().last(),
             EventKind::Advanced { wave, .. } | EventKind::Approved { wave, .. } | EventKind::Passed { wave, .. } => {
                 self.wave = Some(*wave);
             }
@@ -289,7 +298,7 @@ mod tests {
         }
 
         fn give(&mut self, n: u8) {
-            self.order(EventKind::Assigned { nodes: vec![press()], target: document(n) });
+            self.order(EventKind::Assigned { nodes: vec![press()], target: document(n).into() });
             self.runs();
         }
     }
@@ -301,15 +310,24 @@ mod tests {
         log.give(2);
         let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
         let (rollout, target) = (id.clone(), document(3));
-        log.order(EventKind::Created { rollout, target, model: None, plan, reason, audience, rollback: false });
+        log.order(EventKind::Created {
+            layer: None,
+            rollout,
+            target,
+            model: None,
+            plan,
+            reason,
+            audience,
+            rollback: false,
+        });
         log.order(EventKind::Enrolled { rollout: id.clone(), nodes: vec![press()] });
         log.order(EventKind::Started { rollout: id.clone() });
         log.runs();
-        assert_eq!(log.history.previous(&press()), Some(document(2)));
+        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(2))]);
         // The document succeeded on this gateway but failed on others.
         log.order(EventKind::Aborted { rollout: id, reason: String::new() });
         log.runs();
-        assert_eq!(log.history.previous(&press()), Some(document(1)));
+        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(1))]);
     }
 
     #[test]
@@ -323,7 +341,7 @@ mod tests {
                 log.order(EventKind::ModelAssigned { nodes: vec![press()], model, reason: String::new() });
                 log.runs();
             }
-            assert_eq!(log.history.previous(&press()), Some(before), "document {now}");
+            assert_eq!(log.history.previous(&press()), [(Layer::Fleet, before)], "document {now}");
         }
     }
 }

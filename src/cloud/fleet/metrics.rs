@@ -1,15 +1,23 @@
 //! Defines the Prometheus metrics of the control plane.
 
-use prometheus_client::encoding::EncodeLabelSet;
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::Control;
 use super::joining::JoinError;
 use super::membership::Members;
+use super::registry::ReportedState;
 use super::reports::ReportRejection;
+use super::rollout::NodeId;
 use super::state::ControlState;
 use tidegate_common::observe::metrics::family;
+use tidegate_fleet::health::Problem;
 use tidegate_fleet::join::JoinReply;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -104,6 +112,79 @@ impl ControlMetrics {
     }
 }
 
+/// Exports what each gateway reports about itself, so that alerts need no scrape of a gateway.
+pub struct GatewayCollector(pub Control);
+
+/// A gauge per gateway: its name, its help text, and its value if the gateway has reported one.
+type GatewayGauge = (&'static str, &'static str, fn(&ReportedState) -> Option<i64>);
+
+/// Maximum number of gateways that get the gauges of [`GATEWAY_GAUGES`], and of problems, in one scrape.
+const SERIES_MAX: usize = 5_000;
+const GATEWAY_GAUGES: [GatewayGauge; 7] = [
+    ("cloud_gateway_backlog_events", "Events that wait in a gateway's outbox", |seen| {
+        seen.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)).try_into().ok()
+    }),
+    ("cloud_gateway_free_bytes", "Free space in a gateway's data directory", |seen| {
+        seen.health.as_ref()?.free_bytes?.try_into().ok()
+    }),
+    ("cloud_gateway_flash_bytes_per_day", "Bytes that a gateway writes to its flash per day", |seen| {
+        seen.health.as_ref()?.flash_bytes_per_day?.try_into().ok()
+    }),
+    ("cloud_gateway_link_bytes", "Bytes on a gateway's link since its start", |seen| {
+        seen.health.as_ref()?.link_bytes.try_into().ok()
+    }),
+    ("cloud_gateway_certificate_expiry_timestamp_seconds", "When a gateway's first certificate expires", |seen| {
+        seen.health.as_ref()?.certificate_expiry_s
+    }),
+    ("cloud_gateway_clock_offset_seconds", "A gateway's clock minus the cloud's", |seen| {
+        Some(seen.clock_offset_ms? / 1000)
+    }),
+    ("cloud_gateway_restarts", "Starts of a gateway after its first", |seen| {
+        seen.health.as_ref()?.restarts.try_into().ok()
+    }),
+];
+
+impl Collector for GatewayCollector {
+    fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
+        type Gauges = Family<Vec<(&'static str, String)>, Gauge>;
+        let (now_ms, present_ms) = (self.0.now_ms(), self.0.present_ms());
+        let (online, problems, gauges) =
+            (Gauges::default(), Gauges::default(), GATEWAY_GAUGES.map(|_| Gauges::default()));
+        self.0.with(|state| {
+            // Service discovery on Kubernetes would overwrite a label called "node".
+            let of = |node: &NodeId| vec![("gateway", node.to_string())];
+            for (node, seen) in state.fleet.after(None).take(SERIES_MAX) {
+                online.get_or_create(&of(node)).set(seen.is_present(now_ms, present_ms).into());
+                for (family, (.., value)) in gauges.iter().zip(GATEWAY_GAUGES) {
+                    value(seen).map(|value| family.get_or_create(&of(node)).set(value));
+                }
+            }
+            let all = state.fleet.after(None).flat_map(|(node, _)| {
+                state.problems(node, now_ms, present_ms).into_iter().map(move |problem| (node, problem))
+            });
+            for (node, Problem { code, severity, .. }) in all.take(SERIES_MAX) {
+                let labels = [of(node), vec![("problem", code), ("severity", severity.text().to_owned())]].concat();
+                problems.get_or_create(&labels).set(1);
+            }
+        });
+        let own = [
+            (&online, "cloud_gateway_online", "1 while a gateway reports"),
+            (&problems, "cloud_gateway_problem", "1 while a gateway that is online has this problem"),
+        ];
+        let reported = gauges.iter().zip(GATEWAY_GAUGES).map(|(family, (name, help, _))| (family, name, help));
+        for (family, name, help) in own.into_iter().chain(reported) {
+            family.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for GatewayCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GatewayCollector")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,7 +211,16 @@ mod tests {
         let created = |rollout: &RolloutId| {
             let (plan, audience, reason) = (RolloutPlan::default(), Audience::default(), String::new());
             let rollout = rollout.clone();
-            EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false }
+            EventKind::Created {
+                layer: None,
+                rollout,
+                target: None,
+                model: None,
+                plan,
+                reason,
+                audience,
+                rollback: false,
+            }
         };
         log(0, &lead, EventKind::Claimed);
         for (number, by, shows) in [(1, &lead, ["0", "1"]), (2, &operator, ["0", "1"]), (3, &lead, ["0", "3"])] {

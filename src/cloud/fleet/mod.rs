@@ -24,8 +24,11 @@
 //! - Reports are read only after the rollout log and the keys, and no body is read before its sender is authenticated.
 //!   The leader acts on reports only after it has read them all.
 
+mod answers;
 pub(crate) mod commands;
 mod controller;
+mod device_lists;
+mod document_checks;
 pub mod documents;
 mod gate_monitor;
 pub mod history;
@@ -33,12 +36,14 @@ mod inbox_retries;
 pub(crate) mod joining;
 mod key_pinning;
 pub mod keys;
+mod layers;
 pub mod membership;
 mod metrics;
 pub(crate) mod model_assignment;
 pub mod models;
 pub(crate) mod node_filter;
 pub(crate) mod node_requests;
+pub mod node_view;
 pub mod number_conflicts;
 pub(crate) mod operator_requests;
 mod permissions;
@@ -64,7 +69,7 @@ use self::documents::UploadInfo;
 use self::joining::Joining;
 use self::membership::Refused;
 use self::membership::record::{Record, RecordError};
-use self::metrics::ControlMetrics;
+use self::metrics::{ControlMetrics, GatewayCollector};
 use self::permissions::Permissions;
 use self::reports::ReportRejection;
 use self::rollout::{Author, Event, EventKind};
@@ -212,13 +217,14 @@ impl Control {
         let trust = TrustStore::new(&Downlink {
             root_keys: control.root_keys.clone(),
             artifact_keys: control.artifact_keys.clone(),
+            release_keys: control.release_keys.clone(),
             // Listed only to give a precise error for a document that was signed with the controller key.
             controller_keys: key.iter().map(|key| key.public().to_string()).collect(),
             revoked: control.revoked.clone(),
             ..Downlink::default()
         })?;
         if let Some(path) = &control.policy {
-            operator_requests::read_policy(path).map_err(SetupError::Policy)?;
+            document_checks::read_policy(path).map_err(SetupError::Policy)?;
         }
         let joining = Joining::of(config)?;
         let (cluster, tenant) = (Cluster::of(&config.pulsar)?, config.pulsar.tenant.clone());
@@ -258,6 +264,7 @@ impl Control {
         }));
         tasks.spawn_contained("control readers", this.clone().read_topics(trust, tasks.stopping().clone()));
         this.spawn_leader_tasks(tasks);
+        metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
@@ -363,6 +370,7 @@ impl Control {
         tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control device lists", device_lists::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
     }
 
@@ -465,7 +473,7 @@ impl Control {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "skipping an invalid configuration document or list of trusted keys read from Pulsar");
+            tracing::warn!(reason = %refusal, "skipping an invalid document, device list or keyring read from Pulsar");
         }
         if !shared.is_leader {
             shared.state.to_send.clear();
@@ -512,6 +520,7 @@ impl Control {
         let now = self.now_ms();
         // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
         let received_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
+        shared.state.fleet.is_live = shared.topics[REPORTS].is_current;
         if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), received_ms) {
             // Reports from before this process started were counted and logged when they arrived.
             if shared.topics[REPORTS].is_read {

@@ -69,7 +69,20 @@ impl ModelRolloutRequest {
     pub fn into_request(self, model: ModelAssignment) -> RolloutRequest {
         let Self { id, nodes, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
         let (document, model) = (None, Some(model));
-        RolloutRequest { id, document, model, nodes, groups, all, plan, reason, start, rollback, skip_busy }
+        RolloutRequest {
+            id,
+            document,
+            layer: None,
+            model,
+            nodes,
+            groups,
+            all,
+            plan,
+            reason,
+            start,
+            rollback,
+            skip_busy,
+        }
     }
 }
 
@@ -236,7 +249,7 @@ mod tests {
         let uses = |version| {
             let (version, name) = (Some(version), name.clone());
             let model = ModelStatus { name, version, previous: None, shadow: None, fetching: None, scores: None };
-            Said::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model] }
+            Said::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model], health: None }
         };
         let (reason, detail, outcome) = (String::new(), String::new(), ModelOutcome::Active);
         says(Said::Model { seq: 1, epoch: 0, number: 5, name: name.clone(), version: 7, outcome, reason, detail });

@@ -1,9 +1,9 @@
 //! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
 
+use super::node_view::current_rejection;
 use super::registry::ReportedState;
 use super::rollout::NodeId;
 use super::state::ControlState;
-use super::views::current_rejection;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
 /// Filter for the list of gateways. A gateway is listed only if it meets every condition.
@@ -23,7 +23,7 @@ pub enum NodeStateFilter {
     Offline,
     /// The node is trying out a new configuration that it has not committed yet.
     Trial,
-    /// The gateway needs attention, for example because its last update failed or was rejected.
+    /// The gateway needs attention, for example because it reports a problem or its last update failed.
     ///
     /// Also covers a wrong signing key, a duplicate name, a clone, a missing approval and an unknown update number.
     Failing,
@@ -50,6 +50,7 @@ impl NodeFilter {
                 NodeStateFilter::Trial => seen.is_some_and(|seen| seen.trial.is_some()),
                 NodeStateFilter::Failing => {
                     seen.is_some_and(has_failed)
+                        || !state.problems(node, now_ms, present_ms).is_empty()
                         || current_rejection(state, node).is_some()
                         || state
                             .members

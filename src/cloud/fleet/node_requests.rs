@@ -190,8 +190,10 @@ impl Control {
         let SetRequest { groups, labels } = request;
         Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::Invalid)?;
         self.catch_up_with_keys().await?;
-        let warnings = self.unknown_name_warning(node);
+        let mut warnings = self.unknown_name_warning(node);
         self.change(by, Change::Described { node: node.clone(), groups, labels }).await?;
+        let problem = self.with(|state| state.layer_change(node).err());
+        warnings.extend(problem.map(|why| format!("{node} keeps its configuration, because {why}")));
         Ok(NodeChange::of(node, warnings))
     }
 
@@ -274,7 +276,7 @@ impl Control {
     async fn renumber_above(&self, node: &NodeId, other: &NodeId, by: &str) -> Result<(), RequestError> {
         let target = self.with(|state| {
             let (own, others) = (state.rollouts.assignment(node)?, state.rollouts.assignment(other)?);
-            (others.number >= own.number).then(|| state.rollouts.kept_document(node, None).or(own.target))
+            (others.number >= own.number).then(|| state.rollouts.kept_document(node, None).unwrap_or(own.stack))
         });
         let Some(target) = target else { return Ok(()) };
         self.append_as_operator(by, EventKind::Assigned { nodes: vec![node.clone()], target }).await.map(drop)

@@ -175,6 +175,7 @@ mod tests {
                 artifact_keys: vec![],
                 controller_keys: vec![],
                 revoked: vec![],
+                release_keys: Vec::new(),
             };
             let text = keyring.to_envelope().signed_by(&root).encode();
             let origin = UploadInfo { position: EntryId { ledger: 0, entry: version }, by: String::new(), at_ms: 0 };
@@ -191,7 +192,7 @@ mod tests {
     fn cloud_detects_gateways_whose_assignment_numbers_conflict_with_its_own() {
         let mut site = Site::new();
         let node = |name: &str| NodeId::from(name);
-        site.event(EventKind::Assigned { nodes: vec![node("a")], target: None });
+        site.event(EventKind::Assigned { nodes: vec![node("a")], target: None.into() });
         site.says("a", r#""accepted":{"number":1},"#, 1);
         site.says("b", r#""accepted":{"number":7},"#, 0);
         site.says("c", "", 6);
@@ -210,7 +211,7 @@ mod tests {
 
         // The log has passed the number, the gateway's assignment has not.
         let mut site = Site::new();
-        site.event(EventKind::Assigned { nodes: vec![node("b")], target: None });
+        site.event(EventKind::Assigned { nodes: vec![node("b")], target: None.into() });
         (0..9).for_each(|_| site.event(EventKind::Raised { index: 0 }));
         site.says("b", r#""accepted":{"number":7},"#, 0);
         assert_eq!(site.found(), [(NumberConflict::Log, 1, 7, "b".to_owned())]);
@@ -219,7 +220,7 @@ mod tests {
 
         // The gateway already accepted the same number for a different assignment.
         let mut site = Site::new();
-        site.event(EventKind::Assigned { nodes: vec![node("b")], target: Some(TargetDigest([7; 32])) });
+        site.event(EventKind::Assigned { nodes: vec![node("b")], target: Some(TargetDigest([7; 32])).into() });
         site.says("b", r#""accepted":{"number":1},"#, 1);
         assert_eq!(site.found(), [(NumberConflict::Log, 1, 1, "b".to_owned())]);
         site.event(EventKind::Raised { index: 1 });

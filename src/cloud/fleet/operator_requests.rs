@@ -7,16 +7,14 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::number_conflicts::NumberConflict;
-use super::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
-use super::state::{artifact, is_node, target};
+use super::state::{is_node, target};
 use super::trust_check::would_revoke_own_key;
 use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::topics::OutgoingMessage;
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::limit::Limit;
-use tidegate_common::sys::files;
-use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Digest};
 
@@ -88,8 +86,12 @@ pub struct KeyringResult {
 pub struct RolloutRequest {
     /// Name of the rollout, which also serves as the idempotency key.
     pub id: String,
-    /// SHA-256 of the document, or null to return gateways to their local configuration.
+    /// SHA-256 of the document, which names its layer. Null removes a layer.
     pub document: Option<Sha256Digest>,
+    /// The layer to remove: `fleet`, `group:NAME` or `gateway`. Without it, a null document removes all layers.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub layer: Option<Layer>,
     /// The model version to roll out instead of a configuration document.
     ///
     /// Set only by the `/v1/models` routes, which validate the version first.
@@ -132,6 +134,7 @@ impl RolloutRequest {
         EventKind::Created {
             rollout: self.id(),
             target: self.document.map(target),
+            layer: self.layer.clone(),
             model: self.model.clone(),
             plan: self.plan.clone(),
             reason: self.reason.clone(),
@@ -212,7 +215,7 @@ impl Control {
         let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
         let trust = self.with(|state| state.documents.trust().clone());
         let document = verify_document(envelope.clone(), &trust, Some(now)).map_err(refused)?;
-        let warnings = self.check(document.text.clone()).await?;
+        let warnings = self.check_alone(document.text.clone()).await?;
         let same_version = self.with(|state| {
             let same = |known: &&super::documents::DocumentInfo| known.version == document.version;
             let other = state.documents.newest_first().find(|k| same(k) && k.sha256 != document.sha256);
@@ -268,37 +271,9 @@ impl Control {
     }
 
     /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
-    async fn store_envelope(&self, key: String, by: &str, envelope: &Envelope) -> Result<(), RequestError> {
+    pub(super) async fn store_envelope(&self, key: String, by: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message = OutgoingMessage { key, properties: vec![(BY, by.to_owned())], payload: envelope.encode().into() };
         self.0.documents.write(message, AppendError::NotReadBack).await?.map_err(RequestError::Conflict)
-    }
-
-    /// Checks a document against the gateway's validation rules and the policy, and returns any warnings.
-    async fn check(&self, text: String) -> Result<Vec<String>, RequestError> {
-        let policy = self.0.config.policy.clone();
-        // A policy can take long to evaluate, so keep it off the async runtime.
-        let checked = tokio::task::spawn_blocking(move || {
-            let read: OverlaidConfig =
-                check_alone(PushedDocument { name: "document", text: &text }).map_err(|e| e.to_string())?;
-            let Some(path) = policy else { return Ok(read) };
-            let policy = read_policy(&path)
-                .map_err(|why| format!("control.policy {why}; all documents are rejected until it is fixed"))?;
-            let reasons = policy.reasons(&read).map_err(|e| e.to_string())?;
-            let denied = reasons.iter().map(|reason| format!("denied by the policy: {reason}")).collect::<Vec<_>>();
-            if denied.is_empty() { Ok(read) } else { Err(denied.join("\n")) }
-        });
-        let read =
-            checked.await.map_err(|e| RequestError::Unavailable(e.to_string()))?.map_err(RequestError::Invalid)?;
-        Ok(read.warnings.iter().map(ToString::to_string).collect())
-    }
-
-    /// Validates a stored document again, because keys and policy may have changed since it was uploaded or drafted.
-    async fn check_again(&self, sha256: Sha256Digest) -> Result<(), RequestError> {
-        let envelope = self.envelope(sha256).await.map_err(RequestError::Unavailable)?;
-        let trust = self.with(|state| state.documents.trust().clone());
-        let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
-        let document = verify_document((*envelope).clone(), &trust, Some(now)).map_err(refused)?;
-        self.check(document.text).await.map(drop)
     }
 
     /// Creates a draft rollout, enrolls its nodes, and starts it if requested. Returns whether it is new, and any
@@ -313,12 +288,17 @@ impl Control {
             true => ResolvedNodes { nodes: Vec::new(), warnings: Vec::new() },
             false => self.resolve_nodes(request)?,
         };
+        let request = &mut request.clone();
         if let Some(sha256) = request.document {
             if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
                 let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
                 return Err(RequestError::NotFound(text));
             }
-            self.check_again(sha256).await?;
+            request.layer = self.with(|state| Some(state.documents.get(sha256)?.scope.layer.clone()));
+        }
+        if request.model.is_none() {
+            self.check_audience(request)?;
+            self.prepare_targets(&nodes, (request.layer.clone(), request.document.map(target)), by).await?;
         }
         let is_new = self.draft(&id, request, by).await?;
         if !self.with(|state| state.rollouts.progress(&id)).is_some_and(|p| p.stage.is_active()) {
@@ -353,7 +333,8 @@ impl Control {
     async fn draft(&self, id: &RolloutId, request: &RolloutRequest, by: &str) -> Result<bool, RequestError> {
         let is_same = self.with(|state| {
             let known = state.rollouts.created(id)?;
-            let brings = known.target == request.document.map(target) && known.model == request.model.as_ref();
+            let brings = (known.target, known.layer, known.model)
+                == (request.document.map(target), request.layer.as_ref(), request.model.as_ref());
             let is_same = brings && known.rollback == request.rollback;
             Some(is_same && *known.plan == request.plan && *known.audience == request.audience())
         });
@@ -468,10 +449,13 @@ impl Control {
             return Err(RequestError::Conflict(text));
         }
         what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
-        if action == "start"
-            && let Some(document) = self.with(|state| state.rollouts.created(&rollout)?.target)
-        {
-            self.check_again(artifact(document)).await?;
+        let draft = self.with(|state| {
+            let spec = state.rollouts.created(&rollout).filter(|spec| action == "start" && spec.model.is_none())?;
+            Some((state.rollouts.members(&rollout), (spec.layer.cloned(), spec.target)))
+        });
+        if let Some((members, change)) = draft {
+            // Keys, labels and the policy may have changed since the draft was made.
+            self.prepare_targets(&members, change, by).await?;
         }
         match self.append_as_operator(by, what).await? {
             // A stage error means that a concurrent request did the same.
@@ -545,7 +529,7 @@ impl Control {
 /// Converts a signature verification error to an API error.
 ///
 /// The message is adjusted to name the cloud's `[control]` section instead of the gateway's `[downlink]`.
-fn refused(refusal: Rejection) -> RequestError {
+pub(super) fn refused(refusal: Rejection) -> RequestError {
     let words =
         refusal.to_string().replace("downlink.", "control.").replace("this gateway does not", "this cloud does not");
     RequestError::Invalid(format!("{}: {words}", refusal.code()))
@@ -558,12 +542,4 @@ pub(super) fn rejection_error(rejection: EventRejection) -> RequestError {
         EventRejection::TooMany(_) => RequestError::OverLimit(Limit::Rollouts, rejection.to_string()),
         _ => RequestError::Conflict(rejection.to_string()),
     }
-}
-
-/// Reads and parses the policy file. The error text starts with the file's path.
-pub(super) fn read_policy(path: &std::path::Path) -> Result<DocumentPolicy, String> {
-    let name = path.display().to_string();
-    let text = files::read_text_prefix(path, POLICY_BYTES_MAX as u64 + 1)
-        .map_err(|e| format!("{name}: cannot be read: {e}"))?;
-    DocumentPolicy::read(&name, &text).map_err(|e| e.to_string())
 }

@@ -7,10 +7,11 @@ use super::processes::Processes;
 use super::reports::ReportRejection;
 use super::rollout::{self, NodeId, Verdict, VerdictModel};
 use tidegate_common::sys::duration::millis;
-use tidegate_common::sys::text::truncate;
+use tidegate_common::sys::text::shorten;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::health::Health;
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
     GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
@@ -73,6 +74,9 @@ pub struct ReportedState {
     /// The processes that report under this node's name.
     pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
+    pub health: Option<Box<Health>>,
+    /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
+    pub clock_offset_ms: Option<i64>,
     /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
     /// while a new one is pending.
     pub decided: Option<AssignmentResult>,
@@ -137,6 +141,8 @@ pub struct LogContext {
 /// The last reported state of every known node.
 #[derive(Debug, Default)]
 pub struct Fleet {
+    /// Whether reports are being read as they arrive, so that their time of receipt is known.
+    pub is_live: bool,
     nodes: BTreeMap<NodeId, ReportedState>,
     /// Nodes that have reported since the last [`Fleet::take_fresh`].
     fresh: BTreeSet<NodeId>,
@@ -179,14 +185,17 @@ impl Fleet {
         seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
         seen.record_process(&report.process, &report.what, received_ms);
         match report.what {
-            ReportBody::Present { uptime_s, lanes, models, .. } => {
+            ReportBody::Present { uptime_s, lanes, models, health, .. } => {
+                seen.health = health.map(|health| Box::new(health.bounded()));
+                seen.clock_offset_ms =
+                    report.at_ms.filter(|_| self.is_live).map(|at| at.wrapping_sub(received_ms).cast_signed());
                 seen.present_ms = received_ms;
                 seen.models = models.into_iter().take(MODELS_MAX).collect();
                 seen.uptime_s = uptime_s;
                 let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
-            ReportBody::Leaving | ReportBody::DuplicateIdentity => {}
+            ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
             ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
                 let reason = format_reason(reason, detail);
@@ -220,6 +229,7 @@ impl Fleet {
         if self.bytes + seen.counted_bytes > BYTES_MAX {
             // Over the memory limit, keep only what rollouts need.
             (seen.lanes, seen.models, seen.model_results, seen.counted_bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            seen.health = None;
             seen.counted_bytes = seen.bytes();
         }
         self.bytes += seen.counted_bytes;
@@ -353,7 +363,8 @@ impl ReportedState {
             self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
-        RECORD + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
+        let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        RECORD + health + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
     /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
@@ -466,7 +477,9 @@ fn sanitize_name(text: String) -> String {
 }
 
 fn sanitize_to(mut text: String, bytes_max: usize) -> String {
-    text.truncate(truncate(&text, bytes_max).len());
+    if text.len() > bytes_max {
+        text = shorten(&text, bytes_max).into_owned();
+    }
     if text.chars().any(char::is_control) {
         // JSON would escape each control character as six bytes.
         text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
@@ -548,7 +561,16 @@ mod tests {
         let node = NodeId::from("press-7");
         fleet
             .apply(
-                report(0, ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }),
+                report(
+                    0,
+                    ReportBody::Present {
+                        uptime_s: 1,
+                        next_s: 60,
+                        lanes: Vec::new(),
+                        models: Vec::new(),
+                        health: None,
+                    },
+                ),
                 1_000,
                 at(0),
             )
@@ -573,6 +595,7 @@ mod tests {
                 next_s: u64::MAX,
                 lanes: (0..lanes).map(lane).collect(),
                 models: Vec::new(),
+                health: None,
             };
             GatewayReport { node: format!("ghost-{n}"), ..report(0, what) }
         };

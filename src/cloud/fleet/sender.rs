@@ -170,12 +170,12 @@ impl InboxWriter {
     }
 
     async fn message(&self, node: &NodeId) -> Result<Option<(u64, OutgoingMessage)>, String> {
-        let target = self.control.with(|state| state.rollouts.assignment(node).and_then(|assigned| assigned.target));
-        let document = match target.map(artifact) {
-            Some(sha256) => Some((sha256, self.document(sha256).await?)),
-            None => None,
-        };
-        self.control.message(node, document)
+        let Some(assigned) = self.control.with(|state| state.rollouts.assignment(node)) else { return Ok(None) };
+        let mut documents = Vec::new();
+        for sha256 in assigned.stack.documents().map(artifact) {
+            documents.push(Envelope::clone(&*self.document(sha256).await?));
+        }
+        self.control.message(node, &assigned, documents)
     }
 
     /// Returns the signed configuration document with this hash. Concurrent callers share one fetch.
@@ -210,30 +210,28 @@ impl SharedState {
 impl Control {
     /// Builds the message with a gateway's desired configuration and models. Also returns the update's serial number.
     ///
-    /// Returns `None` if nothing is assigned to the gateway, or if it no longer needs `document`.
+    /// Returns `None` if `assigned` is outdated.
     fn message(
         &self,
         node: &NodeId,
-        document: Option<(Sha256Digest, Arc<Envelope>)>,
+        assigned: &rollout::Assignment,
+        documents: Vec<Envelope>,
     ) -> Result<Option<(u64, OutgoingMessage)>, String> {
         let Some(key) = &self.0.key else { return Ok(None) };
-        let Some(assigned) = self.with(|state| state.rollouts.assignment(node)) else { return Ok(None) };
-        let target = assigned.target.map(artifact);
-        if target != document.as_ref().map(|(sha256, _)| *sha256) {
-            // The assignment changed, which has already queued another write.
+        if self.with(|state| state.rollouts.assignment(node)).as_ref() != Some(assigned) {
+            // The change has already queued another write.
             return Ok(None);
         }
-        let (version, keyring, epoch) = self.with(|state| {
-            let version = target.and_then(|sha256| state.documents.get(sha256)).map(|known| known.version);
-            (version, state.documents.keyring().cloned(), state.documents.trust().epoch())
+        let (references, keyring, epoch) = self.with(|state| {
+            let reference = |sha256| {
+                let known = state.documents.get(sha256).ok_or_else(|| format!("unknown document {sha256}"))?;
+                Ok(DocumentRef { sha256, version: known.version })
+            };
+            let references: Result<Vec<_>, String> = assigned.stack.documents().map(artifact).map(reference).collect();
+            (references, state.documents.keyring().cloned(), state.documents.trust().epoch())
         });
-        let document_ref = match (target, version) {
-            (Some(sha256), Some(version)) => Some(DocumentRef { sha256, version }),
-            (None, _) => None,
-            (Some(sha256), None) => return Err(format!("unknown document {sha256}")),
-        };
-        let assignment = sign(node, &assigned, (epoch, document_ref), key);
-        let message = InboxMessage { keyring, assignment, document: document.map(|(_, d)| (*d).clone()) }.encode();
+        let assignment = sign(node, assigned, (epoch, references?), key);
+        let message = InboxMessage { keyring, assignment, documents }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(
                 "the inbox message for {node} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
@@ -274,7 +272,7 @@ impl Control {
 fn sign(
     node: &NodeId,
     assigned: &rollout::Assignment,
-    (epoch, document): (u64, Option<DocumentRef>),
+    (epoch, documents): (u64, Vec<DocumentRef>),
     key: &SecretKey,
 ) -> Envelope {
     let reason = assigned.rollout.as_ref().map(|id| format!("roll-out {id}")).unwrap_or_default();
@@ -284,7 +282,8 @@ fn sign(
         number: assigned.number,
         issued_at: Timestamp::from_unix_ms(i64::try_from(assigned.at_ms).unwrap_or(0)),
         expires_at: None,
-        document,
+        documents,
+        labels: assigned.stack.labels.clone(),
         models: assigned.models.clone(),
         reason,
         by: String::new(),

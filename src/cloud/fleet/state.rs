@@ -5,17 +5,18 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
+use super::answers::Answers;
 use super::documents::{DocumentUpdate, Documents, UploadInfo};
 use super::history::History;
 use super::keys::Keys;
 use super::membership::record::{Change, Record};
-use super::membership::{Members, Refused};
+use super::membership::{Gateway, Members, Refused};
 use super::registry::{Fleet, LogContext};
 use super::reports::ReportRejection;
 use super::rollout::{Audience, Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
 use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, TrustStore};
-use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, UnverifiedReport};
+use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
 
 /// The control plane's state, as read from the control topics.
 #[derive(Default)]
@@ -27,6 +28,9 @@ pub struct ControlState {
     pub fleet: Fleet,
     pub members: Members,
     pub keys: Keys,
+    pub answers: Answers,
+    /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
+    pub lists_to_check: BTreeSet<NodeId>,
     /// Set if the keys topic has a record that only a newer Tidegate version can read.
     pub newer_record: Option<String>,
     /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
@@ -73,6 +77,10 @@ impl ControlState {
             }
             _ => {}
         }
+        if let (EventKind::Completed { .. } | EventKind::Aborted { .. }, Ok(_)) = (&event.what, &result) {
+            // Its members are free for the layers and models that they lack.
+            self.fleet.mark_all_fresh();
+        }
         let index = self.rollouts.index();
         ApplyResult { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
     }
@@ -99,10 +107,13 @@ impl ControlState {
         match stored {
             DocumentUpdate::Keyring(_) => self.to_send.extend(self.rollouts.assigned().cloned()),
             DocumentUpdate::NewSignatures(sha256) => {
-                let (rollouts, given) = (&self.rollouts, Some(target(sha256)));
-                let has = |node: &&NodeId| rollouts.assignment(node).is_some_and(|assigned| assigned.target == given);
+                let (rollouts, given) = (&self.rollouts, target(sha256));
+                let has = |node: &&NodeId| {
+                    rollouts.assignment(node).is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
+                };
                 self.to_send.extend(rollouts.assigned().filter(has).cloned());
             }
+            DocumentUpdate::DeviceList => self.fleet.mark_all_fresh(),
             DocumentUpdate::Document(_) => {}
         }
         Ok(stored)
@@ -142,6 +153,13 @@ impl ControlState {
         self.fleet.forget(node);
     }
 
+    /// Returns whether the gateway has reported, has an assignment, or is listed in the keys topic.
+    pub fn is_known(&self, node: &NodeId) -> bool {
+        self.fleet.get(node).is_some()
+            || self.rollouts.assignment(node).is_some()
+            || self.members.get(node).is_some_and(Gateway::is_listed)
+    }
+
     /// Returns the gateways in `audience` that have reported.
     pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &NodeId> {
         self.fleet.after(None).map(|(node, _)| node).filter(|node| audience.includes(self.members.groups(node)))
@@ -170,6 +188,10 @@ impl ControlState {
             return Err(ReportRejection::Forged);
         }
         self.keys.check(&self.members, &node, &claim.key, received_ms)?;
+        if let ReportBody::Answer { id, part } = report.what {
+            self.answers.add(node, id, part);
+            return Ok(());
+        }
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
         let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
         self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
@@ -221,9 +243,9 @@ impl ControlState {
 
     /// Returns the documents that are assigned to nodes or are their rollback targets.
     pub fn node_documents(&self) -> impl Iterator<Item = super::rollout::TargetDigest> {
-        let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node)?.target);
-        let before = self.rollouts.assigned().filter_map(move |node| self.history.previous(node).flatten());
-        assigned.chain(before)
+        let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node));
+        let before = self.rollouts.assigned().flat_map(move |node| self.history.previous(node));
+        assigned.flat_map(|assigned| assigned.stack.documents()).chain(before.filter_map(|(_, document)| document))
     }
 }
 
@@ -290,7 +312,16 @@ mod tests {
             let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
             let told = Told { node: node.clone(), number: 3, model: None, verdict, reason: String::new() };
             for what in [
-                EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
+                EventKind::Created {
+                    layer: None,
+                    rollout,
+                    target: None,
+                    model: None,
+                    plan,
+                    reason,
+                    audience,
+                    rollback: false,
+                },
                 EventKind::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
                 EventKind::Started { rollout: id.clone() },
                 EventKind::Reported { reports: vec![told] },

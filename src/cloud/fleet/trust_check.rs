@@ -7,6 +7,7 @@ use super::rollout::{RolloutId, TargetDigest};
 use super::state::{ControlState, artifact};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
+use tidegate_fleet::release;
 
 /// Maximum number of documents listed in a warning. Further ones are only counted.
 const NAMED_MAX: usize = 5;
@@ -59,9 +60,9 @@ impl ControlState {
             let assigned = self.rollouts.assignment(node)?;
             let target = assigned.target.filter(|_| assigned.document_rollout.as_ref() == Some(rollout))?;
             let runs = self.fleet.get(node).and_then(|seen| seen.committed.sha256);
-            (runs != Some(artifact(target))).then_some(target)
+            (runs != Some(artifact(target))).then(|| assigned.stack.documents())
         });
-        self.rejection_warnings(lacking, self.documents.trust(), now)
+        self.rejection_warnings(lacking.flatten(), self.documents.trust(), now)
     }
 
     /// Returns a warning if `newer` drops a trusted key while models are in use.
@@ -73,6 +74,7 @@ impl ControlState {
         let gone = signers.find(|id| is_trusted_signer(before, *id) && !is_trusted_signer(newer, *id))?;
         let assigned = self.rollouts.assigned().filter_map(|node| self.rollouts.assignment(node));
         let models = assigned.flat_map(|assigned| assigned.models).map(|model| model.name.to_string());
+        let models = models.filter(|name| !release::is_reserved(name));
         let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
         (!names.is_empty()).then(|| {
             format!(
@@ -127,6 +129,7 @@ mod tests {
             artifact_keys: artifact.iter().map(|n| key(*n).public().clone()).collect(),
             controller_keys: Vec::new(),
             revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
+            release_keys: Vec::new(),
         };
         keyring.to_envelope().signed_by(&key(ROOT))
     }
@@ -154,7 +157,7 @@ mod tests {
         let document = by.iter().fold(unsigned.clone(), |document, n| document.signed_by(&key(*n)));
         store(&mut state, &document);
         let given = Some(target(artifact::Sha256Digest::of(text.as_bytes())));
-        order(&mut state, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: given });
+        order(&mut state, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: given.into() });
         (state, unsigned)
     }
 
@@ -201,6 +204,7 @@ mod tests {
                 artifact_keys: Vec::new(),
                 controller_keys: named.iter().map(|key| key.public().clone()).collect(),
                 revoked: revoked.iter().map(|key| key.public().id()).collect(),
+                release_keys: Vec::new(),
             };
             before.with_keyring(keyring.to_envelope().signed_by(&key(ROOT))).unwrap()
         };

@@ -1,6 +1,4 @@
-//! Builds the API's JSON responses for nodes, documents, rollouts and history.
-
-use std::collections::BTreeMap;
+//! Builds the API's JSON responses for lists of nodes, documents, rollouts and history.
 
 use serde::Serialize;
 
@@ -8,18 +6,17 @@ use super::Control;
 use super::documents::DocumentInfo;
 use super::gate_monitor::measurements;
 use super::history::{Change, HistoryEntry};
-use super::membership::{Gateway, Machine, Standing};
 use super::node_filter::NodeFilter;
-use super::number_conflicts::{ConflictGroup, NumberConflict};
-use super::registry::{RejectedMessage, ReportedModel, ReportedState};
-use super::rollout::{Assignment, Audience, NodeId, Progress, RolloutId, RolloutPlan, TargetDigest as Target, Verdict};
-use super::state::{ControlState, artifact, target};
+use super::node_view::{NodeView, current_rejection};
+use super::number_conflicts::ConflictGroup;
+use super::registry::{ReportedModel, ReportedState};
+use super::rollout::{Audience, NodeId, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict};
+use super::state::{ControlState, artifact};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::millis;
-use tidegate_fleet::artifact::model::ModelName;
-use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
-use tidegate_fleet::assignment_number::AssignmentNumber;
-use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome, RunningConfig};
+use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::report::ModelOutcome;
 
 /// Maximum in-memory size of one page of nodes, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
 const PAGE_BYTES_MAX: usize = 4 << 20;
@@ -41,255 +38,40 @@ pub(super) fn time(ms: u64) -> String {
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "DocumentVersion"))]
 pub struct NamedDocument {
     sha256: Option<Sha256Digest>,
-    /// Version of the configuration document. Null if the document is unknown or the gateway uses its local
-    /// configuration.
+    /// Version of the configuration document, or the highest of several layers. Null if the document is unknown or the
+    /// gateway uses its local configuration.
+    version: Option<u64>,
+    /// The documents of a gateway, in the order in which they apply.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    layers: Vec<LayerView>,
+}
+
+/// The document in one layer. Its digest and version are null if the layer is empty.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Layer"))]
+pub struct LayerView {
+    /// `fleet`, `group:NAME` or `gateway`.
+    layer: String,
+    sha256: Option<Sha256Digest>,
     version: Option<u64>,
 }
 
 impl NamedDocument {
-    fn of(state: &ControlState, target: Option<Target>) -> Self {
-        Self { sha256: target.map(artifact), version: state.version_of(target) }
+    pub(super) fn of(state: &ControlState, target: Option<Target>) -> Self {
+        Self { sha256: target.map(artifact), version: state.version_of(target), layers: Vec::new() }
+    }
+
+    pub(super) fn of_stack(state: &ControlState, stack: &Stack) -> Self {
+        let layers: Vec<_> = stack.layers().iter().map(|(layer, of)| LayerView::of(state, layer, Some(*of))).collect();
+        let version = layers.iter().filter_map(|layer| layer.version).max();
+        Self { sha256: stack.digest().map(artifact), version, layers }
     }
 }
 
-/// One node in the response of `/v1/nodes`.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Node"))]
-pub struct NodeView {
-    node: String,
-    present: bool,
-    /// Time of the last report, or null if the node has never reported.
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    last_seen_at: Option<String>,
-    stopped: bool,
-    standing: Standing,
-    groups: Vec<String>,
-    labels: BTreeMap<String, String>,
-    /// The machines that have used the key of a joined gateway. All but the first are clones.
-    machines: Vec<MachineView>,
-    /// ID of another key that has shown a receipt for this name. Approval gives it the name.
-    claimed_by: Option<String>,
-    software: Option<String>,
-    incarnation: Option<String>,
-    uptime_s: Option<u64>,
-    /// Maximum time between the gateway's heartbeats, in seconds. It counts as online for at least twice as long.
-    heartbeat_interval_s: Option<u64>,
-    lanes: Vec<LaneBacklog>,
-    /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
-    committed: Option<RunningView>,
-    trial: Option<RunningView>,
-    /// The node's desired state.
-    assignment: Option<AssignmentView>,
-    /// The active rollout that includes the node.
-    rollout: Option<String>,
-    /// The last document that the node ran successfully before the current one.
-    previous: Option<NamedDocument>,
-    decided: Option<AssignmentResultView>,
-    /// The last cloud message that the gateway rejected. Cleared when the gateway is assigned a new configuration.
-    refused: Option<RejectionView>,
-    /// ID of the key with which the gateway signs its status reports.
-    key: Option<String>,
-    /// Whether a second gateway is trying to deliver events under the same identity, for example from a cloned disk.
-    duplicate_identity: bool,
-    /// Set if status reports with this gateway's name were rejected because they were not signed with its registered
-    /// key.
-    key_conflict: Option<KeyConflictView>,
-    /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
-    accepted: Option<AssignmentNumber>,
-    /// Set if the gateway rejects updates as outdated. This happens when it has seen a higher update number than this
-    /// cloud has issued.
-    ahead: Option<NumberConflict>,
-    /// The node's assigned models, installed models and reported results.
-    #[serde(skip_serializing_if = "ModelsView::is_empty")]
-    models: ModelsView,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Machine"))]
-struct MachineView {
-    hardware: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    first_seen_at: String,
-    /// The name that it takes at its next contact.
-    new_name: Option<String>,
-}
-
-impl MachineView {
-    fn all(state: &ControlState, gateway: Option<&Gateway>, now_ms: u64) -> Vec<Self> {
-        let Some(registration) = gateway.and_then(|gateway| gateway.registration.as_ref()) else { return Vec::new() };
-        let view = |machine: &Machine| Self {
-            hardware: machine.hardware.clone(),
-            first_seen_at: time(machine.first_seen_ms),
-            new_name: state.members.rename_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
-        };
-        registration.machines.iter().map(view).collect()
+impl LayerView {
+    pub(super) fn of(state: &ControlState, layer: &Layer, target: Option<Target>) -> Self {
+        Self { layer: layer.to_string(), sha256: target.map(artifact), version: state.version_of(target) }
     }
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "NodeModels"))]
-struct ModelsView {
-    assigned: Vec<ModelAssignment>,
-    present: Vec<ModelStatus>,
-    reported: Vec<ModelResultView>,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ModelResult"))]
-struct ModelResultView {
-    name: ModelName,
-    version: u64,
-    number: u64,
-    outcome: ModelOutcome,
-    reason: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-}
-
-impl ModelsView {
-    fn of(assigned: Option<&Assignment>, seen: Option<&ReportedState>) -> Self {
-        let result_view = |told: &ReportedModel| ModelResultView {
-            name: told.name.clone(),
-            version: told.version,
-            number: told.at.0.n,
-            outcome: told.outcome,
-            reason: told.reason.clone(),
-            at: time(told.received_ms),
-        };
-        let reported: Vec<_> =
-            seen.map(|seen| seen.model_results.iter().map(result_view).collect()).unwrap_or_default();
-        Self {
-            assigned: assigned.map(|assigned| assigned.models.clone()).unwrap_or_default(),
-            present: seen.map(|seen| seen.models.clone()).unwrap_or_default(),
-            reported,
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.assigned.is_empty() && self.present.is_empty() && self.reported.is_empty()
-    }
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "KeyConflict"))]
-struct KeyConflictView {
-    key: String,
-    reports: u64,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RunningConfig"))]
-struct RunningView {
-    number: u64,
-    #[serde(flatten)]
-    document: NamedDocument,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Assignment"))]
-struct AssignmentView {
-    number: u64,
-    #[serde(flatten)]
-    document: NamedDocument,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-    rollout: Option<String>,
-    /// The rollout that installed this configuration document, either as an update or by rolling back to it.
-    document_rollout: Option<String>,
-    /// Whether the gateway has not yet reported success or failure for this configuration.
-    outstanding: bool,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AssignmentResult"))]
-struct AssignmentResultView {
-    number: u64,
-    outcome: Outcome,
-    reason: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Rejection"))]
-struct RejectionView {
-    reason: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-}
-
-impl NodeView {
-    fn of(state: &ControlState, node: &NodeId, now_ms: u64, present_ms: u64) -> Self {
-        let (seen, gateway) = (state.fleet.get(node), state.members.get(node));
-        let assigned = state.rollouts.assignment(node);
-        let running = |running: &RunningConfig| RunningView {
-            number: running.number,
-            document: NamedDocument::of(state, running.sha256.map(target)),
-        };
-        let accepted = seen.and_then(|seen| seen.accepted).map(|(accepted, _)| accepted);
-        let is_past = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
-        let text = |of: fn(&ReportedState) -> &String| seen.map(|seen| of(seen).clone());
-        let last_seen_at = seen.map(|seen| time(seen.last_seen_ms));
-        let stopped = seen.is_some_and(|seen| seen.stopped);
-        let duplicate_identity = seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms));
-        let key_conflict = state.keys.conflict(node).map(|s| KeyConflictView {
-            key: s.key.id().to_string(),
-            reports: s.reports,
-            at: time(s.last_seen_ms),
-        });
-        Self {
-            node: node.as_str().to_owned(),
-            present: seen.is_some_and(|seen| seen.is_present(now_ms, present_ms)),
-            standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
-            groups: state.members.groups(node).to_vec(),
-            labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
-            machines: MachineView::all(state, gateway, now_ms),
-            claimed_by: gateway.and_then(|gateway| Some(gateway.claim.as_ref()?.join.key.id().to_string())),
-            software: text(|seen| &seen.software),
-            incarnation: text(|seen| &seen.incarnation),
-            uptime_s: seen.map(|seen| seen.uptime_s),
-            heartbeat_interval_s: seen.map(|seen| seen.next_s).filter(|seconds| *seconds > 0),
-            lanes: seen.map(|seen| seen.lanes.clone()).unwrap_or_default(),
-            committed: seen.map(|seen| running(&seen.committed)),
-            trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),
-            models: ModelsView::of(assigned.as_ref(), seen),
-            assignment: assigned.map(|assigned| AssignmentView {
-                number: assigned.number,
-                document: NamedDocument::of(state, assigned.target),
-                at: time(assigned.at_ms),
-                rollout: assigned.rollout.map(String::from),
-                document_rollout: assigned.document_rollout.map(String::from),
-                // After an epoch increase, the node must accept the assignment again.
-                outstanding: state.rollouts.is_outstanding(node) || is_past,
-            }),
-            rollout: state.rollouts.rollout_of(node).cloned().map(String::from),
-            previous: state.history.previous(node).map(|target| NamedDocument::of(state, target)),
-            decided: seen.and_then(|seen| seen.decided.as_ref()).map(|d| AssignmentResultView {
-                number: d.number,
-                outcome: d.outcome,
-                reason: d.reason.clone(),
-                at: time(d.received_ms),
-            }),
-            refused: current_rejection(state, node)
-                .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
-            key: state.keys.of(&state.members, node).map(|key| key.id().to_string()),
-            last_seen_at,
-            stopped,
-            duplicate_identity,
-            key_conflict,
-            accepted,
-            ahead: state.number_conflict(node, now_ms).map(|(how, _)| how),
-        }
-    }
-}
-
-/// Returns the last message that the gateway rejected, unless the gateway has been assigned a new configuration since
-/// then.
-pub(super) fn current_rejection<'s>(state: &'s ControlState, node: &NodeId) -> Option<&'s RejectedMessage> {
-    let since = state.rollouts.assignment(node).map_or(0, |assigned| assigned.at_ms);
-    state.fleet.get(node)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
 }
 
 #[derive(Debug, Serialize)]
@@ -308,6 +90,10 @@ pub struct Page<T> {
 pub struct DocumentView {
     sha256: Sha256Digest,
     version: u64,
+    /// `fleet`, `group:NAME` or `gateway`.
+    layer: String,
+    /// The gateways that a document of the gateway layer is for.
+    nodes: Vec<String>,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     expires: Option<String>,
     bytes: usize,
@@ -323,6 +109,8 @@ impl DocumentView {
         Self {
             sha256: known.sha256,
             version: known.version,
+            layer: known.scope.layer.to_string(),
+            nodes: known.scope.nodes.clone(),
             expires: known.expires.map(|expires| expires.to_string()),
             bytes: known.bytes,
             signer: known.signer.to_string(),
@@ -422,7 +210,7 @@ impl ChangeView {
         Self {
             number: change.number,
             at: time(change.at_ms),
-            document: NamedDocument::of(state, change.target),
+            document: NamedDocument::of_stack(state, &change.target),
             rollout: change.rollout.clone().map(String::from),
             outcome: outcome.map(|(verdict, ..)| *verdict),
             reason: outcome.map(|(_, reason, _)| reason.clone()),
@@ -497,12 +285,7 @@ impl Control {
 
     pub fn node(&self, name: &str) -> Option<NodeView> {
         let node = NodeId::from(name);
-        self.with(|state| {
-            let is_known = state.fleet.get(&node).is_some()
-                || state.rollouts.assignment(&node).is_some()
-                || state.members.get(&node).is_some_and(Gateway::is_listed);
-            is_known.then(|| NodeView::of(state, &node, self.now_ms(), self.present_ms()))
-        })
+        self.with(|state| state.is_known(&node).then(|| NodeView::of(state, &node, self.now_ms(), self.present_ms())))
     }
 
     /// Returns a page of documents, newest first.

@@ -1,7 +1,8 @@
-//! Logging to standard error, as human-readable text or JSON.
+//! Logging to standard error, as human-readable text or JSON. A gateway also keeps its lines in an [`Archive`].
 //!
 //! Every line is escaped, cut and rate-limited here, so a caller may log whatever a client has sent.
 
+pub mod archive;
 mod line;
 mod output;
 mod rate_limit;
@@ -11,6 +12,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
+use self::archive::Archive;
 use self::output::Output;
 use crate::sys::tasks::panic_message;
 
@@ -23,21 +25,30 @@ pub enum LogFormat {
 
 /// Handle for changing the log level at run time. Cheap to clone.
 #[derive(Clone)]
-pub struct Logs(reload::Handle<Targets, Registry>);
+pub struct Logs(reload::Handle<Targets, Registry>, Archive);
 
 impl Logs {
     /// Installs the global `tracing` subscriber. Fails if `level`, the value of `log.level`, is invalid.
     pub fn start(format: LogFormat, level: &str) -> Result<Self, String> {
         let (filter, handle) = reload::Layer::new(filter(level)?);
-        tracing_subscriber::registry().with(filter).with(Output::new(format)).try_init().map_err(|e| e.to_string())?;
+        let archive = Archive::default();
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(Output::new(format, archive.clone()))
+            .try_init()
+            .map_err(|e| e.to_string())?;
         log_panics();
-        Ok(Self(handle))
+        Ok(Self(handle, archive))
     }
 
     /// Returns a handle that is not attached to any subscriber, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn none() -> Self {
-        Self(reload::Layer::new(Targets::new()).1)
+        Self(reload::Layer::new(Targets::new()).1, Archive::default())
+    }
+
+    pub fn archive(&self) -> &Archive {
+        &self.1
     }
 
     pub fn set(&self, level: &str) -> Result<(), String> {

@@ -129,6 +129,10 @@ impl Links {
         }
     }
 
+    pub fn remove(&self, lane: &str) {
+        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).remove(lane);
+    }
+
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for (lane, link) in &mut lanes {

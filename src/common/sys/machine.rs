@@ -55,6 +55,17 @@ pub fn is_container() -> bool {
     marks.iter().any(|mark| Path::new(mark).exists()) || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
+/// Returns whether this program is what a container was started for, so that its image decides the version.
+///
+/// A container with a whole system in it does not count.
+pub fn is_main_program_of_container() -> bool {
+    let first = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
+    let is_wrapped = ["docker-init", "podman-init", "catatonit", "tini", "dumb-init"].contains(&first.trim());
+    std::process::id() == 1
+        || is_wrapped && std::os::unix::process::parent_id() == 1
+        || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     /// A RAM-backed file system (tmpfs, ramfs), which is empty after a reboot.

@@ -1,6 +1,8 @@
 //! Lifecycle of a long-running process: the tokio runtime, signal handling and the exit result.
 
 use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -64,17 +66,40 @@ pub fn exit_result(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
     Ok(())
 }
 
-/// Replaces this process with a new run of the same program and arguments. Returns only if that fails.
+/// The variable with the path of the installed program, in a release that it has started.
+pub const LAUNCHER_VARIABLE: &str = "STARTED_BY_TIDEGATE";
+/// The variable with the version of the release that the installed program has started.
+pub const RELEASE_VARIABLE: &str = "RELEASE_OF_TIDEGATE";
+/// The variable that is set while the installed program watches this one as its child.
+pub const SUPERVISED_VARIABLE: &str = "SUPERVISED_BY_TIDEGATE";
+/// The exit code with which a supervised program asks to be started again.
+pub const EXIT_RESTART: i32 = 79;
+
+/// Replaces this process with a new run of the installed program, with the same arguments. Returns only if that fails.
 ///
 /// The process ID stays the same, so this works with any service manager, and without one.
 pub fn restart() -> AppError {
-    // After an upgrade, the running program no longer has a path.
-    let program = std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
-    let mut arguments = std::env::args_os();
     // The watchdog's time keeps running.
     sd_notify::alive();
-    let error = std::process::Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+    if std::env::var_os(SUPERVISED_VARIABLE).is_some() {
+        std::process::exit(EXIT_RESTART);
+    }
+    let error = again(&installed_program()).env_remove(LAUNCHER_VARIABLE).env_remove(RELEASE_VARIABLE).exec();
     AppError::Unavailable(format!("cannot restart: {error}; start the process again"))
+}
+
+/// Returns the path of the program that the service manager starts.
+pub fn installed_program() -> PathBuf {
+    let path = std::env::var_os(LAUNCHER_VARIABLE).map(PathBuf::from).or_else(|| std::env::current_exe().ok());
+    // After its package was upgraded, the running program no longer has a path.
+    path.filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+}
+
+/// Returns a command that runs `program` with the arguments of this process.
+pub fn again(program: &Path) -> Command {
+    let (mut arguments, mut command) = (std::env::args_os(), Command::new(program));
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
+    command
 }
 
 pub fn listen(kind: SignalKind) -> Result<Signal, AppError> {

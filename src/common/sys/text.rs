@@ -81,6 +81,18 @@ pub fn mask_tokens(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
+/// Returns `text` within `bytes_max` bytes. A longer one loses its last sentences or words, and ends with "…".
+pub fn shorten(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    const MARK: &str = " …";
+    if text.len() <= bytes_max {
+        return text.into();
+    }
+    let start = truncate(text, bytes_max.saturating_sub(MARK.len()));
+    let end_at = |separator: &str| start.rfind(separator).filter(|at| *at >= start.len() / 2);
+    let end = end_at("; ").max(end_at(". ")).or_else(|| end_at(" ")).unwrap_or(start.len());
+    format!("{}{MARK}", &start[..end]).into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

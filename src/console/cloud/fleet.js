@@ -12,12 +12,29 @@ function presence(n) {
   if (n.standing === "pending") return state("busy", "waits for approval");
   if (n.standing === "revoked") return state("bad", "revoked");
   if (n.standing === "reserved" && !n.last_seen_at) return state("off", "reserved for a new machine");
-  if (n.present) return state("ok", "online");
+  if (n.present) return state(n.problems.some((p) => p.severity === "error") ? "bad" : "ok", "online");
   if (!n.last_seen_at) return state("off", n.standing === "joined" ? "joined, but silent" : "never seen");
   return n.stopped ? state("off", "stopped") : state("bad", "offline");
 }
 
-const named = (d) => (d.sha256 ? `version ${d.version ?? "unknown"}` : "local configuration");
+const problems = (n, withDetail) =>
+  n.problems.map((p) => h("div", {}, state(p.severity === "error" ? "bad" : "warn", p.summary), withDetail && p.detail ? `: ${p.detail}` : ""));
+
+function named(d) {
+  if (d.layers?.length > 1) return d.layers.map((l) => `${l.layer} ${l.version ?? "unknown"}`).join(" + ");
+  return d.sha256 ? `version ${d.version ?? "unknown"}` : "local configuration";
+}
+
+function figures({ health: x, clock_offset_ms }) {
+  const unless = (value, text) => (value === undefined || value === null ? [] : [text(value)]);
+  return [
+    ...unless(x.free_bytes, (n) => `${bytes(n)} of disk free`),
+    ...unless(x.flash_bytes_per_day, (n) => `${bytes(n)} written per day`),
+    `${bytes(x.link_bytes)} on the link since its start`,
+    count(x.restarts, "restart"),
+    ...unless(clock_offset_ms, (ms) => `clock off by ${duration(Math.round(Math.abs(ms) / 1000))}`),
+  ].join(", ");
+}
 
 /** Renders a gateway's current configuration and any pending changes or problems. */
 function configuration(n) {
@@ -118,7 +135,7 @@ export function fleet(view, _, query) {
       key: n.node,
       cells: [
         to(n.node),
-        [presence(n), n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow))],
+        [presence(n), n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow)), problems(n)],
         n.last_seen_at ? number(waiting(n)) : "–",
         configuration(n),
         models(n).length ? models(n) : "–",
@@ -175,6 +192,9 @@ function about(n) {
     h("h2", {}, n.node),
     facts(
       ["State", [presence(n), n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : "", n.heartbeat_interval_s ? `; reports at least every ${duration(n.heartbeat_interval_s)}` : ""]],
+      n.problems.length > 0 && ["Problems", problems(n, true)],
+      n.health && ["Last report", figures(n)],
+      n.health?.link_error && ["Last link error", n.health.link_error],
       ["Software", n.software ? [`version ${n.software}, uptime ${duration(n.uptime_s)} at the last report`] : "unknown"],
       ["Groups", n.groups.join(", ") || "none"],
       ["Labels", Object.entries(n.labels).map(([name, value]) => `${name}=${value}`).join(", ") || "none"],

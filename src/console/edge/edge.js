@@ -1,16 +1,13 @@
 // The gateway's status page. Renders /v1/status, /v1/status/history and /v1/devices in order of importance:
 // problems, backlog, devices.
 
-import { $, Freshness, ago, ask, bytes, count, duration, facts, groups, h, moment, number, rate, repeat, serverNow, show, state, table, token, tokens } from "./common.js";
+import { $, Freshness, ago, ask, bytes, count, duration, facts, h, moment, number, rate, repeat, serverNow, show, state, table, token, tokens } from "./common.js";
 import { chart } from "./chart.js";
 
 const EVERY_MS = 5000;
 
 /** Warn if the clocks of the gateway and the browser differ by more than this. */
 const CLOCK_OFF_S = 120;
-
-/** Warn if a certificate expires within this many days. The log uses the same threshold. */
-const CERTIFICATE_DAYS = 21;
 
 const LINK = {
   up: ["ok", "connected"],
@@ -43,45 +40,13 @@ function troubles(s) {
   const bad = (...words) => found.push(["bad", ...words]);
   const warn = (...words) => found.push(["warn", ...words]);
   if (!s.ready) bad("The gateway is starting");
-  const unlinked = groups(s.lanes.filter((lane) => linkOf(lane.link) === "down"), (lane) => lane.link.last_error ?? "");
-  for (const [why, lanes] of unlinked) {
-    const until = Math.max(...lanes.map(upUntil));
-    const names = lanes.map((lane) => lane.name).join(", ");
-    bad("No connection to Pulsar", ` for ${names}`, until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started", "; events are kept on disk", why && `: ${why}`);
-  }
-  const member = s.membership;
-  if (member?.is_clone) warn("This machine is a clone", ": its disk was copied from another gateway. Give it a name of its own with “tidegate nodes approve”.");
-  if (member?.state === "joined") {
-    if (member.problem) warn("The credentials were not renewed", `: ${member.problem}`);
-  } else if (member) {
-    bad("The gateway is not part of a fleet", "; events are kept on disk", member.problem ? `: ${member.problem}` : "");
-  } else if (s.lanes.some((lane) => lane.link.state === "off")) {
-    warn("No uplink is configured", ": events are kept on disk and are not delivered. Run “tidegate join”, or set uplink.pulsar in edge.toml.");
-  }
-  for (const lane of s.lanes) {
-    if (lane.refusing) bad(`Lane ${lane.name} is rejecting events`, `: ${lane.refusing}`);
-    const lost = Object.entries(lane.lost ?? {}).map(([reason, events]) => `${count(events, "event")} ${reason}`);
-    if (lost.length) warn(`Lane ${lane.name} has lost events`, `: ${lost.join(", ")}; losses are reported to the cloud`);
-    if (lane.link.paused_by) warn(`Lane ${lane.name} is paused`, `: ${lane.link.paused_by}`);
-    if (lane.link.duplicate_identity) bad("Another gateway uses the same identity", `: ${lane.link.duplicate_identity}`);
-    if (lane.link.warning) warn(`Lane ${lane.name}`, `: ${lane.link.warning}`);
-    if (lane.dead_letters) warn(`Lane ${lane.name} has ${count(lane.dead_letters, "dead letter")}`, ": Pulsar rejected these events. Run “tidegate outbox dead-letters list” to see why.");
-  }
-  for (const text of s.warnings ?? []) bad("Some data is not being stored", `: ${text}`);
-  for (const [name, b] of Object.entries(s.bridges ?? {})) {
-    if (!b.connected) bad(`Bridge ${name} is not connected`, b.last_error ? `: ${b.last_error}` : "");
-    for (const text of [b.waiting, b.warning].filter(Boolean)) warn(`Bridge ${name}`, `: ${text}`);
-  }
-  for (const text of [s.identity.devices_file_error, s.identity.jwt_key_file_error, s.tls?.error].filter(Boolean)) {
-    warn("A changed file was not applied", `: ${text}`);
-  }
-  for (const c of s.tls?.certificates ?? []) {
-    if (c.days_left < 0) bad("A certificate has expired", `: ${c.file}`);
-    else if (c.days_left < CERTIFICATE_DAYS) warn(`A certificate expires in ${count(c.days_left, "day")}`, `: ${c.file}`);
+  for (const { code, severity, summary, detail } of s.problems) {
+    const since = code === "uplink-down" ? downSince(s.lanes.filter((lane) => linkOf(lane.link) === "down")) : "";
+    (severity === "error" ? bad : warn)(summary, since, detail ? `: ${detail}` : "");
   }
   const d = s.downlink;
   if (d.open && linkOf(d.link) === "down") {
-    const why = unlinked.has(d.link.last_error) ? "" : d.link.last_error;
+    const why = s.lanes.some((lane) => linkOf(lane.link) === "down" && lane.link.last_error === d.link.last_error) ? "" : d.link.last_error;
     warn("The control link is down", ": the gateway cannot receive configuration, models or commands", why && `: ${why}`);
   }
   if (d.refused) warn("The last update from the cloud was rejected", `: ${d.refused.detail || d.refused.reason}`);
@@ -89,6 +54,11 @@ function troubles(s) {
   const off = (serverNow - Date.now()) / 1000;
   if (Math.abs(off) > CLOCK_OFF_S) warn("The clocks differ", `: the gateway's clock is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`);
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
+}
+
+function downSince(lanes) {
+  const until = Math.max(0, ...lanes.map(upUntil));
+  return until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started";
 }
 
 function tell(found) {

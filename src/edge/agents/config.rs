@@ -19,7 +19,9 @@ mod models;
 mod probe;
 mod reopen;
 mod reporter;
+pub mod requests;
 pub mod verified_addresses;
+pub mod witness;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -45,7 +47,8 @@ use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
 use tidegate_downlink::link::{self, CommandAck, Link, LinkEvent};
 use tidegate_downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
-use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
+use tidegate_fleet::artifact::{GatewayRequest, Sha256Digest, TrustStore};
+use tidegate_fleet::health::Health;
 use tidegate_fleet::report::ReportBody;
 use tidegate_membership::Membership;
 use tidegate_pulsar::wire::Address;
@@ -63,6 +66,9 @@ const VERSIONS_MAX: usize = 4;
 
 /// Callback that reloads the local configuration from its file.
 pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + Sync>;
+
+/// Callback that returns the gateway's problems and figures.
+pub type HealthFn = Box<dyn Fn() -> Health + Send + Sync>;
 
 /// Applies pushed configuration to the running gateway, then commits or reverts it.
 pub struct ConfigAgent<G: Reconfigurable> {
@@ -117,6 +123,8 @@ pub struct ConfigAgent<G: Reconfigurable> {
     jobs: mpsc::Sender<disk_jobs::DiskJob>,
     commands: mpsc::Sender<(Bytes, CommandAck)>,
     reporter: reporter::Reporter,
+    health: HealthFn,
+    requests: requests::Requests,
 }
 
 struct RunningConfig<G: Reconfigurable> {
@@ -156,6 +164,8 @@ pub struct AgentInputs {
     heard: mpsc::Receiver<LinkEvent>,
     results: mpsc::Receiver<Input>,
     rejected_commands: mpsc::Receiver<RejectedCommand>,
+    requests: mpsc::Receiver<GatewayRequest>,
+    checks: mpsc::Receiver<oneshot::Sender<witness::Checks>>,
     sent: mpsc::Receiver<reporter::SentReport>,
     startup: (u64, VecDeque<Action>, VecDeque<Input>),
 }
@@ -170,25 +180,27 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         context: AgentContext<G>,
         inbox: Inbox,
         trust: watch::Sender<Arc<TrustStore>>,
-        models: oneshot::Receiver<Option<Models>>,
+        (models, checks): (oneshot::Receiver<Option<Models>>, mpsc::Receiver<oneshot::Sender<witness::Checks>>),
         metrics: ConfigMetrics,
     ) -> (Self, AgentInputs) {
-        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, membership, .. } = context;
+        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, membership, health, .. } =
+            context;
         let StartupPlan { startup, store, ignore_pushed, origin } = plan;
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
         let jobs = disk_jobs::start(&tasks, store.clone(), results_tx.clone());
         let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
         let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
+        let ((requests, requests_rx), node) = (mpsc::channel(1), input.local.config().node.id.clone());
         let receiver = CommandReceiver {
-            commands,
-            node: input.local.config().node.id.clone(),
+            commands: commands.clone(),
+            node,
             clock: clock.clone(),
             trust: trust.subscribe(),
             rejected,
+            requests,
         };
-        let stopping = tasks.stopping().clone();
-        tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, stopping));
+        tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, tasks.stopping().clone()));
         let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
         status.set_link(link.clone());
         let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = startup;
@@ -227,10 +239,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             jobs,
             commands: commands_tx,
             reporter,
+            health,
+            requests: requests::Requests::new(commands, input.diagnostics),
         };
         agent.verified_addresses = agent.stored_addresses(agent.machine.record().committed.source);
         agent.export_status();
-        (agent, AgentInputs { heard, results, rejected_commands, sent, startup: (generation, actions, inputs) })
+        let startup = (generation, actions, inputs);
+        (agent, AgentInputs { heard, results, rejected_commands, requests: requests_rx, checks, sent, startup })
     }
 
     /// Runs the agent until the gateway stops accepting events, then notifies the cloud of the shutdown.
@@ -268,6 +283,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 Some(input) = receivers.results.recv() => self.handle(input).await,
                 Some(heard) = receivers.heard.recv() => self.handle_link_event(heard).await,
                 Some(RejectedCommand { bytes, reason, detail }) = receivers.rejected_commands.recv() => self.reject(&bytes, reason, detail),
+                Some(request) = receivers.requests.recv() => self.handle_request(request).await,
+                Some(answer) = receivers.checks.recv() => drop(answer.send(self.checks())),
                 Some(sent) = receivers.sent.recv() => self.handle_send_result(sent).await,
                 () = self.models.changed() => {
                     self.update_model_link(); // the model agent may have just started
@@ -338,7 +355,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     results.extend(self.try_fallback_link(generation, place).await)
                 }
                 Action::Probe { probe } => self.probe(probe),
-                Action::CheckHealth { check } => self.check_health(check),
+                Action::CheckHealth { check } => self.check_health(check).await,
                 Action::Report(report) => {
                     let seq = report.seq;
                     let report = self.report(ReportBody::from(&report));

@@ -1,5 +1,5 @@
 //! The model agent: fetches and activates assigned models, and reverts unhealthy versions. Its progress is on disk, so
-//! it resumes after a crash.
+//! it resumes after a crash. A release of Tidegate is a model too, whose steps are in [`upgrade`].
 //!
 //! Architecture invariants:
 //! - Each step of a model change is on disk, with its report, before anything acts on it. A version that is not known
@@ -14,6 +14,7 @@ mod start;
 mod steps;
 #[cfg(test)]
 pub(super) mod tests;
+pub mod upgrade;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 use tidegate_fleet::report::{ModelScores, ModelStatus};
 use tidegate_models::desired::{DesiredModels, DesiredVersion, PendingReport, Step};
 use tidegate_models::fetch::run::{DownloadProgress, FetchError, SharedFetchBudget, SharedStore};
@@ -98,7 +100,7 @@ impl Models {
         tasks: &Tasks,
         config: &EdgeConfig,
         trust: watch::Receiver<Arc<TrustStore>>,
-        (inference, publisher): (Inference, Arc<dyn Publisher>),
+        (inference, publisher, upgrades): (Inference, Arc<dyn Publisher>, upgrade::Upgrades),
         metrics: &Metrics,
     ) -> Result<Self, StoreError> {
         let (store, found) = ModelStore::open(&config.node.data_dir, config.models.max_bytes)?;
@@ -121,6 +123,7 @@ impl Models {
             trust,
             inference,
             publisher,
+            upgrades,
         };
         let agent = ModelAgent {
             desired,
@@ -252,6 +255,7 @@ impl ModelAgent {
     /// Versions being rolled back are left unverified, which keeps them from running.
     fn models_to_verify(&self) -> Vec<ModelStatus> {
         let mut present = self.present.clone();
+        present.retain(|model| !release::is_reserved(model.name.as_str()));
         for model in &mut present {
             let stays = |version: &u64| !self.desired.is_reverting(&model.name, *version);
             (model.version, model.shadow) = (model.version.filter(stays), model.shadow.filter(stays));
@@ -272,6 +276,8 @@ impl ModelAgent {
     /// Starts the next model operation (download, activation or revert), unless one is already running.
     fn start_next_step(&mut self) {
         let now_ms = self.now_ms();
+        let is_superseded = self.desired.undecided().is_some_and(|own| self.desired.is_superseded(own));
+        self.context.upgrades.is_superseded.send_replace(is_superseded);
         if let Some((target, _)) = &self.in_flight {
             let others = self.scheduler.has_other_ready(&self.desired, &target.version(), now_ms);
             self.context.others_waiting.send_replace(others);
@@ -482,16 +488,17 @@ impl ModelAgent {
     async fn scan(&mut self) {
         let found = self.context.store.with(|store| {
             let names = store.names()?;
-            let present = names.into_iter().take(MODELS_MAX).map(|name| {
-                let dir = store.model_dir(&name)?;
-                let active = dir.active();
-                let (version, previous) = (active.current, active.previous);
-                Ok(ModelStatus { name, version, previous, shadow: dir.shadow, fetching: None, scores: None })
-            });
+            let present =
+                names.into_iter().filter(|name| !release::is_reserved(name.as_str())).take(MODELS_MAX).map(|name| {
+                    let dir = store.model_dir(&name)?;
+                    let active = dir.active();
+                    let (version, previous) = (active.current, active.previous);
+                    Ok(ModelStatus { name, version, previous, shadow: dir.shadow, fetching: None, scores: None })
+                });
             present.collect::<Result<Vec<_>, StoreError>>()
         });
         match found.await {
-            Ok(present) => self.present = present,
+            Ok(present) => self.present = present.into_iter().chain(self.context.upgrades.status().await).collect(),
             Err(reason) => tracing::error!(?reason, "cannot list the models on disk"),
         }
     }
@@ -519,7 +526,10 @@ impl ModelAgent {
     }
 
     fn needs_fetch(&self, version: &Version) -> bool {
-        self.desired.versions().iter().any(|target| target.step == Step::Fetch && target.version() == *version)
+        self.desired.versions().iter().any(|target| {
+            let is_program = version.0.as_str() == release::FILES && target.assigned.name.as_str() == release::NAME;
+            target.step == Step::Fetch && (target.version() == *version || is_program)
+        })
     }
 }
 

@@ -7,7 +7,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::config::gateway::Reconfigurable;
+use super::config::witness::Witness;
 use super::config::{self, ConfigAgent, verified_addresses};
+use super::models::upgrade::Upgrades;
 use super::models::{Models, start_with_retry, verify_only};
 use crate::inference::Inference;
 use tidegate_commands::{Commands, Publisher};
@@ -32,6 +34,9 @@ pub struct ConfigInput {
     pub reload: config::ReloadFn,
     /// Whether to ignore configuration pushed from the cloud and use only the local file (`--ignore-pushed`).
     pub ignore_pushed: bool,
+    /// Whether the process began with [`crate::upgrade::launcher`], so that it can be upgraded.
+    pub has_launcher: bool,
+    pub diagnostics: Option<Arc<dyn config::requests::Diagnostics>>,
 }
 
 /// The parts of the running gateway that are needed to apply configuration pushed from the cloud.
@@ -47,6 +52,7 @@ pub struct AgentContext<G> {
     pub inference: Inference,
     pub publisher: Arc<dyn Publisher>,
     pub membership: Membership,
+    pub health: config::HealthFn,
 }
 
 /// The configuration that the gateway starts with, and the on-disk store for configuration pushed from the cloud.
@@ -137,16 +143,18 @@ impl StartupPlan {
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
         let (model_tasks, config, metrics) = (tasks.clone(), local.config().clone(), metrics.clone());
         let (inference, publisher) = (context.inference.clone(), context.publisher.clone());
+        let ((witness, checks), membership) = (Witness::new(), context.membership.clone());
+        let upgrades = Upgrades::new(&config, source.has_launcher, witness, move || membership.request_restart());
         // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
         // but never changed.
         let models = start_with_retry(&tasks, move || match ignore_pushed {
             true => verify_only(&model_tasks, &config, trusted.borrow().clone(), &inference).map(|()| None),
             false => {
-                let users = (inference.clone(), publisher.clone());
+                let users = (inference.clone(), publisher.clone(), upgrades.clone());
                 Models::start(&model_tasks, &config, trusted.clone(), users, &metrics).map(Some)
             }
         });
-        let (agent, inputs) = ConfigAgent::new(self, source, context, inbox, trust, models, config_metrics);
+        let (agent, inputs) = ConfigAgent::new(self, source, context, inbox, trust, (models, checks), config_metrics);
         tasks.spawn("configuration", agent.run(hang_up, inputs));
         Ok(())
     }
@@ -207,7 +215,13 @@ mod tests {
 
         let local = LocalConfig::load(Some(&own), Env::empty()).unwrap();
         let again = local.clone();
-        let source = ConfigInput { local, reload: Box::new(move || Ok(again.clone())), ignore_pushed: false };
+        let source = ConfigInput {
+            local,
+            reload: Box::new(move || Ok(again.clone())),
+            ignore_pushed: false,
+            has_launcher: false,
+            diagnostics: None,
+        };
         let begun = StartupPlan::load(&source).unwrap().startup;
         assert_eq!((begun.source, begun.config.identity.devices_file), (committed.source, Some(devices)));
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
-use crate::agents::config::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
+use crate::agents::config::gateway::{FeatureCheck, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http_settings::Settings;
@@ -21,12 +21,14 @@ use crate::ingest::router::Router;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::Logs;
+use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
+use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::report;
 use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
@@ -222,6 +224,8 @@ impl Reconfigurable for RunningEdge {
             }
         }
         self.apply(first, self.allowlist.clone()).await?;
+        // That has retired the lanes of an earlier trial.
+        self.open_lanes(&new).await?;
         self.on_trial = Some(new);
         Ok(changes)
     }
@@ -251,8 +255,14 @@ impl Reconfigurable for RunningEdge {
     }
 
     async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
-        self.on_trial = None;
         let mut changes = Changes::between(&self.config, &new);
+        // The lanes that only a reverted document had have never been given an event.
+        for lane in self.on_trial.take().iter().flat_map(|tried| &tried.lanes) {
+            if self.config.lanes.iter().chain(&new.lanes).all(|kept| kept.name != lane.name) {
+                self.outbox.retire(&lane.name);
+                changes.lanes = true;
+            }
+        }
         if self.partly_applied {
             changes.mark_all_live();
         }
@@ -307,6 +317,37 @@ impl Reconfigurable for RunningEdge {
             LaneReceiptMark { from: acknowledged.events(), lane, acknowledged }
         };
         names.into_iter().map(mark).collect()
+    }
+
+    fn check_features(&self, committed: &EdgeConfig, coming: &[ModelName]) -> FeatureCheck {
+        let config = self.desired_config();
+        let bridges = config.bridges.iter().filter(|bridge| !committed.bridges.contains(bridge));
+        let bridges: Vec<String> = bridges.map(|bridge| bridge.name.clone()).collect();
+        let models = config.inferences.iter().filter(|section| !committed.inferences.contains(section));
+        let models = models
+            .map(|section| section.model.clone())
+            .filter(|model| coming.iter().all(|name| name.as_str() != model));
+        let (models, inference, statuses) =
+            (models.collect::<Vec<_>>(), self.inference.clone(), self.bridges.statuses());
+        Box::new(move || {
+            for (name, status) in statuses.snapshot().into_iter().filter(|(name, _)| bridges.contains(name)) {
+                if !status.connected {
+                    return Err(format!(
+                        "bridge {name}: {}",
+                        status.last_error.as_deref().unwrap_or("not connected yet")
+                    ));
+                }
+            }
+            models.iter().try_fold(true, |all, model| Ok(inference.has_scored(model)? && all))
+        })
+    }
+
+    fn authenticator(&self) -> Option<Authenticator> {
+        Some(self.authenticator.clone())
+    }
+
+    fn log(&self) -> Archive {
+        self.logs.archive().clone()
     }
 
     fn device_access(&self) -> DeviceAccess {

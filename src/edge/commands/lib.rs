@@ -25,17 +25,18 @@ pub mod result;
 mod topics;
 mod watch;
 
+use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-
 use command::{Command, Config, FinishedCommand, Millis, Outcome};
 use core::{AnswerDecision, CommandQueue, CommandRef, Limits, NewCommand};
+use futures_util::future::BoxFuture;
 use record::{CommandRecord, RecordError};
 use result::event;
+
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
@@ -60,6 +61,8 @@ pub use watch::DeviceWatcher;
 mod tests;
 
 const DIR: &str = "commands";
+/// Number of commands that [`Commands::unqueued`] remembers.
+const UNQUEUED_MAX: usize = 64;
 
 /// Stores command result events in the outbox for delivery to Pulsar.
 pub trait EventStore: Send + Sync + 'static {
@@ -158,6 +161,8 @@ struct Inner {
     watchers: watch::Watchers,
     mirror: mqtt_mirror::Changes,
     metrics: metrics::CommandMetrics,
+    /// The newest commands that ended before they were queued, oldest first.
+    unqueued: Mutex<VecDeque<(CommandRef, Outcome)>>,
 }
 
 impl Commands {
@@ -204,6 +209,7 @@ impl Commands {
             watchers: watch::Watchers::default(),
             mirror: mqtt_mirror::Changes::default(),
             metrics: command_metrics,
+            unqueued: Mutex::default(),
         })))
     }
 
@@ -247,6 +253,26 @@ impl Commands {
             Ok((added, record.into_iter().chain(sender).collect()))
         };
         self.0.change_durably(add).await
+    }
+
+    /// Reports the result of a command from the cloud that ended before it was queued. Ignores an ID in use.
+    pub async fn end_unqueued(&self, subject: CommandRef, outcome: Outcome) -> Result<(), CommandError> {
+        if self.state(&subject.device, &subject.id).await?.is_some() {
+            return Ok(());
+        }
+        let reported = self.0.report(&subject, &outcome).await;
+        let mut unqueued = self.0.unqueued.lock().unwrap_or_else(PoisonError::into_inner);
+        if unqueued.len() >= UNQUEUED_MAX {
+            unqueued.pop_front();
+        }
+        unqueued.push_back((subject, outcome));
+        Ok(reported?)
+    }
+
+    /// Returns what was recently passed to [`Self::end_unqueued`] for this command.
+    pub fn unqueued(&self, device: &str, id: &str) -> Option<(CommandRef, Outcome)> {
+        let unqueued = self.0.unqueued.lock().unwrap_or_else(PoisonError::into_inner);
+        unqueued.iter().rfind(|(subject, _)| (&*subject.device, &*subject.id) == (device, id)).cloned()
     }
 
     /// Returns the reason why the journal is currently unavailable, if it is.

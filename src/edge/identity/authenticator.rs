@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::audit_log::{AuditLog, Entry};
-use super::certificate;
 use super::devices_file::Role;
 use super::devices_file_guard::DevicesFileGuard;
 use super::directory::{DeviceEntry, Directory};
@@ -19,7 +18,7 @@ use super::quota::Rates;
 use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError};
 use super::secrets::{self, NoRandomness};
-use super::{ClientLabel, ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
+use super::{ClientLabel, ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials, certificate};
 use tidegate_commands::Topics;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
@@ -231,6 +230,7 @@ impl Authenticator {
     ///
     /// Uses blocking I/O, so it must not be called from async code.
     pub fn set(&self, config: &edge::Identity) -> Result<(), IdentityError> {
+        let _loading = self.0.devices_file_guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
         let state = reload::read(config, &self.0.devices_file_guard)?;
         let shared = &*self.0;
         shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));

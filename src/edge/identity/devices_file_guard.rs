@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use super::device_lists::DeviceLists;
 use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
 use tidegate_common::sys::files;
 use tidegate_mqtt::permissions::is_valid_name;
@@ -34,6 +35,9 @@ pub struct DevicesFileGuard {
     /// Path of the file that stores the previously seen device names, or `None` to keep them in memory only.
     record_path: Option<PathBuf>,
     record: Mutex<NameRecord>,
+    pub lists: DeviceLists,
+    /// Held from reading the devices until they are in effect, so that an older reading cannot replace a newer one.
+    pub loading: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +46,7 @@ struct NameRecord {
     names: Names,
 }
 
+#[derive(Default)]
 pub struct LoadedDevices {
     pub devices: Vec<Device>,
     /// Names that an earlier devices file listed and this one does not.
@@ -53,7 +58,12 @@ impl DevicesFileGuard {
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(NAME);
         let noted = std::fs::read(&path).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
-        Self { record_path: Some(path), record: Mutex::new(noted) }
+        Self {
+            record_path: Some(path),
+            record: Mutex::new(noted),
+            lists: DeviceLists::open(data_dir),
+            loading: Mutex::default(),
+        }
     }
 
     /// Reads the devices file at `path` and adds its names to the saved list of seen names, with blocking I/O.

@@ -60,6 +60,13 @@ impl Directory {
         (Self(Arc::new(next)), replaced)
     }
 
+    pub fn to_loaded(&self) -> LoadedDevices {
+        LoadedDevices {
+            devices: self.all().map(|listed| listed.device.clone()).collect(),
+            removed: self.0.removed.clone(),
+        }
+    }
+
     pub fn named(&self, name: &str) -> Option<&Arc<DeviceEntry>> {
         self.0.by_name.get(name)
     }

@@ -25,6 +25,7 @@ mod authenticator;
 mod by_name;
 mod certificate;
 mod cross_site;
+pub mod device_lists;
 pub mod devices_file;
 mod devices_file_guard;
 mod directory;

@@ -7,8 +7,9 @@ use std::sync::{Arc, PoisonError};
 use serde::Serialize;
 
 use super::authenticator::{AuthSnapshot, Authenticator};
+use super::device_lists::NewList;
 use super::devices_file::DevicesError;
-use super::devices_file_guard::DevicesFileGuard;
+use super::devices_file_guard::{DevicesFileGuard, LoadedDevices};
 use super::directory::{DeviceEntry, Directory};
 use super::jwt::{KeyError, Keys};
 use super::policy::IdentityPolicy;
@@ -74,7 +75,8 @@ pub(super) fn watched(config: &Identity) -> WatchedFiles {
 pub(super) fn read(config: &Identity, file_guard: &DevicesFileGuard) -> Result<AuthSnapshot, IdentityError> {
     let loaded = config.devices_file.as_deref().map(|path| file_guard.load(path)).transpose()?;
     let keys = read_keys(config)?.map(Arc::new);
-    let directory = loaded.map_or_else(Directory::default, |loaded| Directory::default().next(loaded).0);
+    let directory =
+        file_guard.lists.merge(loaded).map_or_else(Directory::default, |loaded| Directory::default().next(loaded).0);
     Ok(AuthSnapshot { directory, keys, policy: Arc::new(IdentityPolicy::new(config)) })
 }
 
@@ -115,12 +117,43 @@ impl Authenticator {
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
     fn load_devices(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
-        let Some(path) = &snapshot.policy.config.devices_file else { return false };
-        let read = self.0.devices_file_guard.load(path).map_err(|e| e.to_string());
+        let guard = &self.0.devices_file_guard;
+        let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = snapshot.policy.config.devices_file.as_deref();
+        let read = path.map(|path| guard.load(path)).transpose().map_err(|e| e.to_string());
         let failure = "cannot load the devices file; keeping the previous list of devices";
         let Some(loaded) = self.report_load(read, file, "devices", |errors| &mut errors.devices, failure) else {
             return false;
         };
+        guard.lists.merge(loaded).is_some_and(|loaded| self.swap_devices(snapshot, loaded))
+    }
+
+    /// Returns the version of each device list from the center that applies.
+    pub fn device_lists(&self) -> Vec<(String, u64)> {
+        self.0.devices_file_guard.lists.versions()
+    }
+
+    /// Updates the device lists from the center, and disconnects the devices that they block. Blocks on disk I/O.
+    pub fn set_device_lists(&self, owners: &[String], new: Option<NewList>) -> Result<(), String> {
+        let guard = &self.0.devices_file_guard;
+        let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        if !guard.lists.update(owners, new)? {
+            return Ok(());
+        }
+        let state = self.state();
+        let local = match state.policy.config.devices_file.as_deref().map(|path| guard.load(path)).transpose() {
+            Ok(local) => local,
+            Err(_) if state.lacks_devices() => return Ok(()),
+            // A broken file must not keep a device from being blocked.
+            Err(_) => Some(state.directory.to_loaded()),
+        };
+        let is_changed = guard.lists.merge(local).is_some_and(|loaded| self.swap_devices(&state, loaded));
+        self.0.revoke_stale(is_changed, false);
+        Ok(())
+    }
+
+    /// Puts `loaded` into effect, unless the configuration has changed since `snapshot`.
+    fn swap_devices(&self, snapshot: &AuthSnapshot, loaded: LoadedDevices) -> bool {
         let (replaced, directory) = {
             let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
             if !Arc::ptr_eq(&state.policy, &snapshot.policy) {

@@ -167,12 +167,10 @@ impl Inference {
         let scorer = |section: &config::Inference| {
             let same = before.iter().find(|scorer| scorer.config == *section);
             same.cloned().unwrap_or_else(|| {
-                Arc::new(Scorer::new(
-                    section,
-                    &self.0.models,
-                    (self.0.engine_factory, &self.0.verifier),
-                    &self.0.metrics,
-                ))
+                Arc::new(
+                    Scorer::new(section, &self.0.models, (self.0.engine_factory, &self.0.verifier), &self.0.metrics)
+                        .replacing(before.iter().find(|former| former.config.model == section.model)),
+                )
             })
         };
         let scorers: Vec<_> = edge.inferences.iter().map(scorer).collect();
@@ -207,6 +205,18 @@ impl Inference {
             scorer.check_shadow(version, observe_for).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether `model` has scored an event since it was configured. The error says why it cannot.
+    pub fn has_scored(&self, model: &str) -> Result<bool, String> {
+        let scorers = self.scorers();
+        let mut own = scorers.iter().filter(|scorer| scorer.config.model == model);
+        own.try_fold(true, |all, scorer| Ok(scorer.has_scored().map_err(|why| format!("model {model}: {why}"))? && all))
+    }
+
+    /// Returns each model that does not score its events, with the reason.
+    pub fn problems(&self) -> Vec<(String, String)> {
+        self.scorers().iter().filter_map(|scorer| Some((scorer.config.model.clone(), scorer.problem()?))).collect()
     }
 
     /// Returns the scoring statistics of `model`, or `None` if no version is loaded.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::engine::{self, EngineFactory, ModelShape};
+use super::failure::ScoreError;
 use super::features::FeatureExtractor;
 use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
@@ -27,6 +28,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// or more than half time out.
 const CHECKED_EVENTS: u64 = 50;
 
+/// Number of events in a row without a score from which the gateway reports a problem.
+const UNSCORED_MAX: u64 = 20;
+/// Time since its last score within which a model counts as scoring.
+const RECENT: Duration = Duration::from_secs(30);
 /// Polling interval while a new version is being evaluated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -35,12 +40,23 @@ pub struct Scorer {
     pub config: Inference,
     pub metrics: ScorerMetrics,
     stats: Mutex<ScoreStats>,
+    streak: Mutex<Streak>,
+    /// Whether it replaces a section that had other `types` and was scoring events.
+    expects_events: bool,
     active: Slot,
     shadow: Slot,
     dir: PathBuf,
     engine_factory: EngineFactory,
     verifier: VerifierSlot,
     settings: WorkerSettings,
+}
+
+/// The latest results of the active version, including those that are not the model's fault.
+#[derive(Clone, Copy, Default)]
+struct Streak {
+    scored_at: Option<Instant>,
+    /// The number of events without a score since then, and the last reason.
+    unscored: Option<(u64, ScoreError)>,
 }
 
 #[derive(Default)]
@@ -74,6 +90,11 @@ impl Slot {
     }
 }
 
+fn describe_unscored(count: u64, why: ScoreError) -> String {
+    let remedy = if matches!(why, ScoreError::Features(_)) { "; compare inference.fields with the events" } else { "" };
+    format!("the last {count} events got no score ({}){remedy}", why.name())
+}
+
 fn version_at(link: &Path) -> Option<u64> {
     std::fs::read_link(link).ok()?.to_str()?.parse().ok()
 }
@@ -95,6 +116,8 @@ impl Scorer {
             config: config.clone(),
             metrics: metrics.of(&config.model),
             stats: Mutex::default(),
+            streak: Mutex::default(),
+            expects_events: false,
             active: Slot::default(),
             shadow: Slot::default(),
             dir: models.join(&config.model),
@@ -126,7 +149,51 @@ impl Scorer {
     }
 
     pub fn count(&self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
+        let mut streak = self.streak.lock().unwrap_or_else(PoisonError::into_inner);
+        match active.map_or(Err(ScoreError::NoModel), |record| record.outcome) {
+            Ok(_) => *streak = Streak { scored_at: Some(Instant::now()), unscored: None },
+            Err(why) => streak.unscored = Some((streak.unscored.map_or(1, |(count, _)| count + 1), why)),
+        }
+        drop(streak);
         self.stats.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
+    }
+
+    /// Notes that this scorer takes the place of `former`.
+    #[must_use]
+    pub fn replacing(self, former: Option<&Arc<Self>>) -> Self {
+        let was_scoring = |former: &Arc<Self>| former.streak().scored_at.is_some_and(|at| at.elapsed() < RECENT);
+        let expects_events =
+            former.is_some_and(|former| former.config.types != self.config.types && was_scoring(former));
+        Self { expects_events, ..self }
+    }
+
+    fn streak(&self) -> Streak {
+        *self.streak.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether an event has been scored. Fails if none has, and the reason is not just that none has arrived.
+    pub fn has_scored(&self) -> Result<bool, String> {
+        match (self.streak(), self.active()) {
+            (Streak { scored_at: Some(_), .. }, _) => Ok(true),
+            (Streak { unscored: Some((count, why)), .. }, Some(_)) => Err(describe_unscored(count, why)),
+            (_, Some(_)) if self.expects_events => Err("no event matches its new types".to_owned()),
+            (_, Some(_)) => Ok(false),
+            (_, None) => Err(self.why_not_loaded()),
+        }
+    }
+
+    /// Returns why the latest events got no score, if many in a row did not.
+    pub fn problem(&self) -> Option<String> {
+        let (count, why) = self.streak().unscored.filter(|(count, _)| *count >= UNSCORED_MAX)?;
+        Some(if self.active().is_some() { describe_unscored(count, why) } else { self.why_not_loaded() })
+    }
+
+    fn why_not_loaded(&self) -> String {
+        match self.active.last_load.try_lock().as_deref() {
+            Ok(Some(LoadResult { failed: Some((_, why)), .. })) => format!("it cannot be loaded: {why}"),
+            Ok(None) => "no version is active on this gateway; check the name, and roll the model out first".to_owned(),
+            _ => "it is still loading".to_owned(),
+        }
     }
 
     /// Returns the statistics of the loaded versions, or `None` if none is loaded.

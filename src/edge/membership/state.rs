@@ -355,6 +355,7 @@ impl State {
             node,
             key,
             is_admitted: self.standing == Standing::Joined,
+
             tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
             ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()
@@ -407,7 +408,7 @@ impl Fleet {
     }
 
     fn settings(&self) -> Joined {
-        let TrustBundle { broker, artifact_keys, controller_keys, .. } = &self.bundle;
+        let TrustBundle { broker, artifact_keys, controller_keys, release_keys, .. } = &self.bundle;
         Joined {
             pulsar: broker.pulsar.clone(),
             tenant: broker.tenant.clone(),
@@ -417,6 +418,7 @@ impl Fleet {
             root_keys: texts(&self.roots),
             artifact_keys: texts(artifact_keys),
             controller_keys: texts(controller_keys),
+            release_keys: texts(release_keys),
             ..Joined::default()
         }
     }

@@ -46,6 +46,7 @@ fn bundle(version: u64, address: &str) -> TrustBundle {
         root_keys: keys(&[1, 2]),
         artifact_keys: keys(&[8]),
         controller_keys: keys(&[9]),
+        release_keys: Vec::new(),
     }
 }
 

@@ -21,6 +21,7 @@ use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 use tidegate_fleet::report::{ModelOutcome, ReportBody};
 
 /// Maximum size in bytes of a serialized [`DesiredModels`]. Fits two lists of [`VERSIONS_MAX`] model versions plus all
@@ -191,7 +192,8 @@ impl DesiredModels {
     /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
     /// returns whether a version is running as the shadow.
     pub fn record_startup(&mut self, is_shadow: impl Fn(&Version) -> bool) {
-        for desired in &mut self.wanted {
+        // The installed program counts the starts of a release.
+        for desired in self.wanted.iter_mut().filter(|desired| desired.assigned.name.as_str() != release::NAME) {
             let is_tried = match (&desired.step, desired.assigned.mode) {
                 (Step::Trial, _) => true,
                 (Step::Fetch, Mode::Shadow) if is_shadow(&desired.version()) => true,
@@ -220,6 +222,12 @@ impl DesiredModels {
     /// Returns the version of the model `name` that is provisionally active or being reverted, if any.
     pub fn on_trial(&self, name: &ModelName) -> Option<&DesiredVersion> {
         self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_undecided())
+    }
+
+    /// Returns whether a waiting assignment names another version or mode of the same model.
+    pub fn is_superseded(&self, desired: &DesiredVersion) -> bool {
+        let mut waiting = self.next.iter().flat_map(|next| &next.models);
+        waiting.any(|model| model.name == desired.assigned.name && *model != desired.assigned)
     }
 
     pub fn contains(&self, desired: &DesiredVersion) -> bool {
@@ -352,7 +360,7 @@ fn success_outcome(mode: Mode) -> ModelOutcome {
 }
 
 fn truncate(text: &str) -> String {
-    text::truncate(text, TEXT_BYTES_MAX).to_owned()
+    text::shorten(text, TEXT_BYTES_MAX).into_owned()
 }
 
 #[cfg(test)]

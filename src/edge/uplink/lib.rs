@@ -186,7 +186,14 @@ impl Uplink {
             self.allowed.send_replace(allowed);
         }
         self.lingers.configure(config);
-        for reader in outbox.readers() {
+        let readers = outbox.readers();
+        for retired in self.links.snapshot().into_keys().filter(|name| readers.iter().all(|own| own.lane() != name)) {
+            if let Some(part) = self.running.remove(&retired) {
+                part.stop(STOP_TIMEOUT).await;
+            }
+            self.links.remove(&retired);
+        }
+        for reader in readers {
             let name = reader.lane().to_owned();
             if config.uplink.pulsar.is_empty() {
                 self.links.update(&name, |l| l.state = LinkState::Off);

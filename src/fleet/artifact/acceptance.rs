@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::assignment::Assignment;
+use super::assignment::{Assignment, configuration_digest};
 use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind};
 use super::keys::KeyId;
@@ -14,6 +14,7 @@ use super::rejection::Rejection;
 use super::trust::TrustStore;
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
+use tidegate_config::layers::{self, LayerDocument};
 use tidegate_config::overlay::Header;
 
 /// Replay protection: identifies the last configuration accepted from the cloud, so that older ones can be rejected.
@@ -76,10 +77,25 @@ pub struct InboxVerdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredState {
     pub assignment: Assignment,
-    /// The assigned document, or `None` to run only the local configuration.
-    pub document: Option<Document>,
+    /// The assigned documents, in the order of the assignment.
+    pub documents: Vec<Document>,
     /// The replay protection state, which must be persisted before the configuration is applied.
     pub accepted: LastAccepted,
+}
+
+impl DesiredState {
+    /// Returns the digest of the assigned configuration, or `None` for the local configuration.
+    pub fn digest(&self) -> Option<Sha256Digest> {
+        let digests: Vec<_> = self.documents.iter().map(|document| document.sha256).collect();
+        configuration_digest(&digests, &self.assignment.labels)
+    }
+
+    /// Merges the documents into the one that the gateway runs. Fails if their signers do not allow that.
+    pub fn merge(&self) -> Result<String, String> {
+        let parse = |document: &Document| LayerDocument::parse("document", &document.text).map_err(|e| e.to_string());
+        let parsed = self.documents.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.node, &self.assignment.labels)
+    }
 }
 
 /// A configuration document whose signature has been verified.
@@ -115,7 +131,7 @@ pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> InboxV
         Some(Ok((_, newer))) => newer,
         _ => context.trust,
     };
-    let state = verify_state(message.assignment, message.document, &VerifyContext { trust, ..*context });
+    let state = verify_state(message.assignment, message.documents, &VerifyContext { trust, ..*context });
     InboxVerdict { keyring, state }
 }
 
@@ -134,7 +150,7 @@ fn newer_keyring(envelope: Envelope, trust: &TrustStore) -> Option<Result<(Envel
 
 fn verify_state(
     assignment: Envelope,
-    document: Option<Envelope>,
+    documents: Vec<Envelope>,
     context: &VerifyContext<'_>,
 ) -> Result<DesiredState, Rejection> {
     let VerifyContext { node, trust, accepted, now } = *context;
@@ -144,23 +160,21 @@ fn verify_state(
     assignment.check_applies_to(node, now)?;
     check_epoch(assignment.assignment_number(), trust.epoch())?;
     check_newer(assignment.assignment_number(), digest, accepted)?;
-    let document = match (&assignment.document, document) {
-        (None, _) => None,
-        (Some(wanted), None) => return Err(Rejection::DocumentMissing { version: wanted.version }),
-        (Some(wanted), Some(envelope)) => {
-            let found = Sha256Digest::of(envelope.unverified_payload());
-            if found != wanted.sha256 {
-                return Err(Rejection::DigestMismatch { assigned: wanted.sha256, found });
-            }
-            let document = verify_document(envelope, trust, now)?;
-            if document.version != wanted.version {
-                return Err(Rejection::VersionMismatch { assigned: wanted.version, found: document.version });
-            }
-            Some(document)
+    let (mut envelopes, mut layers) = (documents.into_iter(), Vec::new());
+    for wanted in &assignment.documents {
+        let envelope = envelopes.next().ok_or(Rejection::DocumentMissing { version: wanted.version })?;
+        let found = Sha256Digest::of(envelope.unverified_payload());
+        if found != wanted.sha256 {
+            return Err(Rejection::DigestMismatch { assigned: wanted.sha256, found });
         }
-    };
+        let document = verify_document(envelope, trust, now)?;
+        if document.version != wanted.version {
+            return Err(Rejection::VersionMismatch { assigned: wanted.version, found: document.version });
+        }
+        layers.push(document);
+    }
     let accepted = LastAccepted::new(assignment.assignment_number(), Some(digest));
-    Ok(DesiredState { assignment, document, accepted })
+    Ok(DesiredState { assignment, documents: layers, accepted })
 }
 
 /// Checks that a configuration's sequence number belongs to the current epoch. Operators start a new epoch to

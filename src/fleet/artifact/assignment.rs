@@ -8,12 +8,13 @@ use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
+use tidegate_config::layers::Labels;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size in bytes of the JSON that tells a gateway which configuration and models to run.
 ///
-/// This is enough for the names, the two free-text fields and [`model::MODELS_MAX`] model entries of 200 bytes each.
-pub const ASSIGNMENT_BYTES_MAX: usize = 8192;
+/// This is enough for the names, the layers, the labels and [`model::MODELS_MAX`] model entries of 200 bytes each.
+pub const ASSIGNMENT_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum length of a node name (`node.id`), in bytes.
 pub const NODE_BYTES_MAX: usize = 64;
@@ -56,8 +57,11 @@ pub struct Assignment {
     /// The expiry time. From this time on, the gateway rejects this configuration assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
-    /// The document to run, or `None` to run only the local configuration.
-    pub document: Option<DocumentRef>,
+    /// The documents to run, in the order of their layers. Without any, only the local configuration applies.
+    pub documents: Vec<DocumentRef>,
+    /// The values for the variables of the documents.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// The model versions that the gateway should run. Models that are not listed stay unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelAssignment>,
@@ -106,8 +110,7 @@ impl Assignment {
         if self.epoch > NUMBER_MAX {
             return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
         }
-        let version = self.document.map(|document| document.version);
-        if version.is_some_and(|version| !(1..=VERSION_MAX).contains(&version)) {
+        if self.documents.iter().any(|document| !(1..=VERSION_MAX).contains(&document.version)) {
             return Err(format!("its document version is not between 1 and {VERSION_MAX}"));
         }
         model::check(&self.models)?;
@@ -119,5 +122,17 @@ impl Assignment {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the digest by which a gateway reports that it runs `documents` with `labels`, or `None` without documents.
+///
+/// One document without labels has its own digest.
+pub fn configuration_digest(documents: &[Sha256Digest], labels: &Labels) -> Option<Sha256Digest> {
+    match documents {
+        [] => None,
+        [only] if labels.is_empty() => Some(*only),
+        // Serializing strings cannot fail.
+        _ => Some(Sha256Digest::of(&serde_json::to_vec(&(documents, labels)).unwrap_or_default())),
     }
 }

@@ -38,6 +38,8 @@ pub struct TrustBundle {
     pub root_keys: Vec<PublicKey>,
     pub artifact_keys: Vec<PublicKey>,
     pub controller_keys: Vec<PublicKey>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub release_keys: Vec<PublicKey>,
 }
 
 /// Where gateways deliver. The fields stand for the keys of `[uplink]` with the same names.

@@ -4,10 +4,9 @@
 
 use std::fmt;
 
-use base64::Engine as _;
-use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
+use base64::{Engine as _, alphabet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -46,10 +45,20 @@ pub enum PayloadKind {
     Keyring,
     Command,
     TrustBundle,
+    DeviceList,
+    Request,
 }
 
 impl PayloadKind {
-    pub const ALL: [Self; 5] = [Self::Config, Self::Assignment, Self::Keyring, Self::Command, Self::TrustBundle];
+    pub const ALL: [Self; 7] = [
+        Self::Config,
+        Self::Assignment,
+        Self::Keyring,
+        Self::Command,
+        Self::TrustBundle,
+        Self::DeviceList,
+        Self::Request,
+    ];
 
     /// Returns the DSSE payload type.
     pub fn media_type(self) -> &'static str {
@@ -59,6 +68,8 @@ impl PayloadKind {
             Self::Keyring => "application/vnd.tidegate.keyring.v1+json",
             Self::Command => "application/vnd.tidegate.command.v1+json",
             Self::TrustBundle => "application/vnd.tidegate.trust-bundle.v1+json",
+            Self::DeviceList => "application/vnd.tidegate.device-list.v1+json",
+            Self::Request => "application/vnd.tidegate.request.v1+json",
         }
     }
 
@@ -75,6 +86,8 @@ impl fmt::Display for PayloadKind {
             Self::Keyring => "keyring",
             Self::Command => "command",
             Self::TrustBundle => "trust bundle",
+            Self::DeviceList => "device list",
+            Self::Request => "request",
         })
     }
 }

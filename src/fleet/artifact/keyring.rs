@@ -50,6 +50,9 @@ pub struct Keyring {
     /// local configuration.
     #[serde(default)]
     pub controller_keys: Vec<PublicKey>,
+    /// Public keys that may sign releases, in addition to those in the gateway's local configuration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub release_keys: Vec<PublicKey>,
     /// IDs of keys that are no longer trusted, even if the local configuration lists them.
     #[serde(default)]
     pub revoked: Vec<KeyId>,
@@ -76,6 +79,7 @@ impl Keyring {
         for (what, found, max) in [
             ("artifact_keys", self.artifact_keys.len(), KEYS_MAX),
             ("controller_keys", self.controller_keys.len(), KEYS_MAX),
+            ("release_keys", self.release_keys.len(), KEYS_MAX),
             ("revoked", self.revoked.len(), REVOKED_MAX),
         ] {
             if found > max {

@@ -1,8 +1,6 @@
 //! The message in a node's inbox topic, which carries its full desired state. [pure]
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::envelope::{Envelope, PayloadKind};
@@ -21,20 +19,20 @@ pub struct InboxMessage {
     /// The latest signed list of trusted keys, if one has been published.
     pub keyring: Option<Envelope>,
     pub assignment: Envelope,
-    /// The signed configuration file that the gateway should apply, if any.
-    pub document: Option<Envelope>,
+    /// The documents that the assignment names, in the same order.
+    pub documents: Vec<Envelope>,
 }
 
 /// The JSON form of a configuration message from the cloud. Unknown fields from newer releases are safe to ignore,
 /// because each part is signed separately.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct WireMessage<'m> {
-    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    #[serde(borrow, default)]
     keyring: Option<&'m RawValue>,
     #[serde(borrow)]
     assignment: &'m RawValue,
-    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
-    document: Option<&'m RawValue>,
+    #[serde(borrow, default)]
+    documents: Vec<&'m RawValue>,
 }
 
 impl InboxMessage {
@@ -51,22 +49,15 @@ impl InboxMessage {
         Ok(Self {
             keyring: wire.keyring.map(|raw| envelope(PayloadKind::Keyring, raw)).transpose()?,
             assignment: envelope(PayloadKind::Assignment, wire.assignment)?,
-            document: wire.document.map(|raw| envelope(PayloadKind::Config, raw)).transpose()?,
+            documents: wire.documents.iter().map(|raw| envelope(PayloadKind::Config, raw)).collect::<Result<_, _>>()?,
         })
     }
 
     /// Serializes the message as a single line of JSON.
     pub fn encode(&self) -> String {
-        let parts = [
-            ("keyring", self.keyring.as_ref()),
-            ("assignment", Some(&self.assignment)),
-            ("document", self.document.as_ref()),
-        ];
-        let parts: BTreeMap<&str, Box<RawValue>> = parts
-            .into_iter()
-            .filter_map(|(name, envelope)| Some((name, RawValue::from_string(envelope?.encode()).ok()?)))
-            .collect();
-        // Serializing raw JSON under string keys cannot fail.
-        serde_json::to_string(&parts).unwrap_or_default()
+        let keyring = self.keyring.as_ref().map(|keyring| format!(",\"keyring\":{}", keyring.encode()));
+        let documents: Vec<String> = self.documents.iter().map(Envelope::encode).collect();
+        let (assignment, keyring) = (self.assignment.encode(), keyring.unwrap_or_default());
+        format!("{{\"assignment\":{assignment},\"documents\":[{}]{keyring}}}", documents.join(","))
     }
 }

@@ -16,6 +16,7 @@ pub mod acceptance;
 pub mod assignment;
 pub mod bundle;
 pub mod command;
+pub mod device_list;
 mod digest;
 pub mod envelope;
 mod fingerprint;
@@ -25,6 +26,7 @@ pub mod keys;
 pub mod message;
 pub mod model;
 pub mod rejection;
+pub mod request;
 mod role;
 pub mod trust;
 
@@ -32,6 +34,7 @@ pub use acceptance::{DesiredState, Document, InboxVerdict, LastAccepted, VerifyC
 pub use assignment::{Assignment, DocumentRef};
 pub use bundle::{BrokerAccess, CaCertificate, TrustBundle};
 pub use command::Command;
+pub use device_list::DeviceList;
 pub use digest::Sha256Digest;
 pub use envelope::{Envelope, EnvelopeError, PayloadKind, VerifiedPayload};
 pub use fingerprint::Fingerprint;
@@ -40,6 +43,7 @@ pub use keys::{KeyError, KeyId, PublicKey, SecretKey};
 pub use message::{InboxMessage, MESSAGE_BYTES_MAX};
 pub use model::{Mode, ModelAssignment};
 pub use rejection::Rejection;
+pub use request::{Action, GatewayRequest};
 pub use role::Role;
 pub use trust::TrustStore;
 

@@ -94,6 +94,8 @@ pub enum Rejection {
          configurations valid again; sign a new keyring with epoch {accepted} or higher"
     )]
     KeyringEpoch { version: u64, epoch: u64, accepted: u64 },
+    #[error("device list {version} is not newer than the accepted list {accepted}; repeat the change")]
+    DeviceListOlder { version: u64, accepted: u64 },
 }
 
 impl Rejection {
@@ -135,6 +137,7 @@ impl Rejection {
             Self::KeyringOlder { .. } => "keyring-older",
             Self::KeyringReused { .. } => "keyring-reused",
             Self::KeyringEpoch { .. } => "keyring-epoch",
+            Self::DeviceListOlder { .. } => "device-list-older",
         }
     }
 

@@ -7,20 +7,22 @@ use super::envelope::PayloadKind;
 pub enum Role {
     /// A root key signs keyrings, which add and revoke other keys, and the trust bundle.
     Root,
-    /// An artifact key signs configuration documents and model manifests.
+    /// An artifact key signs configuration documents, device lists and model manifests.
     Artifact,
-    /// A controller key signs device commands and the assignments that tell each gateway what to run.
+    /// A controller key signs device commands, requests for diagnosis, and the assignments of each gateway.
     Controller,
+    /// A release key signs the programs of a Tidegate release.
+    Release,
 }
 
 impl Role {
-    pub const ALL: [Self; 3] = [Self::Root, Self::Artifact, Self::Controller];
+    pub const ALL: [Self; 4] = [Self::Root, Self::Artifact, Self::Controller, Self::Release];
 
     /// Returns the role whose keys may sign payloads of `kind`.
     pub fn of(kind: PayloadKind) -> Self {
         match kind {
-            PayloadKind::Config => Self::Artifact,
-            PayloadKind::Assignment | PayloadKind::Command => Self::Controller,
+            PayloadKind::Config | PayloadKind::DeviceList => Self::Artifact,
+            PayloadKind::Assignment | PayloadKind::Command | PayloadKind::Request => Self::Controller,
             PayloadKind::Keyring | PayloadKind::TrustBundle => Self::Root,
         }
     }
@@ -31,6 +33,7 @@ impl Role {
             Self::Root => "downlink.root_keys",
             Self::Artifact => "downlink.artifact_keys",
             Self::Controller => "downlink.controller_keys",
+            Self::Release => "downlink.release_keys",
         }
     }
 
@@ -40,6 +43,7 @@ impl Role {
             Self::Root => "a root key",
             Self::Artifact => "an artifact key",
             Self::Controller => "a controller key",
+            Self::Release => "a release key",
         }
     }
 }

@@ -19,6 +19,7 @@ pub struct TrustStore {
     roots: Vec<PublicKey>,
     artifact: Vec<PublicKey>,
     controller: Vec<PublicKey>,
+    release: Vec<PublicKey>,
     revoked: BTreeSet<KeyId>,
     keyring: Option<Keyring>,
 }
@@ -31,6 +32,7 @@ impl TrustStore {
             roots: keys(&downlink.root_keys)?,
             artifact: keys(&downlink.artifact_keys)?,
             controller: keys(&downlink.controller_keys)?,
+            release: keys(&downlink.release_keys)?,
             revoked: downlink.revoked.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>()?,
             keyring: None,
         })
@@ -38,6 +40,10 @@ impl TrustStore {
 
     pub fn of_root(root: &PublicKey) -> Self {
         Self { roots: vec![root.clone()], ..Self::default() }
+    }
+
+    pub fn of_artifact_keys(keys: Vec<PublicKey>) -> Self {
+        Self { artifact: keys, ..Self::default() }
     }
 
     pub fn of_controller(key: &PublicKey) -> Self {
@@ -83,11 +89,13 @@ impl TrustStore {
             Role::Root => &[],
             Role::Artifact => keyring.artifact_keys.as_slice(),
             Role::Controller => keyring.controller_keys.as_slice(),
+            Role::Release => keyring.release_keys.as_slice(),
         });
         let configured = match role {
             Role::Root => &self.roots,
             Role::Artifact => &self.artifact,
             Role::Controller => &self.controller,
+            Role::Release => &self.release,
         };
         configured.iter().chain(added.unwrap_or_default())
     }

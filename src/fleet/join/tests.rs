@@ -18,6 +18,7 @@ fn bundle(root: u8, ca: &[u8]) -> TrustBundle {
         root_keys: vec![key(root).public().clone()],
         artifact_keys: vec![key(8).public().clone()],
         controller_keys: vec![key(9).public().clone()],
+        release_keys: Vec::new(),
     }
 }
 

@@ -79,13 +79,13 @@ mod usage;
 mod wear;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-
 use dead_letters::{DeadLetterDir, DeadLetters};
 use dedup_window::Fingerprints;
 use disk_budget::DiskBudget;
@@ -95,13 +95,14 @@ use lane::{OutboxLane, Settings};
 use metadata::Identity;
 use metrics::OutboxMetrics;
 use recovery::RecoveredLane;
+use wear::WearTracker;
+
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, Durability, OnFull};
-use wear::WearTracker;
 
 pub use codec::Codec;
 pub use commit_queue::PipelinePosition;
@@ -240,6 +241,8 @@ pub struct Outbox(Arc<Inner>);
 struct Inner {
     context: OutboxContext,
     lanes: Lanes,
+    /// The open lanes that [`Outbox::retire`] has taken out of use.
+    retired: Mutex<BTreeSet<String>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     recovered_ids: Mutex<RecoveredIds>,
     lock: DirLock,
@@ -319,7 +322,8 @@ impl Outbox {
         let mut opened = opened;
         let last = opened.iter_mut().flat_map(|opened| std::mem::take(&mut opened.last));
         let recovered_ids = Mutex::new(RecoveredIds::new(context.fingerprints.clone(), last));
-        let outbox = Inner { context, lanes, threads: Mutex::default(), recovered_ids, lock };
+        let outbox =
+            Inner { context, lanes, retired: Mutex::default(), threads: Mutex::default(), recovered_ids, lock };
         // Set the retention before the first maintenance pass can remove confirmed segments.
         opened.iter().for_each(|opened| opened.lane.state().redelivery.set_retention(config.uplink.resend_window()));
         let started = opened
@@ -337,6 +341,7 @@ impl Outbox {
         let inner = &*self.0;
         // Hold the lock throughout, so that two callers cannot open the same directory.
         let mut threads = inner.threads();
+        inner.retired().remove(name);
         let open = inner.lanes();
         if open.iter().any(|l| l.name == name) {
             return Ok(());
@@ -355,6 +360,13 @@ impl Outbox {
             files::sync_dir(&inner.context.dir).map_err(|e| dir_error("sync", &inner.context.dir, &e))?;
         }
         inner.spawn_committer(opened, &mut threads).map_err(|e| thread_error(&e))
+    }
+
+    /// Hides an empty lane from readers and status until it is added again. Nobody may write to it meanwhile.
+    pub fn retire(&self, name: &str) {
+        if self.0.lane(name).is_some_and(|lane| lane.status().backlog_events == 0) {
+            self.0.retired().insert(name.to_owned());
+        }
     }
 
     /// Applies a new `outbox.max_bytes`. Open lanes keep their segment size until the next start.
@@ -419,12 +431,12 @@ impl Outbox {
 
     /// Returns a reader for every open lane, including unconfigured lanes that still have a backlog.
     pub fn readers(&self) -> Vec<OutboxReader> {
-        self.0.lanes().into_iter().map(OutboxReader::new).collect()
+        self.0.lanes_in_use().into_iter().map(OutboxReader::new).collect()
     }
 
     /// Returns the status of all open lanes, starting with those configured at startup, in their order.
     pub fn status(&self) -> Vec<LaneStatus> {
-        self.0.lanes().iter().map(|l| l.status()).collect()
+        self.0.lanes_in_use().iter().map(|l| l.status()).collect()
     }
 
     /// Returns how much was written to disk since the outbox was opened.
@@ -469,6 +481,15 @@ impl OutboxContext {
 impl Inner {
     fn lanes(&self) -> Vec<Arc<OutboxLane>> {
         self.lanes.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn retired(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lanes_in_use(&self) -> Vec<Arc<OutboxLane>> {
+        let retired = self.retired();
+        self.lanes().into_iter().filter(|lane| !retired.contains(&lane.name)).collect()
     }
 
     fn lane(&self, name: &str) -> Option<Arc<OutboxLane>> {

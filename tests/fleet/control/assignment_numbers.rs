@@ -4,17 +4,15 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidegate_fleet::artifact::assignment::NUMBER_MAX;
-use tidegate_fleet::artifact::{Assignment, InboxMessage};
-use tidegate_pulsar::names;
 
 use super::site::start_site;
 use crate::support::fake_cloud::in_seconds;
-use crate::support::keys::CONTROLLER;
-use crate::support::keys::key;
-use crate::support::keys::write_key;
+use crate::support::keys::{CONTROLLER, key, write_key};
 use crate::support::pulsar_client::{client, send};
 use crate::support::site::Site;
+use tidegate_fleet::artifact::assignment::NUMBER_MAX;
+use tidegate_fleet::artifact::{Assignment, InboxMessage};
+use tidegate_pulsar::names;
 
 /// Seed of the key that replaces the controller key.
 const NEXT: u8 = 12;
@@ -101,13 +99,14 @@ async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_t
         number: NUMBER_MAX,
         issued_at: in_seconds(0),
         expires_at: None,
-        document: None,
+        documents: Vec::new(),
         models: Vec::new(),
         reason: String::new(),
         by: String::new(),
+        labels: Default::default(),
     };
     let assignment = stolen.to_envelope().signed_by(&key(CONTROLLER));
-    let message = InboxMessage { keyring: None, assignment, document: None }.encode();
+    let message = InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode();
     let pulsar = client(&site.broker.service_url()).await;
     let topic = names::inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;

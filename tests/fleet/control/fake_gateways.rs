@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::mpsc;
+
 use crate::support::keys::Keys;
 use crate::support::site::Site;
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
@@ -14,7 +16,6 @@ use tidegate_fleet::artifact::{
 };
 use tidegate_fleet::report::{GatewayReport, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
-use tokio::sync::mpsc;
 
 /// A setting that makes every simulated gateway reject its document.
 pub const BAD: &str = "max_batch = 666";
@@ -127,7 +128,13 @@ impl FakeGateways {
             while !stop.is_cancelled() {
                 let gateway = gateways.lock().unwrap()[&name].clone();
                 if gateway.online {
-                    let present = ReportBody::Present { uptime_s: 1, next_s: 1, lanes: Vec::new(), models: Vec::new() };
+                    let present = ReportBody::Present {
+                        uptime_s: 1,
+                        next_s: 1,
+                        lanes: Vec::new(),
+                        models: Vec::new(),
+                        health: None,
+                    };
                     let _ = reports.send(report(&name, &gateway, present));
                 }
                 let _ = tokio::time::timeout(PRESENT_EVERY, stop.cancelled()).await;
@@ -190,7 +197,13 @@ fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mps
             return;
         }
     };
-    let DesiredState { assignment, document, accepted } = offer;
+    let (digest, text) = (offer.digest(), offer.merge().unwrap());
+    let DesiredState { assignment, documents, accepted } = offer;
+    let document = documents.last().zip(digest).map(|(last, sha256)| tidegate_fleet::artifact::Document {
+        sha256,
+        text,
+        ..last.clone()
+    });
     assert!(assignment.assignment_number() > gateway.accepted.assignment_number(), "numbers only grow");
     gateway.accepted = accepted;
     let version = document.as_ref().map(|document| document.version);

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use serde_json::json;
+
+use super::fake_gateways::{BAD, FakeGateways, key_of};
+use super::site::{document, plan, start_site};
+use crate::support::provision::config_for;
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
-
-use super::fake_gateways::{BAD, FakeGateways, key_of};
-use super::site::{document, plan, start_site};
-use crate::support::provision::config_for;
 
 const TENANT: &str = "forged";
 
@@ -124,7 +124,8 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
         (0..40).map(|n| LaneBacklog { name: name(n), events: u64::MAX, bytes: u64::MAX }).collect();
     for n in 0..TALKERS {
         let node = format!("talker-{n}");
-        let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new() };
+        let what =
+            ReportBody::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new(), health: None };
         let report = GatewayReport { what, ..decided(&node, 0, Outcome::Committed) };
         let payload = report.message(Some(&key_of(&node, false))).into();
         writer.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();

@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidegate_cloud::topics::{OutgoingMessage, Writer};
-use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::report::{Outcome, ReportBody};
-use tidegate_pulsar::names;
 
 use super::forged_reports::decided;
 use super::site::{document, plan, start_site};
 use crate::support::keys::key;
 use crate::support::site::Site;
+use tidegate_cloud::topics::{OutgoingMessage, Writer};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_fleet::report::{Outcome, ReportBody};
+use tidegate_pulsar::names;
 
 /// Seeds of the gateways' keys.
 const OLD: u8 = 11;
@@ -27,7 +27,8 @@ async fn report(site: &Site, node: &str, seed: u8) {
     let (writer, work) = Writer::new(cluster, topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("reports", work);
     let mut report = decided(node, 0, Outcome::Committed);
-    report.what = ReportBody::Present { uptime_s: 1, next_s: 3600, lanes: Vec::new(), models: Vec::new() };
+    report.what =
+        ReportBody::Present { uptime_s: 1, next_s: 3600, lanes: Vec::new(), models: Vec::new(), health: None };
     let payload = report.message(Some(&key(seed))).into();
     writer.write(OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload }).await.unwrap();
     tasks.stop(Duration::from_secs(5)).await;

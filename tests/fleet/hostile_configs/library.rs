@@ -1,12 +1,10 @@
 //! The library of hostile configurations and their expected outcomes.
 
-use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, PayloadKind, SecretKey};
-
 use super::endpoints::Endpoints;
 use crate::support::broker::Broker;
 use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
-use crate::support::keys::Keys;
-use crate::support::keys::key;
+use crate::support::keys::{Keys, key};
+use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, PayloadKind, SecretKey};
 
 /// The payload of a push.
 pub enum Push {
@@ -103,7 +101,7 @@ impl Maker<'_> {
     /// Returns a message whose document is arbitrary bytes.
     fn bytes(&self, bytes: Vec<u8>) -> String {
         let mut assignment = self.assigned("");
-        if let Some(document) = &mut assignment.document {
+        if let Some(document) = assignment.documents.first_mut() {
             document.sha256 = tidegate_fleet::artifact::Sha256Digest::of(&bytes);
         }
         with(self.sign(&assignment), Some(Envelope::new(PayloadKind::Config, bytes).signed_by(&self.keys.artifact)))
@@ -111,7 +109,7 @@ impl Maker<'_> {
 }
 
 fn with(assignment: Envelope, document: Option<Envelope>) -> String {
-    InboxMessage { keyring: None, assignment, document }.encode()
+    InboxMessage { keyring: None, assignment, documents: document.into_iter().collect() }.encode()
 }
 
 fn uplink(url: &str) -> String {
@@ -552,9 +550,15 @@ fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
         artifact_keys: Vec::new(),
         controller_keys: Vec::new(),
         revoked: vec![m.keys.controller.public().id()],
+        release_keys: Vec::new(),
     };
     let (assignment, document) = (m.sign(&m.assigned(&m.text())), Some(m.document(&m.text())));
-    InboxMessage { keyring: Some(keyring.to_envelope().signed_by(&key(9))), assignment, document }.encode()
+    InboxMessage {
+        keyring: Some(keyring.to_envelope().signed_by(&key(9))),
+        assignment,
+        documents: document.into_iter().collect(),
+    }
+    .encode()
 }
 
 /// Assignments for another gateway, or with a stale number or time.
@@ -586,7 +590,7 @@ fn numbers() -> Vec<Entry> {
         message("document-missing", |m| m.enclosing(None), Becomes::Refused("document-missing")),
         message(
             "version-of-another-document",
-            |m| m.assigning(|a| a.document.as_mut().unwrap().version += 1),
+            |m| m.assigning(|a| a.documents[0].version += 1),
             Becomes::Refused("version-mismatch"),
         ),
         message("back-to-the-own-file", |m| with(m.sign(&assignment(m.node, m.number, None)), None), COMMITTED),

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::timeout;
+
+use crate::support::outbox::events;
 use tidegate_commands::Commands;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
@@ -21,11 +26,6 @@ use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::timeout;
-
-use crate::support::outbox::events;
 
 /// Timeout that only a hang exceeds on loopback.
 pub const PATIENCE: Duration = Duration::from_secs(20);
@@ -83,6 +83,7 @@ impl HttpServer {
             tls: None,
             ready: ready.clone(),
             downlink: Default::default(),
+            vitals: Default::default(),
         };
         listener.start(&tasks, gateway);
         Self { address, tasks, links, ready, outbox, _dir: dir }

@@ -1,13 +1,11 @@
 //! Tests that model assignments reach the gateways' inboxes signed, and survive unrelated changes.
 
 use serde_json::{Value, json};
-use tidegate_fleet::artifact::{Assignment, InboxMessage, Sha256Digest};
 
 use super::site::{signed, start_site, weights};
-use crate::support::keys::CONTROLLER;
-use crate::support::keys::key;
-use crate::support::site::PATIENCE;
-use crate::support::site::Site;
+use crate::support::keys::{CONTROLLER, key};
+use crate::support::site::{PATIENCE, Site};
+use tidegate_fleet::artifact::{Assignment, InboxMessage, Sha256Digest};
 
 fn newest(site: &Site, node: &str) -> Option<Assignment> {
     let entry = site.inbox(node).pop()?;
@@ -53,7 +51,7 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
         let payload = base64::engine::general_purpose::STANDARD.decode(payload["payload"].as_str().unwrap()).unwrap();
         Sha256Digest::of(&payload)
     };
-    assert_eq!((first.models[0].digest, first.document.is_none()), (digest(1), true));
+    assert_eq!((first.models[0].digest, first.documents.is_empty()), (digest(1), true));
 
     assert_eq!(assign(&["press", "--version", "2", "--node", "press-7", "--shadow"]).0, 0);
     assert_eq!(assign(&["saw", "--version", "1", "--node", "press-7", "--reason", "a test"]).0, 0);

@@ -7,13 +7,6 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 use pulsar::message::proto::{KeyValue, MessageMetadata};
 use serde_json::Value;
-use tidegate_fleet::artifact::{Command, InboxMessage};
-use tidegate_fleet::report::{GatewayReport, ReportBody};
-use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::names;
-use tidegate_pulsar::wire::lookup::Lookup;
-use tidegate_pulsar::wire::requests::{self, Start};
-use tidegate_pulsar::wire::{Address, Connection, Connector};
 
 use super::actor::Actor;
 use super::installation::{Installation, Side, TENANT};
@@ -22,6 +15,13 @@ use crate::support::control_link::report;
 use crate::support::fake_cloud::{assignment, in_seconds};
 use crate::support::keys::key;
 use crate::support::raw_producer::{Checksum, RawProducer};
+use tidegate_fleet::artifact::{Command, InboxMessage};
+use tidegate_fleet::report::{GatewayReport, ReportBody};
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
+use tidegate_pulsar::wire::lookup::Lookup;
+use tidegate_pulsar::wire::requests::{self, Start};
+use tidegate_pulsar::wire::{Address, Connection, Connector};
 
 /// Returns a new number, so that no probe takes the effect of an earlier one for its own.
 fn unique() -> u64 {
@@ -106,7 +106,7 @@ pub async fn forge_event(installation: &Installation, actor: &Actor) -> bool {
 
 /// Sends a report for `node` that is signed with the actor's own key.
 async fn send_report(installation: &Installation, actor: &Actor, node: &str) -> bool {
-    let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+    let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None };
     let report = GatewayReport { software: "forged".into(), what, ..report(node, 0) };
     send(installation, actor, "reports/nodes", &[], &report.message(Some(&key(9)))).await
 }
@@ -146,7 +146,7 @@ pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
 
 pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> bool {
     let assignment = assignment("press-7", unique(), None).to_envelope().signed_by(&key(9));
-    let message = InboxMessage { keyring: None, assignment, document: None }.encode();
+    let message = InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode();
     is_obeyed(installation, actor, "control/inbox-press-7", &message).await
 }
 

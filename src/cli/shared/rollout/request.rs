@@ -9,6 +9,7 @@ use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
+use tidegate_config::layers::Layer;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
 
@@ -25,6 +26,20 @@ pub struct TargetArgs {
     /// Target all gateways
     #[arg(long, conflicts_with_all = ["node", "group"])]
     pub all: bool,
+}
+
+impl TargetArgs {
+    /// Returns the layer of configuration that belongs to these gateways.
+    pub fn layer(&self) -> Result<Layer, CliError> {
+        match (self.group.as_slice(), self.node.is_empty()) {
+            ([], true) => Ok(Layer::Fleet),
+            ([], false) => Ok(Layer::Gateway),
+            ([group], true) => Layer::parse(&format!("group:{group}")).map_err(CliError::usage),
+            _ => Err(CliError::usage(
+                "each group has a layer of its own, and so have gateways; give one --group, or only --node",
+            )),
+        }
+    }
 }
 
 /// Options for a rollout's waves and failure limits.

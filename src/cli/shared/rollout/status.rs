@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::shared::text::{document_label, escape_control, text};
 use tidegate_common::event::Timestamp;
+use tidegate_fleet::release;
 
 /// Maximum number of failed gateways that `tidegate rollout show` lists. The same limit applies to pending gateways.
 const FAILURES_SHOWN: usize = 10;
@@ -84,10 +85,14 @@ pub fn describe(rollout: &Value) -> String {
 pub fn target_label(rollout: &Value) -> String {
     let model = &rollout["model"];
     if !model.is_object() {
-        return document_label(&rollout["document"]);
+        return match (rollout["layer"].as_str(), rollout["document"]["sha256"].is_null()) {
+            (Some(layer), true) => format!("removal of the {layer} layer"),
+            _ => document_label(&rollout["document"]),
+        };
     }
     let (name, mode) = (text(model, "name"), text(model, "mode"));
     match &*mode {
+        _ if name == release::NAME => "upgrade".to_owned(),
         "off" => format!("{name} off"),
         "shadow" => format!("{name} version {} as shadow", model["version"]),
         _ => format!("{name} version {}", model["version"]),
@@ -118,12 +123,13 @@ pub fn progress_line(rollout: &Value) -> String {
         "draft" => format!("{document}, a draft for {} gateways", number("members")),
         "completed" => format!("{document}, completed: {} of {} gateways", number("succeeded"), number("members")),
         "aborted" => format!(
-            "{document}, aborted in wave {} of {}: {} of {} gateways received it, {} failed, all are reverted",
+            "{document}, aborted in wave {} of {}: {} of {} gateways received it, {} failed, {}",
             number("wave") + 1,
             number("waves"),
             number("exposed"),
             number("members"),
             number("failed"),
+            if rollout["model"]["name"] == release::NAME { "only committed upgrades stay" } else { "all are reverted" },
         ),
         stage => format!(
             "{document}, {stage}, wave {} of {}: {} of {} gateways, {} ok, {} failed, {} offline, {} pending{}",

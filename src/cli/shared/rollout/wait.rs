@@ -15,7 +15,7 @@ use crate::shared::text::text;
 use tidegate_config::units::parse_duration;
 
 /// Exit code for a rollout that completed without reaching all of its gateways.
-const EXIT_PARTIAL: u8 = 2;
+pub const EXIT_PARTIAL: u8 = 2;
 
 /// Exit code after Ctrl-C, following the shell convention (128 + SIGINT).
 const EXIT_INTERRUPTED: u8 = 130;

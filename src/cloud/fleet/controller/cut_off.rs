@@ -32,7 +32,16 @@ fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, node: &NodeId) {
     plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
     let (id, reason, audience) = (rollout.clone(), String::new(), Audience::default());
     for what in [
-        EventKind::Created { rollout: id, target: None, model: None, plan, reason, audience, rollback: false },
+        EventKind::Created {
+            layer: None,
+            rollout: id,
+            target: None,
+            model: None,
+            plan,
+            reason,
+            audience,
+            rollback: false,
+        },
         EventKind::Enrolled { rollout: rollout.clone(), nodes: vec![node.clone()] },
         EventKind::Started { rollout: rollout.clone() },
     ] {
@@ -93,7 +102,13 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
             trial: None,
             accepted: None,
             progress: Vec::new(),
-            what: report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() },
+            what: report::ReportBody::Present {
+                uptime_s: 1,
+                next_s: 60,
+                lanes: Vec::new(),
+                models: Vec::new(),
+                health: None,
+            },
         };
         let entry = Entry {
             position: EntryId { ledger: 1, entry: 1 },

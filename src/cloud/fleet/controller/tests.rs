@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fleet::registry::LogContext;
-use crate::fleet::rollout::{Audience, Event, RolloutPlan, Wave};
+use crate::fleet::rollout::{Audience, Event, RolloutPlan, TargetDigest, Wave};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
 use tidegate_fleet::report::{self, ModelOutcome, Outcome, RunningConfig};
@@ -45,6 +45,7 @@ impl TestLeader {
         let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
         let rollout = RolloutId::from("r");
         let created = EventKind::Created {
+            layer: None,
             rollout: rollout.clone(),
             target,
             model,
@@ -83,7 +84,7 @@ impl TestLeader {
 }
 
 fn present() -> report::ReportBody {
-    report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }
+    report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None }
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn replacement_gateway_joins_the_rollouts_of_its_removed_predecessor() {
 /// Assigns `document` to press-7, which reports `verdict`.
 fn assigned(lead: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
     let node = NodeId::from("press-7");
-    lead.order(1, EventKind::Assigned { nodes: vec![node.clone()], target: Some(document) });
+    lead.order(1, EventKind::Assigned { nodes: vec![node.clone()], target: Some(document).into() });
     let number = lead.state.rollouts.assignment(&node).unwrap().number;
     let report = NodeVerdict { node, number, model: None, verdict, reason: String::new() };
     lead.decide(EventKind::Reported { reports: vec![report] });
@@ -160,7 +161,7 @@ fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
     assert_eq!(lead.due(), []);
     // The gateway's disk is unreadable. It reports that for the first assignment and runs its local configuration.
     lead.hear("press-7", 2, OWN, damaged(number));
-    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
+    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good).into() };
     assert_eq!(lead.due(), std::slice::from_ref(&again));
     lead.decide(again);
     lead.hear("press-7", 3, OWN, present());
@@ -203,7 +204,7 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
         assert_eq!(lead.due(), [], "it tries the newest");
         let seq = if has_new_disk { 1 } else { 2 };
         lead.hear("press-7", 4, OWN, decided(seq, number, Outcome::Reverted, "unhealthy"));
-        let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
+        let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good).into() };
         assert_eq!(lead.due(), std::slice::from_ref(&again));
         lead.decide(again);
         let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
@@ -217,7 +218,7 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 #[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |lead: &mut TestLeader, document| {
-        lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document) });
+        lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document).into() });
     };
     let (first, second, third) = (TargetDigest([1; 32]), TargetDigest([2; 32]), TargetDigest([3; 32]));
     let mut lead = TestLeader::new();
@@ -230,7 +231,7 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
     away(&mut lead, second);
     assigned(&mut lead, third, Verdict::Failure);
     lead.hear("press-7", 2, OWN, damaged(number));
-    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first) };
+    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first).into() };
     assert_eq!(lead.due(), [again], "it ran the first, and never the second");
     // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
     let mut lead = TestLeader::new();

@@ -93,6 +93,7 @@ mod tests {
             root_keys: keys(),
             artifact_keys: keys(),
             controller_keys: keys(),
+            release_keys: Vec::new(),
         };
         bundle.to_envelope().signed_by(&key(signer))
     }

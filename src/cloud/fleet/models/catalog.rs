@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_fleet::artifact::{Envelope, Sha256Digest};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Manifest, ModelName};
+use tidegate_fleet::release;
 
 /// Maximum number of models in the catalog. A tenant typically has a handful, each using a few kilobytes of memory.
 pub const MODELS_MAX: usize = 256;
@@ -141,9 +142,12 @@ impl Catalog {
         self.models.get(name).map(|model| model.versions.iter().rev())
     }
 
-    /// Returns each model's newest version and version count, in name order and starting after `after`.
+    /// Returns each model's newest version and version count, in name order and starting after `after`. Releases
+    /// are left out.
     pub fn models<'c>(&'c self, after: Option<&'c str>) -> impl Iterator<Item = (&'c Version, usize)> {
-        let later = move |name: &ModelName| after.is_none_or(|after| name.as_str() > after);
+        let later = move |name: &ModelName| {
+            after.is_none_or(|after| name.as_str() > after) && !release::is_reserved(name.as_str())
+        };
         let models = self.models.iter().filter(move |(name, _)| later(name));
         models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
     }

@@ -12,6 +12,7 @@ use super::{Models, PublishError};
 use crate::fleet::operator_requests::RequestError;
 use tidegate_fleet::artifact::{KeyId, Mode, ModelAssignment};
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 
 impl Models {
     /// Resolves a requested model version. It must be fully published, and its signing key must not be revoked.
@@ -26,6 +27,9 @@ impl Models {
             .control
             .trust()
             .map_err(|why| RequestError::Unavailable(format!("the model catalog is unavailable: {why}")))?;
+        if name == release::FILES || name == release::NAME && mode != Mode::Active {
+            return Err(RequestError::Invalid(format!("{name} holds releases; use \"tidegate upgrade\"")));
+        }
         let shared = self.lock();
         let none = || {
             RequestError::NotFound(format!(

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, RAISED_MAX, REASON_BYTES_MAX, RolloutPlan, UnixMs};
+use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, RAISED_MAX, REASON_BYTES_MAX, RolloutPlan, Stack, UnixMs};
 use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, model};
 
@@ -194,11 +195,14 @@ pub enum EventKind {
     Claimed,
     /// Creates a rollout without starting it.
     ///
-    /// The rollout delivers `model` if it is set, or else the configuration document `target`. A `target` of `None` is
-    /// the local configuration. `audience` selects the nodes to add automatically when they appear later.
+    /// The rollout delivers `model` if it is set, or else the configuration document `target` in `layer`. A `target`
+    /// of `None` removes that layer. Without a layer, it replaces all of them. `audience` selects the nodes to add
+    /// automatically when they appear later.
     Created {
         rollout: RolloutId,
         target: Option<TargetDigest>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        layer: Option<Layer>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         model: Option<ModelAssignment>,
         plan: RolloutPlan,
@@ -249,9 +253,11 @@ pub enum EventKind {
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },
-    /// Assigns a configuration document to gateways directly, without a rollout. Gateways that are part of an active
+    /// Assigns all their documents to gateways directly, without a rollout. Gateways that are part of an active
     /// rollout are skipped.
-    Assigned { nodes: Vec<NodeId>, target: Option<TargetDigest> },
+    Assigned { nodes: Vec<NodeId>, target: Stack },
+    /// Sets the labels with which gateways get the document of their next rollout. Changes no assignment.
+    Labeled { nodes: Vec<NodeId>, labels: Labels },
     /// Assigns a model version outside of any rollout, keeping the nodes' other models. Skips nodes that are in an
     /// active rollout or at their model limit.
     ModelAssigned {
@@ -326,6 +332,7 @@ impl EventKind {
             Self::Enrolled { nodes: n, .. }
             | Self::Absent { nodes: n, .. }
             | Self::Departed { nodes: n }
+            | Self::Labeled { nodes: n, .. }
             | Self::Assigned { nodes: n, .. } => nodes(n),
             Self::ModelAssigned { nodes: n, model, reason: text } => {
                 reason(text)?;

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::event::{Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, TargetDigest};
+use super::event::{Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId};
 use super::event_rejection::EventRejection;
 use super::node::{Node, NodeTarget};
 use super::progress::Stage;
+use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
-use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, NODES_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, UnixMs};
+use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, NODES_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs};
+use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::ModelAssignment;
 
 /// The state of all rollouts and assignments, derived only from the rollout log.
@@ -88,7 +90,8 @@ impl Rollouts {
                 true
             }),
             EventKind::Departed { nodes } => Ok(self.remove_nodes(nodes)),
-            EventKind::Assigned { nodes, target } => Ok(self.assign(nodes, *target)),
+            EventKind::Assigned { nodes, target } => Ok(self.assign(nodes, target)),
+            EventKind::Labeled { nodes, labels } => Ok(self.label(nodes, labels)),
             EventKind::ModelAssigned { nodes, model, .. } => Ok(self.assign_model(nodes, model)),
             EventKind::Raised { index } => Ok(self.raise(*index)),
         }
@@ -97,11 +100,11 @@ impl Rollouts {
     fn check_author(&self, event: &Event) -> Result<(), EventRejection> {
         use EventKind::{
             Aborted, Absent, Advanced, Approved, Assigned, Begun, Claimed, Completed, Created, Departed, Enrolled,
-            ModelAssigned, Passed, Paused, Raised, Reported, Resumed, Retired, Soaking, Started,
+            Labeled, ModelAssigned, Passed, Paused, Raised, Reported, Resumed, Retired, Soaking, Started,
         };
         match (&event.by, &event.what) {
             // These events are valid from any author, leader or not.
-            (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Departed { .. }) => Ok(()),
+            (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Labeled { .. } | Departed { .. }) => Ok(()),
             (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
             (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.leader => {
                 let (lead, lead_name) = (self.epoch, self.leader.clone());
@@ -115,7 +118,7 @@ impl Rollouts {
                 | Absent { .. }
                 | Aborted { .. }
                 | Paused { .. }
-                // The leader reassigns a document that a node has lost.
+                // The leader reassigns a document that a node has lost, and follows its groups and labels.
                 | Assigned { .. },
             ) => Ok(()),
             (
@@ -177,12 +180,12 @@ impl Rollouts {
     }
 
     fn create(&mut self, what: &EventKind, at_ms: UnixMs) -> Result<Vec<NodeId>, EventRejection> {
-        let EventKind::Created { rollout: id, target, model, plan, reason, audience, rollback } = what else {
+        let EventKind::Created { rollout: id, target, layer, model, plan, reason, audience, rollback } = what else {
             return Ok(Vec::new());
         };
         let brings = match model {
             Some(model) => RolloutTarget::Model(Arc::new(model.clone())),
-            None => RolloutTarget::Document(*target),
+            None => RolloutTarget::Document(layer.clone(), *target),
         };
         let mut new = Rollout::new(id.clone(), self.index, brings, plan.clone());
         (new.reason, new.audience) = (reason.clone(), audience.clone());
@@ -200,14 +203,25 @@ impl Rollouts {
             self.abort(&oldest, "the limit of drafts was reached, and this was the oldest")?;
         }
         if self.rollouts.len() >= ROLLOUTS_MAX {
-            // Drop completed rollouts with an audience last, because they still serve late joiners.
-            let stands = |r: &Rollout| r.stage == Stage::Completed && !r.audience.is_empty();
-            let finished = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active());
-            let oldest = finished.min_by_key(|(_, r)| (stands(r), r.created)).map(|(id, _)| id.clone());
-            oldest.map(|id| self.rollouts.remove(&id));
+            self.drop_oldest();
         }
         self.rollouts.insert(id.clone(), new);
         Ok(Vec::new())
+    }
+
+    /// Drops the oldest finished rollout. Those that serve late joiners go last, and only at [`STANDING_MAX`].
+    fn drop_oldest(&mut self) {
+        let stands = |r: &Rollout| r.stage == Stage::Completed && !r.audience.is_empty();
+        let replaces = |new: &Rollout, old: &Rollout| {
+            let is_same = new.audience == old.audience && TargetSlot::of(new) == TargetSlot::of(old);
+            new.created > old.created && stands(new) && new.retired.is_empty() && is_same
+        };
+        let mut finished: Vec<_> = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active()).collect();
+        finished.sort_by_key(|(_, r)| (stands(r), r.created));
+        let is_spare = |r: &Rollout| !stands(r) || r.retired.all || self.rollouts.values().any(|new| replaces(new, r));
+        let last_resort = finished.first().filter(|_| self.rollouts.len() >= STANDING_MAX);
+        let oldest = finished.iter().find(|(_, r)| is_spare(r)).or(last_resort).map(|(id, _)| (*id).clone());
+        oldest.map(|id| self.rollouts.remove(&id));
     }
 
     /// Checks that another rollout may start. Rollbacks have a separate limit.
@@ -256,7 +270,7 @@ impl Rollouts {
             }
             let node = self.nodes.entry(name.clone()).or_default();
             if node.rollout.is_none()
-                && node.last_assigned(brings.model()) < created
+                && node.last_assigned(&brings) < created
                 && let Some(given) = brings.for_node(node)
             {
                 self.set(name, given, Some(id), Some(created));
@@ -334,7 +348,7 @@ impl Rollouts {
         for name in &exposed {
             let Some(node) = self.nodes.get_mut(name) else { continue };
             let base = match &brings {
-                RolloutTarget::Document(_) => Some(node.revert_document()),
+                RolloutTarget::Document(..) => Some(node.revert_document()),
                 RolloutTarget::Model(model) => node.revert_model(&model.name),
             };
             base.into_iter().for_each(|base| self.set(name, base, Some(id), None));
@@ -406,16 +420,25 @@ impl Rollouts {
         Vec::new()
     }
 
-    fn assign(&mut self, nodes: &[NodeId], target: Option<TargetDigest>) -> Vec<NodeId> {
+    fn assign(&mut self, nodes: &[NodeId], target: &Stack) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for name in nodes {
             let has_capacity = self.nodes.len() < NODES_MAX || self.nodes.contains_key(name);
             if has_capacity && self.nodes.entry(name.clone()).or_default().rollout.is_none() {
-                self.set(name, NodeTarget::Document(target), None, Some(self.index));
+                self.set(name, NodeTarget::Stack(target.clone()), None, Some(self.index));
                 changed.push(name.clone());
             }
         }
         changed
+    }
+
+    fn label(&mut self, nodes: &[NodeId], labels: &Labels) -> Vec<NodeId> {
+        for name in nodes {
+            if self.nodes.len() < NODES_MAX || self.nodes.contains_key(name) {
+                self.nodes.entry(name.clone()).or_default().labels.clone_from(labels);
+            }
+        }
+        Vec::new()
     }
 
     fn assign_model(&mut self, nodes: &[NodeId], model: &ModelAssignment) -> Vec<NodeId> {
@@ -438,7 +461,7 @@ impl Rollouts {
 
     fn set(&mut self, name: &NodeId, given: NodeTarget, origin: Option<&RolloutId>, since: Option<u64>) {
         if let Some(node) = self.nodes.get_mut(name) {
-            if matches!(given, NodeTarget::Document(_)) {
+            if !matches!(given, NodeTarget::Model(..)) {
                 node.document_origin = origin.cloned();
             }
             node.assign(self.index, self.at_ms, given, since);

@@ -55,6 +55,10 @@
 //! succeeded or has no verdict yet, never one that failed there. If a node kept its last good document after a failure
 //! and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
 //!
+//! **Layers.** A node's "document" is a [`Stack`] with one document per layer, which succeeds or fails as a whole. A
+//! rollout changes one layer of the last stack that did not fail. The log does not know what a document says, so the
+//! labels for its variables are appended before it ([`EventKind::Labeled`]).
+//!
 //! **Models.** An assignment names the node's document and all its models. Each has its own history
 //! ([`target_history`]): the current target, the node's verdict, and the last good target. Aborts, reports and late
 //! joins concern one of them and leave the others unchanged. A document is decided again under every number, a model
@@ -81,6 +85,7 @@ mod fold;
 mod node;
 mod progress;
 mod query;
+mod stack;
 mod target_history;
 mod waves;
 
@@ -94,6 +99,7 @@ pub use event_rejection::EventRejection;
 pub use fold::Rollouts;
 pub use progress::{Progress, Stage};
 pub use query::{Assignment, RolloutSpec};
+pub use stack::Stack;
 pub use tidegate_fleet::gates::{GateResult, Gates, Measurements};
 pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, PlanError, RolloutPlan, Wave};
 
@@ -122,8 +128,10 @@ pub const DRAFTS_MAX: usize = 8;
 pub const DRAFT_MS_MAX: UnixMs = 24 * 3_600_000;
 
 /// Maximum number of rollouts kept in memory, more than can be active. Beyond it the oldest finished one is dropped,
-/// sparing those that still serve late joiners if possible.
+/// except for those that still serve late joiners.
 pub const ROLLOUTS_MAX: usize = 64;
+/// Maximum number of rollouts in memory, including those that serve late joiners. Each group's layer needs one.
+pub const STANDING_MAX: usize = 1024;
 
 /// Maximum number of nodes or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
 /// message.
@@ -140,7 +148,7 @@ pub const ID_BYTES_MAX: usize = 128;
 pub const GROUPS_MAX: usize = 64;
 
 /// Maximum length of the reason text in an event, in bytes.
-pub const REASON_BYTES_MAX: usize = 512;
+pub const REASON_BYTES_MAX: usize = 720;
 
 /// Number of failure reasons that each rollout keeps for operators.
 pub const FAILURES_KEPT: usize = 100;

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::UnixMs;
 use super::event::{NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
 use super::target_history::TargetHistory;
+use super::waves::RolloutTarget;
+use super::{Stack, UnixMs};
+use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
@@ -23,9 +25,11 @@ pub(super) struct Node {
     /// The gateway's current configuration document and the one to roll back to.
     ///
     /// The gateway must confirm the document again after every update.
-    pub document: TargetHistory<Option<TargetDigest>>,
-    /// Sequence number of the last update that set this gateway's configuration document.
-    document_assigned: LastAssigned<u64>,
+    pub document: TargetHistory<Stack>,
+    /// Sequence number of the last update that set each layer. One without a layer has set all of them.
+    document_assigned: LastAssigned<Vec<(Option<Layer>, u64)>>,
+    /// The labels for the next document that a rollout assigns.
+    pub labels: Labels,
     /// The models that the gateway should run, with at most [`MODELS_MAX`] versions in total.
     ///
     /// Every update sent to the gateway includes the full list.
@@ -47,19 +51,19 @@ struct Model {
 /// The sequence numbers of the last two updates to a configuration or model. A rollback restores the older number.
 ///
 /// Used to check whether a node has something newer than a rollout, ignoring reverted assignments.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct LastAssigned<T> {
     last: T,
     before: T,
 }
 
-impl<T: Copy> LastAssigned<T> {
+impl<T: Clone> LastAssigned<T> {
     fn record(&mut self, at: T) {
-        (self.before, self.last) = (self.last, at);
+        self.before = std::mem::replace(&mut self.last, at);
     }
 
     fn revert(&mut self) {
-        self.last = self.before;
+        self.last = self.before.clone();
     }
 }
 
@@ -77,7 +81,10 @@ pub(super) struct ModelSlots {
 /// A change to what a gateway should run: either its configuration document, or the versions of one model.
 #[derive(Clone, Debug)]
 pub(super) enum NodeTarget {
-    Document(Option<TargetDigest>),
+    /// The whole stack, and the layer in which it is new. `None` stands for all layers.
+    Document(Stack, Option<Layer>),
+    /// A stack that no rollout has made.
+    Stack(Stack),
     Model(ModelName, ModelSlots),
 }
 
@@ -138,14 +145,24 @@ impl Node {
     pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: NodeTarget, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
-            NodeTarget::Document(document) => *document,
-            NodeTarget::Model(..) if self.document.verdict == Some(Verdict::Failure) => self.document.fallback(),
-            NodeTarget::Model(..) => self.document.target,
+            NodeTarget::Document(stack, _) | NodeTarget::Stack(stack) => stack.clone(),
+            NodeTarget::Model(..) => self.standing_stack(),
         };
         self.document.switch_to(until, number, document);
         match given {
-            NodeTarget::Document(_) if since.is_none() => self.document_assigned.revert(),
-            NodeTarget::Document(_) => self.document_assigned.record(number),
+            NodeTarget::Stack(_) if since.is_none() => self.document_assigned.revert(),
+            NodeTarget::Document(_, layer) => {
+                let others = self.document_assigned.last.iter().filter(|(of, _)| layer.is_some() && *of != layer);
+                let all = others.cloned().chain([(layer.clone(), number)]).collect();
+                self.document_assigned.record(all);
+            }
+            NodeTarget::Stack(stack) => {
+                // A gateway that has left a group gets that group's layer again when it returns.
+                let layers = stack.layers().iter().map(|(layer, _)| layer.clone()).chain([Layer::Fleet]);
+                let all = self.document_assigned.last.iter().filter(|(of, _)| of.is_none()).cloned();
+                self.document_assigned.record(all.chain(layers.map(|layer| (Some(layer), number))).collect());
+                self.labels = stack.labels;
+            }
             NodeTarget::Model(name, uses) => {
                 let model = self.models.entry(name).or_default();
                 // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
@@ -164,6 +181,21 @@ impl Node {
         }
         self.revert_failed_models(until, number);
         (self.number, self.at_ms) = (number, at_ms);
+    }
+
+    /// Returns the assigned stack, or the one before it if it has failed.
+    fn standing_stack(&self) -> Stack {
+        match self.document.verdict {
+            Some(Verdict::Failure) => self.document.fallback(),
+            _ => self.document.target.clone(),
+        }
+    }
+
+    /// Returns the stack that a rollout of `document` in `layer` would assign.
+    pub fn next_stack(&self, layer: Option<&Layer>, document: Option<TargetDigest>) -> Stack {
+        let mut stack = self.standing_stack().with(layer, document);
+        stack.labels.clone_from(&self.labels);
+        stack
     }
 
     fn revert_failed_models(&mut self, until: u64, number: u64) {
@@ -203,7 +235,7 @@ impl Node {
     /// to.
     pub fn revert_document(&mut self) -> NodeTarget {
         self.document.verdict = Some(Verdict::Failure);
-        NodeTarget::Document(self.document.fallback())
+        NodeTarget::Stack(self.document.fallback())
     }
 
     /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the node lacks
@@ -215,13 +247,16 @@ impl Node {
         Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
     }
 
-    /// Returns the sequence number of the last update to `model` on this gateway, or 0 if there was none.
+    /// Returns the sequence number of the last update to the layer or model of `target`, or 0 if there was none.
     ///
-    /// Pass `None` to query the configuration instead. Shadow and primary versions are tracked separately.
-    pub fn last_assigned(&self, model: Option<&ModelAssignment>) -> u64 {
-        match model {
-            None => self.document_assigned.last,
-            Some(model) => {
+    /// Shadow and primary versions are tracked separately.
+    pub fn last_assigned(&self, target: &RolloutTarget) -> u64 {
+        match target {
+            RolloutTarget::Document(layer, _) => {
+                let concerns = |of: &Option<Layer>| of.is_none() || layer.is_none() || of == layer;
+                self.document_assigned.last.iter().filter(|(of, _)| concerns(of)).map(|(_, at)| *at).max().unwrap_or(0)
+            }
+            RolloutTarget::Model(model) => {
                 let of = self.models.get(&model.name).map_or([0; 2], |had| had.assigned_at.last);
                 of[usize::from(model.mode == Mode::Shadow)]
             }

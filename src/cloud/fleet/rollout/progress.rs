@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::event::{NodeId, TargetDigest};
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -33,6 +34,10 @@ pub struct Progress {
     pub stage: Stage,
     /// Hash of the document being rolled out.
     pub target: Option<TargetDigest>,
+    /// The layer that the rollout changes: `fleet`, `group:NAME` or `gateway`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub layer: Option<Layer>,
     /// The model version being rolled out, if this is a model rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelAssignment>,

@@ -5,9 +5,11 @@ use std::ops::Bound;
 
 use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
 use super::fold::Rollouts;
+use super::node::Node;
 use super::progress::{Progress, Stage};
 use super::waves::Rollout;
-use super::{Gates, RolloutPlan, UnixMs};
+use super::{Gates, RolloutPlan, Stack, UnixMs};
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
@@ -18,8 +20,9 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 pub struct Assignment {
     /// Sequence number that increases with every change, so that the gateway can detect outdated messages.
     pub number: u64,
-    /// Hash of the configuration document to run, or `None` if the gateway should use its own local configuration.
+    /// The digest of `stack`, or `None` if the gateway should use its own local configuration.
     pub target: Option<TargetDigest>,
+    pub stack: Stack,
     /// Time at which this configuration was assigned to the gateway, taken from the rollout log.
     pub at_ms: UnixMs,
     /// The rollout that last changed what this gateway should run, either as an update or as a rollback.
@@ -35,6 +38,8 @@ pub struct RolloutSpec<'r> {
     pub index: u64,
     /// Hash of the document being rolled out.
     pub target: Option<TargetDigest>,
+    /// The layer that the rollout changes. A document rollout without one replaces all layers.
+    pub layer: Option<&'r Layer>,
     /// The model version being rolled out, if this is a model rollout.
     pub model: Option<&'r ModelAssignment>,
     /// Wave sizes and failure thresholds.
@@ -49,27 +54,29 @@ pub struct RolloutSpec<'r> {
     pub rollback: bool,
 }
 
-/// The part of a node's assignment that a rollout replaces: the document, or the primary or shadow version of one
+/// The part of a node's assignment that a rollout replaces: one or all layers, or the primary or shadow version of one
 /// model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum TargetSlot<'r> {
-    Document,
+pub(super) enum TargetSlot<'r> {
+    Document(Option<&'r Layer>),
     Primary(&'r ModelName),
     Shadow(&'r ModelName),
 }
 
 impl<'r> TargetSlot<'r> {
-    fn of(rollout: &'r Rollout) -> Self {
+    pub(super) fn of(rollout: &'r Rollout) -> Self {
         match rollout.target.model() {
-            None => Self::Document,
+            None => Self::Document(rollout.target.layer()),
             Some(model) if model.mode == Mode::Shadow => Self::Shadow(&model.name),
             Some(model) => Self::Primary(&model.name),
         }
     }
 
-    fn primary(self) -> Option<Self> {
+    /// Returns the slot in which a newer rollout ends those in this slot.
+    fn wider(self) -> Option<Self> {
         match self {
             Self::Shadow(name) => Some(Self::Primary(name)),
+            Self::Document(Some(_)) => Some(Self::Document(None)),
             _ => None,
         }
     }
@@ -78,19 +85,30 @@ impl<'r> TargetSlot<'r> {
 impl Rollouts {
     pub fn assignment(&self, node: &NodeId) -> Option<Assignment> {
         let node = self.nodes.get(node).filter(|n| n.number != 0)?;
-        let (target, models) = (node.document.target, node.models());
+        let (stack, models) = (node.document.target.clone(), node.models());
         let (rollout, document_rollout) = (node.origin.clone(), node.document_origin.clone());
-        Some(Assignment { number: node.number, target, at_ms: node.at_ms, rollout, document_rollout, models })
+        Some(Assignment {
+            number: node.number,
+            target: stack.digest(),
+            stack,
+            at_ms: node.at_ms,
+            rollout,
+            document_rollout,
+            models,
+        })
     }
 
-    /// Returns the hash of the configuration that a gateway fell back to after an update failed.
+    /// Returns the stack that a gateway fell back to after an update failed.
     ///
     /// If `number` is given, only the configuration sent with that sequence number counts. Returns `None` for the local
     /// configuration, or if an active rollout is responsible for the node.
-    pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<TargetDigest> {
+    pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<Stack> {
         let node = self.nodes.get(node).filter(|node| node.rollout.is_none())?;
         let (document, has_failed) = (&node.document, node.document.verdict == Some(Verdict::Failure));
-        document.last_good(number).copied().flatten().filter(|kept| has_failed && document.target != Some(*kept))
+        document
+            .last_good(number)
+            .filter(|kept| has_failed && !kept.layers().is_empty() && document.target != **kept)
+            .cloned()
     }
 
     /// Returns whether the gateway has not yet reported success or failure for the configuration assigned to it.
@@ -111,14 +129,15 @@ impl Rollouts {
         let Rollout { created, target: brings, plan, reason, audience, retired, rollback, .. } =
             self.rollouts.get(id)?;
         let (index, target, model, rollback) = (*created, brings.document(), brings.model(), *rollback);
-        Some(RolloutSpec { index, target, model, plan, reason, audience, retired, rollback })
+        Some(RolloutSpec { index, target, layer: brings.layer(), model, plan, reason, audience, retired, rollback })
     }
 
     /// Returns the next rollout that a new gateway should join, based on its groups.
     ///
     /// Returns `None` if the gateway is already in an active rollout. Only the newest running or completed rollout per
     /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The node must not have that rollout's
-    /// document or model yet, nor anything newer in its place. Completed rollouts come first.
+    /// document or model yet, nor anything newer in its place. Completed rollouts come first, and
+    /// a layer comes after those below it, because it may need them.
     pub fn to_join(&self, node: &NodeId, groups: &[String]) -> Option<&RolloutId> {
         let known = self.nodes.get(node);
         if known.is_some_and(|node| node.rollout.is_some()) {
@@ -132,18 +151,26 @@ impl Rollouts {
             }
         }
         let lacks = |r: &Rollout| match known {
-            Some(node) => node.last_assigned(r.target.model()) < r.created && r.target.for_node(node).is_some(),
+            Some(node) => node.last_assigned(&r.target) < r.created && r.target.for_node(node).is_some(),
             None => true,
         };
         let is_ended = |kind: &TargetSlot<'_>, r: &Rollout| {
-            kind.primary().and_then(|used| newest.get(&used)).is_some_and(|(_, used)| used.created > r.created)
+            kind.wider().and_then(|used| newest.get(&used)).is_some_and(|(_, used)| used.created > r.created)
         };
         let lacking = newest.iter().filter(|(kind, (_, r))| lacks(r) && !is_ended(kind, r));
+        let lowest = lacking.clone().next().map(|(kind, _)| kind);
+        let lacking = lacking.filter(|(kind, _)| !matches!(kind, TargetSlot::Document(_)) || Some(*kind) == lowest);
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
     }
 
-    pub fn has_audience(&self) -> bool {
-        self.rollouts.values().any(|r| !r.audience.is_empty() && matches!(r.stage, Stage::Running | Stage::Completed))
+    /// Returns the stack that `node` would get from a rollout of `document` in `layer`.
+    pub fn next_stack(&self, node: &NodeId, layer: Option<&Layer>, document: Option<TargetDigest>) -> Stack {
+        self.nodes.get(node).unwrap_or(&Node::default()).next_stack(layer, document)
+    }
+
+    /// Returns the members of an active rollout.
+    pub fn members(&self, id: &RolloutId) -> Vec<NodeId> {
+        self.nodes.iter().filter(|(_, node)| node.rollout.as_ref() == Some(id)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the gateways that have not reported the result of their latest update. A new leader resends these

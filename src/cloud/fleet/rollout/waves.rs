@@ -7,6 +7,7 @@ use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdi
 use super::node::{Node, NodeTarget};
 use super::progress::{Progress, Stage};
 use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::plan::share_of;
 
@@ -18,29 +19,38 @@ pub(super) type QueuePosition = (u64, NodeId);
 /// The document or model version that a rollout delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RolloutTarget {
-    /// A configuration document, or `None` to return gateways to their own local configuration.
-    Document(Option<TargetDigest>),
+    /// The arguments for [`Stack::with`](super::Stack::with).
+    Document(Option<Layer>, Option<TargetDigest>),
     Model(Arc<ModelAssignment>),
 }
 
 impl RolloutTarget {
     pub fn for_node(&self, node: &Node) -> Option<NodeTarget> {
         match self {
-            Self::Document(target) => Some(NodeTarget::Document(*target)),
+            Self::Document(layer, target) => {
+                Some(NodeTarget::Document(node.next_stack(layer.as_ref(), *target), layer.clone()))
+            }
             Self::Model(model) => node.with(model),
         }
     }
 
     pub fn document(&self) -> Option<TargetDigest> {
         match self {
-            Self::Document(target) => *target,
+            Self::Document(_, target) => *target,
+            Self::Model(_) => None,
+        }
+    }
+
+    pub fn layer(&self) -> Option<&Layer> {
+        match self {
+            Self::Document(layer, _) => layer.as_ref(),
             Self::Model(_) => None,
         }
     }
 
     pub fn model(&self) -> Option<&ModelAssignment> {
         match self {
-            Self::Document(_) => None,
+            Self::Document(..) => None,
             Self::Model(model) => Some(model),
         }
     }
@@ -48,7 +58,7 @@ impl RolloutTarget {
     /// Returns whether `report` is about the configuration or model version that this rollout delivers.
     fn matches(&self, report: &NodeVerdict) -> bool {
         match (self, &report.model) {
-            (Self::Document(_), None) => true,
+            (Self::Document(..), None) => true,
             (Self::Model(model), Some(said)) => said.concerns(model),
             _ => false,
         }
@@ -402,6 +412,7 @@ impl Rollout {
         Progress {
             stage: self.stage.clone(),
             target: self.target.document(),
+            layer: self.target.layer().cloned(),
             model: self.target.model().cloned(),
             paused: self.paused.clone(),
             wave: self.wave,

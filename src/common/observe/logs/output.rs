@@ -13,6 +13,7 @@ use tracing_subscriber::fmt::time::{self, FormatTime as _};
 use tracing_subscriber::layer::{Context, Layer};
 
 use super::LogFormat;
+use super::archive::Archive;
 use super::line::{FieldValue, Line, cut};
 use super::rate_limit::RateLimit;
 use crate::sys::tasks;
@@ -26,6 +27,7 @@ pub struct Output {
     has_color: bool,
     started: Instant,
     state: Arc<Mutex<State>>,
+    archive: Archive,
 }
 
 struct State {
@@ -34,9 +36,9 @@ struct State {
 }
 
 impl Output {
-    pub fn new(format: LogFormat) -> Self {
+    pub fn new(format: LogFormat, archive: Archive) -> Self {
         let state = Arc::new(Mutex::new(State { limit: RateLimit::new(), is_flushing: false }));
-        Self { format, has_color: io::stderr().is_terminal(), started: Instant::now(), state }
+        Self { format, has_color: io::stderr().is_terminal(), started: Instant::now(), state, archive }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -48,6 +50,7 @@ impl Output {
             LogFormat::Human => line.human(self.has_color),
             LogFormat::Json => line.json(),
         };
+        self.archive.push(line.human(false));
         // A failed write to the log cannot be reported anywhere.
         let _ = io::stderr().write_all(text.as_bytes());
     }

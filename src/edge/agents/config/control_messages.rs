@@ -15,7 +15,7 @@ use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use tidegate_downlink::agent::store::{self, ConfigStore};
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
-use tidegate_fleet::artifact::DesiredState;
+use tidegate_fleet::artifact::{DesiredState, Sha256Digest};
 use tidegate_pulsar::wire::Address;
 
 /// Reason code reported to the cloud when a control message cannot be written to disk. The write is retried.
@@ -160,26 +160,27 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     /// Saves a verified configuration from the cloud and queues it for testing. Fails if it cannot be saved.
     async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), String> {
-        let DesiredState { assignment, document, accepted } = offer;
+        let (digest, merged) = (offer.digest().map(Sha256Digest::bytes), offer.merge());
+        let DesiredState { assignment, documents, accepted } = offer;
         let number = assignment.assignment_number();
         // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
         // between.
         self.assign_models(number, assignment.models).await?;
         self.write_to_store("the assignment", move |store| store.save_accepted(&accepted)).await?;
         self.inbox.set_accepted(accepted);
-        let digest = document.as_ref().map(|document| document.sha256.bytes());
         tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
-        if let (Some(document), Some(digest)) = (document, digest) {
-            self.remember_version(digest, Some(document.version));
-            let text = Bytes::from(document.text);
-            let (local, checked, now) = (self.local.clone(), text.clone(), self.edge.desired_config().uplink.clone());
-            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &checked, &now));
-            let checked = check.await.unwrap_or_else(|e| Err(format!("cannot validate the document: {e}")));
-            if let Err(detail) = checked {
-                self.handle(Input::Rejected { number, detail }).await;
-                return Ok(());
+        if let Some(digest) = digest {
+            self.remember_version(digest, documents.iter().map(|document| document.version).max());
+            let (local, now) = (self.local.clone(), self.edge.desired_config().uplink.clone());
+            let check =
+                move || merged.and_then(|text| validate_document::<G>(&local, text.as_bytes(), &now).map(|()| text));
+            match run_blocking(check).await {
+                Ok(text) => self.offered = Some((digest, text.into())),
+                Err(detail) => {
+                    self.handle(Input::Rejected { number, detail }).await;
+                    return Ok(());
+                }
             }
-            self.offered = Some((digest, text));
         }
         self.handle(Input::Offered(OfferedConfig { number, digest })).await;
         Ok(())

@@ -6,8 +6,7 @@
 //! waited for the disk. If no event is accepted, rejections decide: any rejection fails the trial, and none means that
 //! the devices are idle. A site without devices skips the check, and so does a change to `[log]` alone.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,7 +57,7 @@ impl DeviceAccess {
     /// Checks that a new configuration does not lock devices out.
     ///
     /// Succeeds as soon as an event is accepted, or after `within` if no device was rejected since `before`.
-    async fn check(self, before: AccessCounts, within: Duration) -> Result<(), String> {
+    pub(super) async fn check(self, before: AccessCounts, within: Duration) -> Result<(), String> {
         let until = Instant::now() + within;
         let settle = SETTLE_TIME.min(within / 4);
         sleep(settle).await;
@@ -110,7 +109,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     /// Returns whether devices have sent any events recently, within about the last `downlink.trial_timeout`.
-    fn was_busy(&self) -> bool {
+    pub(super) fn was_busy(&self) -> bool {
         let now = self.edge.device_access().count().accepted;
         self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)
     }

@@ -5,15 +5,22 @@ use tokio::sync::{mpsc, watch};
 use super::device_access::DeviceAccess;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
+use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::command;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::trial::Input;
+use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress};
+use tidegate_identity::Authenticator;
 use tidegate_uplink::{AddressAllowlist, LinkUser};
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
+
+/// Says whether the bridges and models that a document switches on work. `Ok(false)` means that no event has shown it
+/// yet.
+pub type FeatureCheck = Box<dyn Fn() -> Result<bool, String> + Send>;
 
 /// A running gateway that can be reconfigured without a restart.
 pub trait Reconfigurable: Send + Sync + 'static {
@@ -94,6 +101,21 @@ pub trait Reconfigurable: Send + Sync + 'static {
     fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static;
 
     fn device_access(&self) -> DeviceAccess;
+
+    /// Returns the check of what the configuration on trial adds to `committed`. The models in `coming` are still being
+    /// downloaded, and get a trial of their own.
+    fn check_features(&self, _committed: &EdgeConfig, _coming: &[ModelName]) -> FeatureCheck {
+        Box::new(|| Ok(true))
+    }
+
+    /// Returns what holds the device lists from the cloud.
+    fn authenticator(&self) -> Option<Authenticator> {
+        None
+    }
+
+    fn log(&self) -> Archive {
+        Archive::default()
+    }
 
     /// Runs the operator's health command (`downlink.health_command`).
     fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {

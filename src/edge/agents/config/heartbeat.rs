@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
 
 /// Maximum time between two checks for changes.
@@ -36,6 +38,8 @@ struct Condition {
     backlogs: Vec<(bool, Option<u32>)>,
     lost_events: u64,
     downloads: Vec<FetchProgress>,
+    problems: Vec<String>,
+    device_lists: BTreeMap<ListOwner, u64>,
 }
 
 impl Summary {
@@ -55,6 +59,8 @@ impl Summary {
             is_signed,
             backlogs: backlogs.iter().map(backlog).collect(),
             lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
+            problems: Vec::new(),
+            device_lists: BTreeMap::new(),
             downloads: models.iter().filter_map(|model| model.fetching).collect(),
         };
         let position = |lane: &LaneProgress| (lane.confirmed, lane.runs.last().map_or(0, |run| run.last));
@@ -63,6 +69,14 @@ impl Summary {
             positions: progress.iter().map(position).collect(),
             progress_interval: uplink.progress_interval,
         }
+    }
+
+    /// Adds which problems there are. Their details and the figures change all the time, and wait for a heartbeat.
+    #[must_use]
+    pub fn with_health(mut self, health: &Health) -> Self {
+        self.condition.problems = health.problems.iter().map(|problem| problem.summary.clone()).collect();
+        self.condition.device_lists.clone_from(&health.device_lists);
+        self
     }
 }
 

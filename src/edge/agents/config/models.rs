@@ -264,7 +264,14 @@ mod tests {
         let trust = watch::channel(Arc::new(TrustStore::new(&config.downlink).unwrap())).1;
         let part = tasks.clone();
         let mut kept = ModelReports::from_receiver(start_with_retry(&tasks, move || {
-            Models::start(&part, &config, trust.clone(), (inference.clone(), Arc::new(Nobody)), &metrics).map(Some)
+            Models::start(
+                &part,
+                &config,
+                trust.clone(),
+                (inference.clone(), Arc::new(Nobody), crate::agents::models::upgrade::Upgrades::off(&config)),
+                &metrics,
+            )
+            .map(Some)
         }));
         let name = ModelName::parse("anomaly").unwrap();
         let assigned = [ModelAssignment { name, version: 1, digest: Sha256Digest::of(b""), mode: Mode::Active }];

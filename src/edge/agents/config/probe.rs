@@ -17,12 +17,21 @@
 //!   the cloud writes to has the assignment (`control_messages`). This check comes first, because the wrong cluster
 //!   would accept events too, and they would end up there (`running_edge`).
 //! - *Ingest.* If devices sent events before, they must not all be rejected now (`device_access`).
+//!
+//! A document must also do what it says: each bridge that it adds or changes must connect, and each such model must
+//! load and score the events that it gets.
 
-use super::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::gateway::{FeatureCheck, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use super::{ConfigAgent, RunningConfig};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::random;
 use tidegate_downlink::trial::{ConfigSource, Input};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     /// Saves the current Pulsar receipt counts as the baseline for checking that events are delivered.
@@ -48,11 +57,19 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         });
     }
 
-    /// Checks in the background that devices are not locked out, then runs the operator's health command.
-    pub(super) fn check_health(&mut self, check: u64) {
+    /// Checks in the background that devices are not locked out and new features work, then runs the operator's
+    /// health command.
+    pub(super) async fn check_health(&mut self, check: u64) {
+        let committed = self.load(self.local.clone(), self.machine.record().committed.source).await;
+        let coming: Vec<_> =
+            self.models.status().0.into_iter().filter(|m| m.fetching.is_some()).map(|m| m.name).collect();
+        let features =
+            self.edge.check_features(committed.as_ref().map_or(self.local.config(), |(config, _)| config), &coming);
+        let left = Duration::from_millis(self.machine.left_ms(self.now()).unwrap_or(0));
+        let features = watch_features(features, left * 3 / 4, self.running.access_baseline.is_some());
         let (access, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
         let run = async move {
-            access.await?;
+            tokio::try_join!(access, features)?;
             command.await
         };
         let (cancel, results) = (self.running.cancel.clone(), self.inputs.clone());
@@ -67,7 +84,19 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 }
 
-fn event(node: &str, generation: u64, now_ms: i64) -> Event {
+/// Waits for at most `within` until `check` passes. Events are only waited for if devices are `busy`.
+async fn watch_features(check: FeatureCheck, within: Duration, busy: bool) -> Result<(), String> {
+    let until = Instant::now() + within;
+    loop {
+        match check() {
+            Ok(is_seen) if is_seen || !busy => return Ok(()),
+            last if Instant::now() >= until => return last.map(drop),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+pub(super) fn event(node: &str, generation: u64, now_ms: i64) -> Event {
     Event {
         id: random::uuid_v7(),
         id_is_ours: true,

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
+use crate::upgrade;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::gateway_key::gateway_key;
@@ -28,6 +29,9 @@ const REJECTIONS_MAX: usize = 16;
 
 /// Interval for repeating the whole progress of the lanes, in case a sink has started over with empty state.
 const WHOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Time after a start in which changes are looked for more often, because links and bridges are still connecting.
+const SETTLING_TIME: Duration = Duration::from_secs(20);
 
 /// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,7 +175,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             incarnation: self.edge.incarnation().to_owned(),
             process: self.reporter.process.clone(),
             at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
-            software: env!("CARGO_PKG_VERSION").to_owned(),
+            software: upgrade::running_version().to_string(),
             committed,
             trial,
             accepted: Some(self.inbox.accepted()),
@@ -187,8 +191,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
         let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
         let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
-        if self.reporter.heartbeats.check(summary, Instant::now().into_std()) {
-            let report = self.with_progress(self.report(ReportBody::Present { uptime_s, next_s, lanes, models }));
+        let health = (self.health)().bounded();
+        if self.reporter.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
+            let health = Some(Box::new(health));
+            let report =
+                self.with_progress(self.report(ReportBody::Present { uptime_s, next_s, lanes, models, health }));
             self.reporter.send(report, ReportKind::Transient);
         }
         if links.values().any(|link| link.duplicate_identity.is_some()) {
@@ -200,6 +207,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
+        let every = if self.origin.elapsed() < SETTLING_TIME { every.min(SETTLING_TIME / 4) } else { every };
         self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
     }
 

@@ -8,16 +8,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hooks::{self, VersionChange};
+use super::upgrade::Upgrades;
 use crate::inference::{Inference, self_test};
 use tidegate_commands::Publisher;
 use tidegate_config::edge::Model;
 use tidegate_downlink::link::Settings;
-use tidegate_fleet::artifact::{Mode, TrustStore};
+use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
 use tidegate_fleet::manifest::{Format, ModelName};
+use tidegate_fleet::release;
 use tidegate_fleet::report::ModelStatus;
 use tidegate_models::desired::{DesiredVersion, Step};
 use tidegate_models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
-use tidegate_models::store::{Files, ModelStore, StoreError, Version};
+use tidegate_models::store::{Files, ModelStore, StoreError, VerifiedVersion, Version};
 
 /// Maximum time for which a new model version is observed on live events before it counts as healthy.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
@@ -37,6 +39,7 @@ pub struct StepContext {
     pub trust: watch::Receiver<Arc<TrustStore>>,
     pub inference: Inference,
     pub publisher: Arc<dyn Publisher>,
+    pub upgrades: Upgrades,
 }
 
 pub enum StepOutcome {
@@ -64,6 +67,7 @@ impl StepContext {
         shadowed: bool,
     ) -> StepOutcome {
         let ended = match (&desired.step, desired.assigned.mode) {
+            _ if desired.assigned.name.as_str() == release::NAME => self.upgrade(&desired, link, keep).await,
             (Step::Trial, _) => self.activate(&desired, shadowed).await,
             (Step::Reverting { .. }, _) => self.revert(&desired).await,
             (Step::Fetch, Mode::Off) => self.switch_off(&desired, shadowed).await,
@@ -74,6 +78,27 @@ impl StepContext {
         ended.unwrap_or_else(StepOutcome::Failed)
     }
 
+    pub(super) async fn fetch_version(
+        &self,
+        assigned: &ModelAssignment,
+        link: Option<Settings>,
+        keep: BTreeSet<Version>,
+    ) -> Result<VerifiedVersion, FetchError> {
+        let no_link = || FetchError::Transient { detail: "no uplink is configured (uplink.pulsar)".to_owned() };
+        let job = FetchJob {
+            store: self.store.clone(),
+            link: link.ok_or_else(no_link)?,
+            assigned: assigned.clone(),
+            trust: Arc::clone(&self.trust.borrow()),
+            keep,
+            format: self.inference.uses(assigned.name.as_str()).then_some(Format::Onnx),
+            budget: self.fetch_budget.clone(),
+            progress: self.progress.clone(),
+            others_waiting: self.others_waiting.subscribe(),
+        };
+        fetch(&job).await
+    }
+
     async fn fetch(
         &self,
         desired: &DesiredVersion,
@@ -81,19 +106,7 @@ impl StepContext {
         keep: BTreeSet<Version>,
         mode: Mode,
     ) -> Result<StepOutcome, FetchError> {
-        let no_link = || FetchError::Transient { detail: "no uplink is configured (uplink.pulsar)".to_owned() };
-        let job = FetchJob {
-            store: self.store.clone(),
-            link: link.ok_or_else(no_link)?,
-            assigned: desired.assigned.clone(),
-            trust: Arc::clone(&self.trust.borrow()),
-            keep,
-            format: self.inference.uses(desired.assigned.name.as_str()).then_some(Format::Onnx),
-            budget: self.fetch_budget.clone(),
-            progress: self.progress.clone(),
-            others_waiting: self.others_waiting.subscribe(),
-        };
-        let verified = fetch(&job).await?;
+        let verified = self.fetch_version(&desired.assigned, link, keep).await?;
         if mode != Mode::Shadow {
             return Ok(StepOutcome::Fetched);
         }

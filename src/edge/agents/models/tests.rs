@@ -136,6 +136,7 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     inference.set_verifier(Arc::new(start::StoreVerifier(store.verified_versions())));
     inference.configure(&config).await;
     let hands = StepContext {
+        upgrades: upgrade::Upgrades::off(&EdgeConfig::default()),
         store: SharedStore::new(store),
         hooks: Vec::new(),
         fetch_budget: SharedFetchBudget::new(NO_LIMIT),
@@ -216,7 +217,14 @@ async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
     inference.configure(config).await;
     inference.start(&tasks);
     let trusted = watch::channel(trust.clone()).1;
-    let models = Models::start(&tasks, config, trusted, (inference, Arc::new(Nobody)), &Metrics::default()).unwrap();
+    let models = Models::start(
+        &tasks,
+        config,
+        trusted,
+        (inference, Arc::new(Nobody), upgrade::Upgrades::off(config)),
+        &Metrics::default(),
+    )
+    .unwrap();
     let comes_to_an_end = async {
         if is_last {
             let taken_back = |shown: &ModelSnapshot| shown.reports.iter().any(|told| told.reason == "too-many-starts");

@@ -1,5 +1,5 @@
 //! Receives device commands from the cloud. Each one is verified and written to the journal before it is acknowledged
-//! to Pulsar.
+//! to Pulsar. Requests for the gateway itself arrive in the same queue, and are verified and passed on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,26 @@ use tokio_util::sync::CancellationToken;
 
 use super::expiry_now;
 use crate::link::{COMMANDS_MAX, CommandAck};
+use tidegate_commands::command::{Outcome, Status};
+use tidegate_commands::core::CommandRef;
 use tidegate_commands::{CommandError, CommandRejection, Commands, Request};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, Rejection, TrustStore};
+use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, Rejection, TrustStore};
+
+/// Age from which a command has probably waited for the gateway, in milliseconds.
+const QUEUED_MS_MIN: i64 = 2_000;
+/// Time for which such a command waits for the messages behind it, because one of them may cancel it.
+const LOOKAHEAD: Duration = Duration::from_millis(300);
+
+/// A reason code and its explanation.
+type Refusal = (&'static str, String);
+
+enum Message {
+    Command(Command),
+    Request(GatewayRequest),
+}
 
 /// A command from the cloud that was permanently rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +48,7 @@ pub struct CommandReceiver {
     pub trust: watch::Receiver<Arc<TrustStore>>,
     /// Passes rejected commands to the task that reports them to the cloud.
     pub rejected: mpsc::Sender<RejectedCommand>,
+    pub requests: mpsc::Sender<GatewayRequest>,
 }
 
 impl CommandReceiver {
@@ -43,35 +59,87 @@ impl CommandReceiver {
     pub async fn run(self, mut incoming: mpsc::Receiver<(Bytes, CommandAck)>, stopping: CancellationToken) {
         let mut batch = Vec::new();
         while let Some(1..) = stopping.run_until_cancelled(incoming.recv_many(&mut batch, COMMANDS_MAX)).await {
-            // Every command gets its sequence number before any of them waits for the disk, so they share one sync.
-            let all = join_all(batch.drain(..).map(|(bytes, ack)| self.handle(bytes, ack)));
-            if stopping.run_until_cancelled(all).await.is_none() {
+            if stopping.run_until_cancelled(self.handle_batch(&mut batch, &mut incoming)).await.is_none() {
                 return;
             }
         }
     }
 
-    async fn handle(&self, bytes: Bytes, ack: CommandAck) {
-        if let Err((reason, detail)) = self.store(&bytes).await {
-            let _ = self.rejected.send(RejectedCommand { bytes, reason, detail }).await;
+    async fn handle_batch(
+        &self,
+        batch: &mut Vec<(Bytes, CommandAck)>,
+        incoming: &mut mpsc::Receiver<(Bytes, CommandAck)>,
+    ) {
+        let mut messages: Vec<_> = batch.iter().map(|(bytes, _)| self.verify(bytes)).collect();
+        let has_waited = |command: &Command| self.clock.expiry_ms() - command.issued_at.unix_ms() > QUEUED_MS_MIN;
+        if messages.iter().any(|message| matches!(message, Ok(Message::Command(command)) if has_waited(command))) {
+            while batch.len() < COMMANDS_MAX
+                && let Ok(Some(next)) = tokio::time::timeout(LOOKAHEAD, incoming.recv()).await
+            {
+                messages.push(self.verify(&next.0));
+                batch.push(next);
+            }
         }
-        ack.done();
+        let is_cancelled = |command: &Command| {
+            let cancel = Action::CancelCommand { device: command.device.clone(), id: command.id.clone() };
+            messages.iter().any(|other| matches!(other, Ok(Message::Request(request)) if request.action == cancel))
+        };
+        // Every command gets its sequence number before any of them waits for the disk, so they share one sync.
+        let all = batch.drain(..).zip(&messages).map(|((bytes, ack), message)| async move {
+            let done = match message {
+                Ok(Message::Command(command)) if is_cancelled(command) => {
+                    self.end(command, Outcome::plain(Status::Cancelled)).await;
+                    Ok(())
+                }
+                Ok(Message::Command(command)) => self.store(command).await,
+                Ok(Message::Request(_)) => Ok(()),
+                Err(refusal) => Err(refusal.clone()),
+            };
+            if let Err((reason, detail)) = done {
+                let _ = self.rejected.send(RejectedCommand { bytes, reason, detail }).await;
+            }
+            ack.done();
+        });
+        join_all(all).await;
+        // A request may ask about a command before it.
+        for message in messages {
+            match message {
+                Ok(Message::Request(request)) if expiry_now(&self.clock) < request.expires_at => {
+                    let _ = self.requests.send(request).await;
+                }
+                _ => {}
+            }
+        }
     }
 
-    async fn store(&self, bytes: &[u8]) -> Result<(), (&'static str, String)> {
-        let mut backoff = Backoff::default();
+    async fn store(&self, command: &Command) -> Result<(), Refusal> {
+        let (mut backoff, name) =
+            (Backoff::default(), format!("command {:?} for device {:?}", command.id, command.device));
         loop {
-            // Verify on every attempt, because the command may have expired meanwhile.
-            let request = self.verify(bytes)?;
-            let name =
-                format!("command {:?} for device {:?}", request.id.as_deref().unwrap_or_default(), request.device);
-            let error = match self.commands.add(request).await {
-                Ok(_) => return Ok(()),
-                Err(error) => error,
+            // Check on every attempt, because the command may have expired meanwhile.
+            let expires_in = match command.remaining_lifetime(&self.node, Some(expiry_now(&self.clock))) {
+                Ok(left) => left,
+                Err(refusal) => {
+                    if matches!(refusal, Rejection::Expired { .. }) {
+                        self.end(command, Outcome::plain(Status::Expired)).await;
+                    }
+                    return Err((refusal.code(), format!("{name}: {refusal}")));
+                }
             };
-            match &error {
-                CommandError::Rejected(refused) => return Err((code(refused), format!("{name}: {error}"))),
-                error => {
+            let Command { device, id, name: verb, content_type, payload, .. } = command.clone();
+            let (id, payload, expires_in) = (Some(id), payload.into(), Some(expires_in));
+            match self
+                .commands
+                .add(Request { device, id, name: verb, content_type, payload, expires_in, sender: None })
+                .await
+            {
+                Ok(_) => return Ok(()),
+                Err(CommandError::Rejected(refused)) => {
+                    let detail = serde_json::Value::from(refused.to_string()).to_string().into();
+                    self.end(command, Outcome { status: Status::Rejected, detail }).await;
+                    return Err((code(&refused), format!("{name}: {refused}")));
+                }
+                Err(error) => {
                     let wait = backoff.after_failure(random::bits());
                     tracing::error!(reason = %error, "cannot write {name} to the command queue on disk; retrying in {wait:?}");
                     tokio::time::sleep(wait).await;
@@ -80,26 +148,27 @@ impl CommandReceiver {
         }
     }
 
-    fn verify(&self, bytes: &[u8]) -> Result<Request, (&'static str, String)> {
+    /// Gives a command that no device will see its result.
+    async fn end(&self, command: &Command, outcome: Outcome) {
+        let Command { device, id, name, .. } = command.clone();
+        let subject = CommandRef { device: device.into(), id: id.into(), name };
+        if let Err(error) = self.commands.end_unqueued(subject, outcome).await {
+            tracing::warn!(%error, id = command.id, "cannot report the end of a command that was never queued");
+        }
+    }
+
+    fn verify(&self, bytes: &[u8]) -> Result<Message, Refusal> {
         let describe = |refusal: Rejection| (refusal.code(), refusal.to_string());
         let unreadable = |why: String| describe(Rejection::Malformed { what: PayloadKind::Command, why });
         let envelope = Envelope::decode(bytes).map_err(|e| unreadable(e.to_string()))?;
         let trust = self.trust.borrow().clone();
+        if envelope.kind() == Some(PayloadKind::Request) {
+            let verified = trust.verify(envelope, PayloadKind::Request);
+            return verified.and_then(|v| GatewayRequest::of(&v, &self.node)).map(Message::Request).map_err(describe);
+        }
         let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
         self.clock.observe_signed(command.issued_at.unix_ms());
-        let expires_in: Duration =
-            command.remaining_lifetime(&self.node, Some(expiry_now(&self.clock))).map_err(|refusal| {
-                (refusal.code(), format!("command {:?} for device {:?}: {refusal}", command.id, command.device))
-            })?;
-        Ok(Request {
-            device: command.device,
-            id: Some(command.id),
-            name: command.name,
-            content_type: command.content_type,
-            payload: command.payload.into(),
-            expires_in: Some(expires_in),
-            sender: None,
-        })
+        Ok(Message::Command(command))
     }
 }
 
@@ -167,6 +236,7 @@ mod tests {
         };
         let told = ids.iter().map(order).collect();
         let orders = CommandReceiver {
+            requests: mpsc::channel(1).0,
             commands: commands.clone(),
             node: "press-7".to_owned(),
             clock: clock.clone(),
@@ -208,6 +278,7 @@ mod tests {
     async fn expired_command_stays_expired_while_clock_is_unset() {
         let (dir, key) = (tempfile::tempdir().unwrap(), SecretKey::from_seed(&[3; 32]).unwrap());
         let receiver = CommandReceiver {
+            requests: mpsc::channel(1).0,
             commands: open(dir.path()),
             node: "press-7".to_owned(),
             clock: Clock::set_to(0).0,

@@ -215,13 +215,14 @@ mod tests {
             number,
             issued_at: Timestamp::from_unix_ms(0),
             expires_at: None,
-            document: None,
+            documents: Vec::new(),
             models: Vec::new(),
             reason: reason.to_owned(),
             by: String::new(),
+            labels: Default::default(),
         };
         let assignment = assignment.to_envelope().signed_by(&key(by));
-        InboxMessage { keyring: None, assignment, document: None }.encode().into_bytes()
+        InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode().into_bytes()
     }
 
     fn codes(reading: &InboxOutcome) -> Vec<&'static str> {

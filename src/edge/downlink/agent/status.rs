@@ -169,6 +169,7 @@ pub fn of(
             Role::Root => "root_keys",
             Role::Artifact => "artifact_keys",
             Role::Controller => "controller_keys",
+            Role::Release => "release_keys",
         };
         (name, ids.iter().map(ToString::to_string).collect())
     });

@@ -5,6 +5,7 @@
 //! downlink/accepted                 epoch, number and digest of the last accepted assignment (JSON)
 //! downlink/models                   assigned models that the model store could not record yet (JSON)
 //! downlink/proven                   addresses at which each document's assignment was found (JSON)
+//! downlink/restarts                 the IDs of the last requests to restart (JSON)
 //! downlink/reserve                  space reserved for the files above, for when the disk is full
 //! downlink/keyring                  the newest keyring, as received (a DSSE envelope)
 //! downlink/lock                     held by the process that uses this directory
@@ -43,6 +44,8 @@ const ACCEPTED_BYTES_MAX: usize = 4096;
 /// Size limit for the file of verified broker addresses, enough for sixteen long URLs per configuration.
 const VERIFIED_BYTES_MAX: usize = 64 * 1024;
 
+/// Number of requests to restart that are remembered, so that a redelivered one has no effect.
+const RESTARTS_MAX: usize = 32;
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
 /// Number of configurations for which verified broker addresses are cached.
@@ -172,6 +175,17 @@ impl ConfigStore {
         self.replace("accepted", &serde_json::to_vec(accepted)?)
     }
 
+    /// Records that the gateway restarts for the request `id`. Returns `false` if it has done so before.
+    pub fn note_restart(&self, id: &str) -> io::Result<bool> {
+        let mut done: Vec<String> = self.read_json("restarts", ACCEPTED_BYTES_MAX).unwrap_or_default();
+        if done.iter().any(|known| known == id) {
+            return Ok(false);
+        }
+        done.insert(0, id.to_owned());
+        done.truncate(RESTARTS_MAX);
+        self.replace("restarts", &serde_json::to_vec(&done)?).map(|()| true)
+    }
+
     /// Returns the models that the cloud has assigned but that could not be queued for installation yet.
     pub fn pending_models(&self) -> Option<PendingModels> {
         self.read_json("models", MODELS_BYTES_MAX)
@@ -285,6 +299,11 @@ pub fn overlay(local: &LocalConfig, document: &[u8]) -> Result<OverlaidConfig, S
 /// Joins multi-line errors into one line, as required for the detail of a report.
 pub fn one_line(text: &str) -> String {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+/// Reads the stored keyring without opening the store.
+pub fn read_keyring(data_dir: &Path) -> Option<Envelope> {
+    Envelope::decode(&files::read_regular(&data_dir.join(DIR).join("keyring"), ENVELOPE_BYTES_MAX as u64).ok()?).ok()
 }
 
 #[cfg(test)]

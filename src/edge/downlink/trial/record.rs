@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
-use tidegate_common::sys::text::truncate;
+use tidegate_common::sys::text::{shorten, truncate};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
 pub use tidegate_fleet::report::Outcome;
@@ -29,7 +29,7 @@ pub const VERSION: u8 = 3;
 
 /// Maximum size of the state file in bytes. It is enough for [`REPORTS_MAX`] reports with error messages, plus all
 /// other fields.
-pub const RECORD_BYTES_MAX: usize = 8 * 1024;
+pub const RECORD_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number of reports queued for the cloud.
 ///
@@ -38,7 +38,7 @@ pub const RECORD_BYTES_MAX: usize = 8 * 1024;
 pub const REPORTS_MAX: usize = 16;
 
 /// Maximum length of the error message stored for a failed configuration, in bytes.
-pub const DETAIL_BYTES_MAX: usize = 256;
+pub const DETAIL_BYTES_MAX: usize = 680;
 
 const MAGIC: [u8; 4] = *b"TGTR";
 
@@ -128,11 +128,9 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Creates a failure, truncating `detail` to its limit at a character boundary.
+    /// Creates a failure, shortening `detail` to its limit.
     pub fn new(reason: ConfigFailureReason, detail: impl Into<String>) -> Self {
-        let mut detail = detail.into();
-        detail.truncate(truncate(&detail, DETAIL_BYTES_MAX).len());
-        Self { reason, detail }
+        Self { reason, detail: shorten(&detail.into(), DETAIL_BYTES_MAX).into_owned() }
     }
 }
 

@@ -19,7 +19,7 @@ use warp::path::FullPath;
 use warp::{Filter, Reply};
 
 use super::problem::{self, FullResponse};
-use super::{ServerState, devices};
+use super::{HttpContext, ServerState, devices, health};
 use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::observe::metrics;
@@ -29,6 +29,7 @@ use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_console::Page;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_downlink::agent::status::Snapshot;
+use tidegate_fleet::health::Problem;
 use tidegate_identity::IdentityStatus;
 use tidegate_mqtt::broker::Counts;
 use tidegate_storage::outbox::{LaneStatus, Wear};
@@ -120,7 +121,10 @@ fn readyz(shared: &ServerState) -> FullResponse {
         Some(reason) => problem::respond(&Rejection::new(RejectionKind::NotReady, reason)),
         None => {
             let warning = |(what, _)| format!("the journal of {what} is failing; see /v1/status for the reason");
-            json(StatusCode::OK, &Ready { ready: true, warnings: failing_journals(shared).map(warning).collect() })
+            json(
+                StatusCode::OK,
+                &Ready { ready: true, warnings: failing_journals(&shared.gateway).map(warning).collect() },
+            )
         }
     }
 }
@@ -150,8 +154,7 @@ pub struct Ready {
 /// Returns the content of each on-disk journal that cannot be written, and the reason.
 ///
 /// The gateway then still accepts events, but not persistent MQTT sessions, retained messages or commands.
-fn failing_journals(shared: &ServerState) -> impl Iterator<Item = (&'static str, Arc<str>)> {
-    let gateway = &shared.gateway;
+pub(super) fn failing_journals(gateway: &HttpContext) -> impl Iterator<Item = (&'static str, Arc<str>)> {
     let mqtt = gateway.local.as_ref().and_then(LocalPublisher::journal_failure);
     let (commands, state) = (gateway.commands.journal_failure(), gateway.state.failure());
     let journals = [("MQTT sessions", mqtt), ("commands", commands), ("app state", state)];
@@ -177,6 +180,8 @@ pub struct Status<'a> {
     version: &'static str,
     uptime_seconds: u64,
     ready: bool,
+    /// What is wrong now, errors first. Heartbeats carry the same list to the cloud.
+    problems: Vec<Problem>,
     lanes: Vec<LaneView>,
     traffic: Traffic,
     wear: Wear,
@@ -308,7 +313,8 @@ fn status(shared: &ServerState) -> FullResponse {
             tls: gateway.tls.as_ref().map(ServerTls::status),
             downlink: gateway.downlink.snapshot(),
             membership: gateway.links.membership(),
-            warnings: failing_journals(shared)
+            problems: health::check(gateway).problems,
+            warnings: failing_journals(gateway)
                 .map(|(what, why)| format!("the journal of {what} is failing: {why}"))
                 .collect(),
             refused: refusals::summaries(),

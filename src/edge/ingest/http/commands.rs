@@ -31,12 +31,10 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request};
 use tokio::time::Instant;
 
-use super::ServerState;
 use super::body::{Bounds, read_body};
-use super::client;
-use super::commit;
 use super::events::admit;
 use super::problem::{self, FullResponse, HttpResponse};
+use super::{ServerState, client, commit};
 use crate::ingest::gauge_guard::GaugeGuard;
 use tidegate_commands::command::{check_device, check_id};
 use tidegate_commands::{CommandError, CommandRejection, EventStoreError};
@@ -148,7 +146,11 @@ fn denied(device: &str, action: Action) -> tidegate_identity::DeniedAction<'_> {
 }
 
 /// Handles a request whose path is a [`Target`]. The returned flag is `true` if part of the body was left unread.
-pub async fn serve(shared: &Arc<ServerState>, who: &Identity, request: Request<Incoming>) -> (HttpResponse, bool) {
+pub(super) async fn serve(
+    shared: &Arc<ServerState>,
+    who: &Identity,
+    request: Request<Incoming>,
+) -> (HttpResponse, bool) {
     let (head, mut body) = request.into_parts();
     let result = handle(shared, who, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, but a successful POST or PUT has read it completely.

@@ -12,12 +12,13 @@ mod accept;
 mod admin;
 mod body;
 mod client;
-mod commands;
+pub(crate) mod commands;
 mod commit;
 mod connection;
 mod dapr;
 mod devices;
 mod events;
+pub mod health;
 mod history;
 mod inflate;
 mod influx;
@@ -86,6 +87,7 @@ pub struct HttpContext {
     pub ready: Arc<AtomicBool>,
     /// State of the pushed configuration, for the status page.
     pub downlink: agent::Status,
+    pub vitals: health::Vitals,
 }
 
 struct ServerState {

@@ -257,6 +257,17 @@ impl<D: Disk> ModelStore<D> {
         Ok(version)
     }
 
+    /// Deletes all complete versions of a model that is never activated.
+    pub fn discard(&mut self, name: &ModelName) -> Result<(), StoreError> {
+        let model_dir = self.model_dir(name)?;
+        for version in model_dir.versions.keys() {
+            let dir = model_dir.version_dir(*version);
+            model_dir.remove(&self.disk, &dir).with_path(&dir)?;
+            self.verified.remove(&(name.clone(), *version));
+        }
+        Ok(())
+    }
+
     fn mark_verified(&mut self, manifest: &Manifest) -> VerifiedVersion {
         let (name, version) = (manifest.name.clone(), manifest.version);
         self.damaged.remove(&(name.clone(), version));

@@ -137,7 +137,7 @@ fn largest_document_fits_into_an_inbox_message() {
     let mut assigned = assignment(1, Some(&text), 1);
     assigned.reason = "\u{10ffff}".repeat(128);
     largest.assignment = assigned.to_envelope().signed_by(&key(CONTROLLER));
-    largest.document = Some(signed_document(&text, ARTIFACT));
+    largest.documents = vec![signed_document(&text, ARTIFACT)];
     let keyring = Keyring {
         version: 1,
         epoch: 0,
@@ -145,13 +145,14 @@ fn largest_document_fits_into_an_inbox_message() {
         artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX],
         controller_keys: vec![key(5).public().clone(); keyring::KEYS_MAX],
         revoked: vec![key(6).public().id(); keyring::REVOKED_MAX],
+        release_keys: Vec::new(),
     };
     largest.keyring = Some(keyring.to_envelope().signed_by(&key(ROOT)));
     let bytes = largest.encode();
     assert!(bytes.len() <= message::MESSAGE_BYTES_MAX, "{}", bytes.len());
     let judged = verify_inbox_message(bytes.as_bytes(), &situation(&trust()));
     assert!(matches!(judged.keyring, Some(Ok(_))), "{judged:?}");
-    assert_eq!(judged.state.unwrap().document.unwrap().text, text);
+    assert_eq!(judged.state.unwrap().documents[0].text, text);
     let over = " ".repeat(message::MESSAGE_BYTES_MAX + 1);
     let refusal = verify_inbox_message(over.as_bytes(), &situation(&trust())).state.unwrap_err();
     assert_eq!(refusal.code(), "too-large");

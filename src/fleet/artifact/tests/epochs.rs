@@ -39,7 +39,7 @@ impl TestGateway {
 
 fn pushed(epoch: u64, number: u64, by: u8, keyring: Option<Envelope>) -> InboxMessage {
     let assignment = Assignment { epoch, ..assignment(number, None, 0) };
-    InboxMessage { keyring, assignment: assignment.to_envelope().signed_by(&key(by)), document: None }
+    InboxMessage { keyring, assignment: assignment.to_envelope().signed_by(&key(by)), documents: Vec::new() }
 }
 
 fn keyring(version: u64, epoch: u64, controller: u8, revoked: Option<u8>) -> Envelope {
@@ -50,6 +50,7 @@ fn keyring(version: u64, epoch: u64, controller: u8, revoked: Option<u8>) -> Env
         artifact_keys: vec![],
         controller_keys: vec![key(controller).public().clone()],
         revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
+        release_keys: Vec::new(),
     };
     ring.to_envelope().signed_by(&key(ROOT))
 }

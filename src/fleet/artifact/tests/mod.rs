@@ -55,10 +55,14 @@ fn assignment(number: u64, document: Option<&str>, version: u64) -> Assignment {
         number,
         issued_at: at(1_800_000_000),
         expires_at: None,
-        document: document.map(|text| DocumentRef { sha256: Sha256Digest::of(text.as_bytes()), version }),
+        documents: document
+            .map(|text| DocumentRef { sha256: Sha256Digest::of(text.as_bytes()), version })
+            .into_iter()
+            .collect(),
         models: Vec::new(),
         reason: "a test".to_owned(),
         by: "anna".to_owned(),
+        labels: Default::default(),
     }
 }
 
@@ -72,7 +76,7 @@ fn message(number: u64) -> InboxMessage {
     InboxMessage {
         keyring: None,
         assignment: assignment(number, Some(&text), number).to_envelope().signed_by(&key(CONTROLLER)),
-        document: Some(signed_document(&text, ARTIFACT)),
+        documents: vec![signed_document(&text, ARTIFACT)],
     }
 }
 

@@ -12,13 +12,13 @@ fn refused(message: &InboxMessage, situation: &VerifyContext<'_>) -> Rejection {
 fn valid_assignment_message_is_accepted() {
     let offer = judged(&message(4), &situation(&trust())).unwrap();
     assert_eq!(offer.accepted.number, 4);
-    let document = offer.document.unwrap();
+    let document = offer.documents[0].clone();
     assert_eq!((document.text.as_str(), document.version), (super::document(4).as_str(), 4));
     assert_eq!(document.signer, key(ARTIFACT).public().id());
     // A return to the local configuration has no document, and an attached one is ignored.
     let mut back = message(5);
     back.assignment = assignment(5, None, 0).to_envelope().signed_by(&key(CONTROLLER));
-    assert_eq!(judged(&back, &situation(&trust())).unwrap().document, None);
+    assert_eq!(judged(&back, &situation(&trust())).unwrap().documents, []);
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
     unsigned.assignment = assignment(4, Some(&document(4)), 4).to_envelope();
     let with_document = |text: &str, by: u8, version: u64| InboxMessage {
         assignment: assignment(4, Some(text), version).to_envelope().signed_by(&key(CONTROLLER)),
-        document: Some(signed_document(text, by)),
+        documents: vec![signed_document(text, by)],
         keyring: None,
     };
     let (own, revoking) = (
@@ -43,8 +43,8 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
         Downlink { revoked: vec![key(ARTIFACT).public().id().to_string()], ..downlink() },
     );
     let revoking = TrustStore::new(&revoking).unwrap();
-    let swapped = InboxMessage { document: message(3).document, ..message(4) };
-    let missing = InboxMessage { document: None, ..message(4) };
+    let swapped = InboxMessage { documents: message(3).documents, ..message(4) };
+    let missing = InboxMessage { documents: Vec::new(), ..message(4) };
     let expired = "[document]\nversion = 4\nexpires = 2026-01-01T00:00:00Z\n";
     for (message, situation, code, words) in [
         (
@@ -138,7 +138,7 @@ fn validly_signed_but_malformed_assignment_is_rejected() {
         edit(&mut json);
         let envelope =
             Envelope::new(PayloadKind::Assignment, serde_json::to_vec(&json).unwrap()).signed_by(&key(CONTROLLER));
-        judged(&InboxMessage { keyring: None, assignment: envelope, document: None }, &situation(&trust))
+        judged(&InboxMessage { keyring: None, assignment: envelope, documents: Vec::new() }, &situation(&trust))
     };
     assert!(with(&|_| {}).is_ok());
     for edit in [
@@ -207,7 +207,7 @@ impl PushScenario {
         InboxMessage {
             keyring: None,
             assignment: assigned.to_envelope().signed_by(&key(self.assigned_by)),
-            document: Some(signed_document(&sent, self.signed_by)),
+            documents: vec![signed_document(&sent, self.signed_by)],
         }
     }
 

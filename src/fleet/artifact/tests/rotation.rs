@@ -31,6 +31,7 @@ impl KeyringSpec {
             artifact_keys: public(&self.artifact),
             controller_keys: public(&self.controller),
             revoked: self.revoked.iter().map(|n| key(*n).public().id()).collect(),
+            release_keys: Vec::new(),
         };
         keyring.to_envelope().signed_by(&key(self.root))
     }
@@ -68,8 +69,10 @@ impl Model {
             |keys: fn(&KeyringSpec) -> &BTreeSet<u8>| self.ring.as_ref().is_some_and(|ring| keys(ring).contains(&n));
         let listed = match kind {
             PayloadKind::Keyring | PayloadKind::TrustBundle => ROOTS.contains(&n),
-            PayloadKind::Config => n == ARTIFACT || added(|ring| &ring.artifact),
-            PayloadKind::Assignment | PayloadKind::Command => n == CONTROLLER || added(|ring| &ring.controller),
+            PayloadKind::Config | PayloadKind::DeviceList => n == ARTIFACT || added(|ring| &ring.artifact),
+            PayloadKind::Assignment | PayloadKind::Command | PayloadKind::Request => {
+                n == CONTROLLER || added(|ring| &ring.controller)
+            }
         };
         listed && !self.is_revoked(n)
     }
@@ -123,7 +126,15 @@ proptest! {
 }
 
 fn keyring(version: u64) -> Keyring {
-    Keyring { version, epoch: 0, issued_at: at(0), artifact_keys: vec![], controller_keys: vec![], revoked: vec![] }
+    Keyring {
+        version,
+        epoch: 0,
+        issued_at: at(0),
+        artifact_keys: vec![],
+        controller_keys: vec![],
+        revoked: vec![],
+        release_keys: Vec::new(),
+    }
 }
 
 /// A keyring that replaces a stolen controller key takes effect immediately, even if it arrives with an assignment

@@ -14,6 +14,7 @@ fn whole() -> (Vec<u8>, TrustStore, DesiredState, TrustStore) {
         artifact_keys: vec![key(12).public().clone()],
         controller_keys: vec![key(13).public().clone()],
         revoked: vec![key(14).public().id()],
+        release_keys: Vec::new(),
     };
     let mut message = message(4);
     message.keyring = Some(ring.to_envelope().signed_by(&key(ROOT)));

@@ -28,6 +28,7 @@ fn draft(nodes: u8, plan: RolloutPlan) -> Rollouts {
     operator(
         &mut state,
         EventKind::Created {
+            layer: None,
             rollout: rollout(0),
             target: Some(target(0, 1)),
             model: None,
@@ -90,6 +91,7 @@ fn gateway_order_is_deterministic_and_differs_per_rollout() {
         operator(
             &mut state,
             EventKind::Created {
+                layer: None,
                 rollout: rollout(n),
                 target: None,
                 model: None,
@@ -205,6 +207,7 @@ fn gateway_enrolled_late_gets_document_of_running_or_completed_rollout() {
 fn node_belongs_to_one_rollout_at_a_time() {
     let mut state = draft(10, RolloutPlan::default());
     let second = EventKind::Created {
+        layer: None,
         rollout: rollout(1),
         target: Some(target(0, 2)),
         model: None,
@@ -218,7 +221,10 @@ fn node_belongs_to_one_rollout_at_a_time() {
     operator(&mut state, enrol.clone()).unwrap();
     let counts = |s: &Rollouts| s.progress(&rollout(1)).map(|p| (p.members, p.held));
     assert_eq!(counts(&state), Some((5, 5)));
-    assert_eq!(operator(&mut state, EventKind::Assigned { nodes: vec![node(0), node(77)], target: None }), Ok(1));
+    assert_eq!(
+        operator(&mut state, EventKind::Assigned { nodes: vec![node(0), node(77)], target: None.into() }),
+        Ok(1)
+    );
     operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
     operator(&mut state, enrol).unwrap();
     assert_eq!(counts(&state), Some((10, 5)));
@@ -244,6 +250,7 @@ fn only_one_of_two_controllers_with_same_epoch_becomes_leader() {
 fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
     let mut state = Rollouts::default();
     let create = |n: u8| EventKind::Created {
+        layer: None,
         rollout: rollout(n),
         target: None,
         model: None,
@@ -283,6 +290,7 @@ fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventReject
     let (reason, audience) = (String::new(), Audience::default());
     let target = (!rollback).then(|| target(0, 1));
     let created = EventKind::Created {
+        layer: None,
         rollout: rollout(n),
         target,
         model: None,
@@ -319,10 +327,18 @@ fn rollout_that_is_never_started_is_aborted_after_a_day() {
     lead(&mut state, MINUTE, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
     let (reason, plan) = (String::new(), RolloutPlan::default());
-    let created =
-        EventKind::Created { rollout: rollout(0), target: None, model: None, plan, reason, audience, rollback: false };
+    let created = EventKind::Created {
+        layer: None,
+        rollout: rollout(0),
+        target: None,
+        model: None,
+        plan,
+        reason,
+        audience,
+        rollback: false,
+    };
     operator(&mut state, created).unwrap();
-    assert_eq!((state.to_join(&node(1), &[]), state.has_audience()), (None, false));
+    assert_eq!(state.to_join(&node(1), &[]), None);
     assert_eq!(state.decide(MINUTE + DRAFT_MS_MAX - 1), []);
     let decided = state.decide(MINUTE + DRAFT_MS_MAX).remove(0);
     assert!(matches!(decided, EventKind::Aborted { .. }));
@@ -337,6 +353,7 @@ fn unstarted_rollout_expires_only_after_full_day_even_if_leader_was_idle() {
         let (audience, plan) = (Audience { all: true, groups: Vec::new() }, RolloutPlan::default());
         let reason = String::new();
         let what = EventKind::Created {
+            layer: None,
             rollout: rollout(0),
             target: None,
             model: None,
@@ -363,8 +380,16 @@ fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
     let (reason, plan) = (String::new(), RolloutPlan::default());
-    let created =
-        EventKind::Created { rollout: rollout(0), target: None, model: None, plan, reason, audience, rollback: false };
+    let created = EventKind::Created {
+        layer: None,
+        rollout: rollout(0),
+        target: None,
+        model: None,
+        plan,
+        reason,
+        audience,
+        rollback: false,
+    };
     operator(&mut state, created).unwrap();
     operator(&mut state, EventKind::Enrolled { rollout: rollout(0), nodes: vec![node(0)] }).unwrap();
     operator(&mut state, EventKind::Started { rollout: rollout(0) }).unwrap();
@@ -393,14 +418,22 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let assign = |state: &mut Rollouts, n: u8| {
-        operator(state, EventKind::Assigned { nodes: vec![node(1)], target: Some(target(0, n)) }).unwrap();
+        operator(state, EventKind::Assigned { nodes: vec![node(1)], target: Some(target(0, n)).into() }).unwrap();
         state.assignment(&node(1)).unwrap().number
     };
     let push_and_abort = |state: &mut Rollouts, n: u8| {
         let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
         let target = Some(target(0, 100 + n));
-        let created =
-            EventKind::Created { rollout: rollout(n), target, model: None, plan, reason, audience, rollback: false };
+        let created = EventKind::Created {
+            layer: None,
+            rollout: rollout(n),
+            target,
+            model: None,
+            plan,
+            reason,
+            audience,
+            rollback: false,
+        };
         operator(state, created).unwrap();
         operator(state, EventKind::Enrolled { rollout: rollout(n), nodes: vec![node(1)] }).unwrap();
         operator(state, EventKind::Started { rollout: rollout(n) }).unwrap();
@@ -438,7 +471,7 @@ fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers
     assert_eq!(operator(&mut state, EventKind::Begun { id: "again".into() }), Err(EventRejection::AlreadyStarted));
     assert_eq!(state.log(), Some("after the fire"));
     let (one, two) = (node(1), node(2));
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone(), two.clone()], target: None }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone(), two.clone()], target: None.into() }).unwrap();
     let report =
         NodeVerdict { node: two.clone(), number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
     operator(&mut state, EventKind::Reported { reports: vec![report] }).unwrap();
@@ -447,7 +480,7 @@ fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers
     // final.
     assert_eq!(operator(&mut state, EventKind::Raised { index: 5_000 }), Ok(1));
     assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_001, 3, 5_001));
-    operator(&mut state, EventKind::Assigned { nodes: vec![two.clone()], target: None }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![two.clone()], target: None.into() }).unwrap();
     assert_eq!(number(&state, &two), 5_002);
     // The log is past the number that a node accepted, but the node's assignment is not.
     assert_eq!(operator(&mut state, EventKind::Raised { index: 5_001 }), Ok(1));
@@ -460,7 +493,7 @@ fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers
 #[test]
 fn rollout_log_trimmed_of_its_first_record_still_yields_assignments() {
     let mut state = Rollouts::default();
-    operator(&mut state, EventKind::Assigned { nodes: vec![node(1)], target: None }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![node(1)], target: None.into() }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "late".into() }), Err(EventRejection::AlreadyStarted));
     assert_eq!((state.log(), state.assignment(&node(1)).unwrap().number), (None, 1));
 }

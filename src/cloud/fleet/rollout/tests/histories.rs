@@ -133,7 +133,7 @@ fn play(world: &mut World, step: &Step) {
         Step::Depart(n) => world.operator(EventKind::Departed { nodes: vec![node(*n)] }),
         Step::Assign(n, t) => {
             let nodes = world.install(std::iter::once(*n));
-            world.operator(EventKind::Assigned { nodes, target: (*t > 0).then(|| target(0, 100 + t)) });
+            world.operator(EventKind::Assigned { nodes, target: (*t > 0).then(|| target(0, 100 + t)).into() });
         }
         Step::CreateModel(r, (m, v, mode), plan) => world.create_of(*r, None, Some(model(*m, *v, *mode)), plan.clone()),
         Step::Gate(c, n) => world.gate(*c, &node(*n)),

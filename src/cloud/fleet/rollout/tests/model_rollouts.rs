@@ -39,7 +39,10 @@ fn run(
     let (reason, audience) = (String::new(), Audience { all: true, groups: Vec::new() });
     let target = model.is_none().then(|| target(0, n));
     let (rollout, plan, rollback) = (rollout(n), at_once(), false);
-    operator(state, EventKind::Created { rollout: rollout.clone(), target, model, plan, reason, audience, rollback })?;
+    operator(
+        state,
+        EventKind::Created { layer: None, rollout: rollout.clone(), target, model, plan, reason, audience, rollback },
+    )?;
     operator(state, EventKind::Enrolled { rollout: rollout.clone(), nodes: nodes.to_vec() })?;
     operator(state, EventKind::Started { rollout })
 }
@@ -103,7 +106,7 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
 #[test]
 fn model_rollout_abort_reverts_only_that_model() {
     let (mut state, one, two) = (begun(), node(1), node(2));
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)) }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)).into() }).unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -145,7 +148,7 @@ fn failed_model_is_dropped_from_later_assignments() {
     give(&mut state, &one, model(0, 1, ACTIVE));
     says(&mut state, &one, Some(&model(0, 1, ACTIVE)), Verdict::Failure);
     assert_eq!(has(&state, &one), [press(2, Mode::Active)], "until something is assigned");
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None.into() }).unwrap();
     assert_eq!(has(&state, &one), [press(1, Mode::Active)]);
     // A model that never succeeded leaves the assignment, so the node keeps its local version.
     give(&mut state, &one, model(1, 0, ACTIVE));
@@ -249,7 +252,7 @@ fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
             run(&mut state, 0, Some(model(0, 1, ACTIVE)), std::slice::from_ref(&one)).unwrap();
             operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
         } else {
-            operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
+            operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None.into() }).unwrap();
         }
         let has = has(&state, &one);
         assert!(has.len() == MODELS_MAX && has.contains(&press(1, Mode::Active)), "{has:?}");
@@ -262,7 +265,10 @@ fn rollout_creation_rejects_invalid_combinations_of_document_model_and_gates() {
     let mut create = |target, model, gates| {
         let (rollout, reason, audience, plan) =
             (rollout(0), String::new(), Audience::default(), RolloutPlan { gates, ..at_once() });
-        operator(&mut state, EventKind::Created { rollout, target, model, plan, reason, audience, rollback: false })
+        operator(
+            &mut state,
+            EventKind::Created { layer: None, rollout, target, model, plan, reason, audience, rollback: false },
+        )
     };
     let alarms = Gates { alarms_share_max_ppm: Some(1), ..Gates::default() };
     let disagreed = Gates { disagreed_share_max_ppm: Some(1), ..Gates::default() };

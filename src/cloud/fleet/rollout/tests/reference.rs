@@ -83,7 +83,7 @@ impl Model {
             EventKind::Assigned { nodes, target } => {
                 let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
                 assert!(changed.iter().eq(free));
-                changed.iter().for_each(|node| self.gets(node, *target, state));
+                changed.iter().for_each(|node| self.gets(node, target.digest(), state));
             }
             EventKind::ModelAssigned { nodes, model, .. } => {
                 let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();

@@ -34,6 +34,7 @@ fn rollout_scales_to_a_hundred_thousand_nodes() {
         &mut state,
         0,
         EventKind::Created {
+            layer: None,
             rollout: id.clone(),
             target: None,
             model: None,

@@ -155,6 +155,7 @@ impl World {
         plan: RolloutPlan,
     ) {
         self.operator(EventKind::Created {
+            layer: None,
             rollout: rollout(n),
             target,
             model,

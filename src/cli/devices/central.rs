@@ -1,0 +1,164 @@
+//! The device list of a gateway or group, which the cloud stores and this machine signs.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::print_note;
+use crate::shared::cloud_client::{CloudAddressArgs, CloudArgs, CloudClient, encode};
+use crate::shared::error::CliError;
+use crate::shared::server_files::ARTIFACT_KEY;
+use crate::shared::text::text;
+use tidegate_config::node_id;
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::{DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
+
+/// Time for which `--wait` waits for the gateways that are online.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct CentralArgs {
+    /// Use this gateway's list in the cloud
+    #[arg(long, value_parser = node_id, conflicts_with_all = ["group", "file"])]
+    node: Option<String>,
+    /// Use this group's list in the cloud, which its future gateways get too
+    #[arg(long, value_parser = node_id, conflicts_with = "file")]
+    group: Option<String>,
+    /// File with the artifact key that signs the list [default: the one from `tidegate init`, if it is on this machine]
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
+    /// Public key of a colleague who has signed the list last; can be repeated
+    #[arg(long, value_name = "PUBLIC KEY", value_parser = PublicKey::parse)]
+    trust: Vec<PublicKey>,
+    /// Replace a newer list that gateways have and the cloud has lost
+    #[arg(long)]
+    overwrite: bool,
+    /// Wait until the gateways that are online have the list
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    at: CloudAddressArgs,
+}
+
+#[derive(Clone)]
+pub struct CentralList {
+    owner: ListOwner,
+    args: CentralArgs,
+    at: CloudArgs,
+    cloud: CloudClient,
+}
+
+impl CentralArgs {
+    /// Returns the list that the options name, if they name one.
+    pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
+        let owner = self.node.clone().map(ListOwner::Node).or(self.group.clone().map(ListOwner::Group));
+        let (Some(owner), at) = (owner, self.at.with(config)) else { return Ok(None) };
+        Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
+    }
+}
+
+impl fmt::Display for CentralList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the list of {}", self.owner)
+    }
+}
+
+impl CentralList {
+    /// Returns this list, and before it those of a gateway's groups.
+    pub fn with_groups(self) -> Result<Vec<Self>, CliError> {
+        let nodes = if matches!(self.owner, ListOwner::Node(_)) { self.gateways()? } else { Vec::new() };
+        let groups =
+            nodes.iter().flat_map(|node| node["groups"].as_array().into_iter().flatten()).filter_map(Value::as_str);
+        let owners = groups.map(|group| ListOwner::Group(group.to_owned())).chain([self.owner.clone()]);
+        Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
+    }
+
+    /// Returns the devices without verifying who has signed them.
+    pub fn read(&self) -> Result<String, CliError> {
+        Ok(self.fetch()?.as_ref().and_then(unverified).map(|list| list.devices).unwrap_or_default())
+    }
+
+    /// Signs and stores what `change` makes of the list. The cloud cannot slip a device into what gets signed.
+    pub fn edit(&self, change: impl FnOnce(&str) -> Result<String, CliError>) -> Result<(), CliError> {
+        let key = self.at.signing_key(self.args.sign.as_deref(), ARTIFACT_KEY)?;
+        let trust = TrustStore::of_artifact_keys(self.args.trust.iter().chain([key.public()]).cloned().collect());
+        let verify = |envelope| {
+            let list = trust.verify(envelope, PayloadKind::DeviceList).and_then(|verified| DeviceList::of(&verified));
+            list.ok().filter(|list| list.owner == self.owner).ok_or_else(|| {
+                CliError::usage(format!(
+                    "{self} is not signed by your key; if a colleague has changed it, pass their \
+                     public key with --trust"
+                ))
+            })
+        };
+        let old = self.fetch()?.map(verify).transpose()?;
+        let (version, devices) = old.map(|old| (old.version, old.devices)).unwrap_or_default();
+        let reported = self.gateways()?.iter().map(|node| self.version_on(node)).max().unwrap_or(0);
+        if reported > version && !self.args.overwrite {
+            return Err(CliError::usage(format!(
+                "gateways have version {reported} of {self}, but the cloud has {version}, as after a restore; check it \
+                 with `tidegate devices list`, pass --overwrite, and then repeat the changes that it lacks"
+            )));
+        }
+        let list =
+            DeviceList { owner: self.owner.clone(), version: version.max(reported) + 1, devices: change(&devices)? };
+        self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode()).map(drop)
+    }
+
+    /// Says which gateways do not have the newest list yet, after waiting for them if that is wanted.
+    pub fn report_delivery(&self) -> Result<(), CliError> {
+        let version = self.fetch()?.as_ref().and_then(unverified).map_or(0, |list| list.version);
+        let started = Instant::now();
+        let (nodes, late) = loop {
+            let nodes = self.gateways()?;
+            let late = names(&nodes, |node| node["present"] == true && self.version_on(node) < version);
+            if late.is_empty() || !self.args.wait || started.elapsed() > WAIT_MAX {
+                break (nodes, late);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        let notes = [
+            (names(&nodes, |node| node["present"] != true), "offline, and get the list when they return"),
+            (
+                names(&nodes, |node| node["health"]["is_open"] == true),
+                "open to clients without a credential; push identity.mode = \"required\"",
+            ),
+        ];
+        for (names, what) in notes.iter().filter(|(names, _)| !names.is_empty()) {
+            print_note(&format!("these gateways are {what}: {names}"));
+        }
+        match late.is_empty() || !self.args.wait {
+            true => Ok(()),
+            false => {
+                Err(CliError::temporary(format!("{late} did not confirm the list; `tidegate logs --node` says why")))
+            }
+        }
+    }
+
+    fn fetch(&self) -> Result<Option<Envelope>, CliError> {
+        let found = self.cloud.find(&format!("/v1/device-lists/{}", encode(&self.owner.to_string())))?;
+        found.map(|json| Envelope::decode(json.to_string().as_bytes()).map_err(CliError::usage)).transpose()
+    }
+
+    fn gateways(&self) -> Result<Vec<Value>, CliError> {
+        match &self.owner {
+            ListOwner::Node(node) => self.cloud.nodes(std::slice::from_ref(node), &[], false),
+            ListOwner::Group(group) => self.cloud.nodes(&[], std::slice::from_ref(group), false),
+        }
+    }
+
+    fn version_on(&self, node: &Value) -> u64 {
+        node["health"]["device_lists"][self.owner.to_string()].as_u64().unwrap_or(0)
+    }
+}
+
+fn unverified(envelope: &Envelope) -> Option<DeviceList> {
+    serde_json::from_slice(envelope.unverified_payload()).ok()
+}
+
+fn names(nodes: &[Value], which: impl Fn(&Value) -> bool) -> String {
+    nodes.iter().filter(|node| which(node)).map(|node| text(node, "node")).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,41 @@
+//! Runs `doctor` and `support-bundle` inside a gateway, for requests from the center.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::shared::target::Target;
+use crate::{doctor, support_bundle};
+use tidegate_config::Mode;
+use tidegate_config::edge::EdgeConfig;
+use tidegate_edge::agents::config::requests::Diagnostics;
+
+/// The gateway's configuration file, if it has one.
+struct OwnDiagnostics(Option<PathBuf>);
+
+pub fn of(config_file: Option<PathBuf>) -> Arc<dyn Diagnostics> {
+    Arc::new(OwnDiagnostics(config_file))
+}
+
+impl OwnDiagnostics {
+    fn target(&self) -> Target {
+        Target::of_this_process(self.0.clone(), Mode::Edge)
+    }
+}
+
+impl Diagnostics for OwnDiagnostics {
+    fn doctor(&self, running: &EdgeConfig) -> Result<Vec<u8>, String> {
+        let (mut report, redactor) = (doctor::examine(&self.target()), support_bundle::redactor(running));
+        for finding in &mut report.findings {
+            (finding.what, finding.remedy) = (redactor.redact(&finding.what), redactor.redact(&finding.remedy));
+        }
+        Ok(report.json().into_bytes())
+    }
+
+    fn support_bundle(&self, _: &EdgeConfig) -> Result<Vec<u8>, String> {
+        support_bundle::of_running_gateway(&self.target()).map_err(|e| format!("cannot pack the bundle: {e}"))
+    }
+
+    fn redact(&self, running: &EdgeConfig, text: &str) -> String {
+        if text.is_empty() { String::new() } else { support_bundle::redactor(running).redact(text) }
+    }
+}

@@ -1,0 +1,86 @@
+//! `tidegate logs`: reads the log that a gateway keeps, through the cloud.
+
+use std::time::{Duration, Instant};
+
+use crate::shared::args::ConfigArgs;
+use crate::shared::cloud_client::CloudClient;
+use crate::shared::error::CliError;
+use crate::shared::remote::{RemoteArgs, Request, note_if_offline};
+use crate::shared::terminal::print;
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::Action;
+use tidegate_fleet::artifact::request::WAIT_S_MAX;
+
+pub const AFTER: &str = "\
+A gateway keeps about the last megabyte of its log, also across crashes and upgrades. An answer has at most the last
+512 KiB, and no secrets. For more detail, push a document with log.level = \"debug\".
+
+  tidegate logs --node press-7 --since 15min
+  tidegate logs --node press-7 --follow
+  tidegate logs --group plant-7 | grep -E 'WARN|ERROR'
+
+Exit codes: 0 success; 1 a gateway refused; 64 unknown gateway, or no permission; 75 no answer in time.";
+
+/// Time without the end of an answer after which `--follow` asks again, because the gateway may have restarted.
+const FOLLOW_AGAIN_AFTER: Duration = Duration::from_secs(WAIT_S_MAX as u64 + 15);
+
+#[derive(clap::Args, Clone, Debug)]
+#[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group"])))]
+pub struct LogsArgs {
+    /// Start with the lines of this long ago
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
+    since: Duration,
+    /// Keep printing new lines of one gateway, until Ctrl-C
+    #[arg(short, long, conflicts_with_all = ["group", "request"])]
+    follow: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+pub fn run(args: &LogsArgs) -> Result<(), CliError> {
+    let cloud = args.remote.client(args.config.config.as_deref())?;
+    match (args.follow, args.remote.node.as_slice()) {
+        (true, [node]) => return follow(&cloud, node, args.since),
+        (true, _) => return Err(CliError::usage("--follow takes one --node")),
+        (false, _) => {}
+    }
+    let action = Action::Logs { since_s: args.since.as_secs(), after: None, follow_s: 0 };
+    args.remote.ask_all(&cloud, &action, |node, answer| {
+        if answer.is_empty() {
+            eprintln!("tidegate: {node} has logged nothing in this time; try a longer --since");
+        }
+        let prefix = if args.remote.is_single() { String::new() } else { format!("{node}: ") };
+        print(
+            &String::from_utf8_lossy(&answer)
+                .split_inclusive('\n')
+                .flat_map(|line| [&prefix, line])
+                .collect::<String>(),
+        );
+        Ok(())
+    })
+}
+
+fn follow(cloud: &CloudClient, node: &str, since: Duration) -> Result<(), CliError> {
+    let (started, mut after) = (Instant::now(), None);
+    loop {
+        let state = cloud.nodes(&[node.to_owned()], &[], false)?;
+        state.iter().for_each(note_if_offline);
+        // Requests must not pile up for a gateway that is offline.
+        let is_present = || cloud.nodes(&[node.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
+        while !is_present() {
+            std::thread::sleep(Duration::from_secs(2));
+        }
+        let since_s = since.saturating_add(started.elapsed()).as_secs();
+        let mut request =
+            Request::send(cloud, node, &Action::Logs { since_s, after: after.clone(), follow_s: WAIT_S_MAX })?;
+        let (sent, mut is_complete) = (Instant::now(), false);
+        while !is_complete && sent.elapsed() < FOLLOW_AGAIN_AFTER {
+            is_complete = request.poll(cloud)?;
+            let lines = request.take_lines();
+            after = lines.lines().last().and_then(|line| line.split(' ').next()).map(str::to_owned).or(after);
+            print(&lines);
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! `tidegate release` and `tidegate upgrade`: sign the programs of a release, and roll them out.
+
+mod catalog;
+mod publish;
+pub mod upgrade;
+
+use self::catalog::Catalog;
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::error::CliError;
+use crate::shared::table::table;
+
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum ReleaseCommand {
+    /// Sign the programs of a release and upload them
+    #[command(after_long_help = publish::AFTER)]
+    Publish(publish::Args),
+    /// List the published releases and their downloads
+    List(CloudArgs),
+}
+
+pub fn run(command: &ReleaseCommand) -> Result<String, CliError> {
+    match command {
+        ReleaseCommand::Publish(args) => publish::run(args),
+        ReleaseCommand::List(at) => Ok(list(&Catalog::fetch(at.client()?)?)),
+    }
+}
+
+fn list(catalog: &Catalog) -> String {
+    let mut rows = Vec::new();
+    for version in catalog.versions().into_iter().rev() {
+        for program in catalog.programs(version) {
+            let sizes = |is_patch| {
+                let files = program.files.iter().filter(|file| file.base.is_some() == is_patch);
+                files.map(|file| megabytes(file.size)).collect::<Vec<_>>().join(", ")
+            };
+            rows.push(vec![version.to_string(), program.processor.clone(), sizes(false), sizes(true)]);
+        }
+    }
+    match rows.is_empty() {
+        true => "no release is published; see `tidegate release publish --help`\n".to_owned(),
+        false => table(&["VERSION", "PROCESSOR", "DOWNLOAD", "PATCHES"], &rows),
+    }
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{:.2} MB", bytes as f64 / 1e6)
+}

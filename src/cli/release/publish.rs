@@ -1,0 +1,121 @@
+//! `tidegate release publish`: compresses, signs and uploads the programs of a release.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use super::catalog::Catalog;
+use super::megabytes;
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::error::CliError;
+use crate::shared::server_files::RELEASE_KEY;
+use tidegate_fleet::hash::Hash;
+use tidegate_fleet::release::{self, PROGRAM_BYTES_MAX, Program, Version};
+
+pub(super) const AFTER: &str = "\
+Give one file per processor: a tidegate program, or a .tar.gz archive of a release. Each is signed on this machine with
+a release key, which nothing else needs. \"tidegate upgrade\" then rolls the release out.
+
+With --base, gateways that run that earlier program download only a patch.
+
+  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz --base tidegate-edge-0.3.0-armv7.tar.gz
+  tidegate release publish 0.3.1 target/dist/tidegate --sign release.key
+  tidegate upgrade 0.3.1 --group plant-7
+
+A published program cannot be replaced. Repeating the command adds the processors and patches that are new.
+
+Exit codes: 0 published; 64 rejected; 75 the cloud is unreachable (repeat the command to resume).";
+
+/// The values of `e_machine` in an ELF header (System V ABI), and their names in releases.
+const PROCESSORS: [(u16, &str); 4] = [(62, "x86_64"), (183, "aarch64"), (40, "armv7"), (243, "riscv64")];
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct Args {
+    /// Version of the release, as `tidegate --version` prints it
+    #[arg(value_parser = Version::parse)]
+    version: Version,
+    /// Programs or archives; PROCESSOR=FILE names the processor of a file that does not show it
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<String>,
+    /// Program or archive that gateways run now, to make a patch from; can be repeated
+    #[arg(long, value_name = "FILE")]
+    base: Vec<String>,
+    /// File with the release key [default: the one from `tidegate init`, while it is on this machine]
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub(super) fn run(args: &Args) -> Result<String, CliError> {
+    let (key, version) = (args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?, args.version);
+    let read_all = |files: &[String]| files.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>();
+    let (programs, bases) = (read_all(&args.files)?, read_all(&args.base)?);
+    let (mut catalog, mut out) = (Catalog::fetch(args.at.client()?)?, String::new());
+    let known = catalog.programs(version);
+    for (program, _) in &programs {
+        let mut all = known.iter().chain(programs.iter().map(|(other, _)| other));
+        if all.any(|other| other.processor == program.processor && other.blake3 != program.blake3) {
+            let processor = &program.processor;
+            return Err(CliError::usage(format!(
+                "version {version} already has another program for {processor}; use a new version"
+            )));
+        }
+    }
+    for (program, bytes) in &programs {
+        let own = bases.iter().filter(|(base, _)| base.processor == program.processor && base.blake3 != program.blake3);
+        for (base, dictionary) in
+            [(None, &[][..])].into_iter().chain(own.map(|(base, bytes)| (Some(base.blake3), &bytes[..])))
+        {
+            let what = format!("{} for {}", if base.is_some() { "patch" } else { "program" }, program.processor);
+            let published = catalog
+                .programs(version)
+                .into_iter()
+                .filter(|own| own.blake3 == program.blake3 && own.processor == program.processor);
+            if published.flat_map(|own| own.files).all(|file| file.base != base) {
+                eprintln!("compressing the {what}");
+                let frame = release::pack(bytes, dictionary).map_err(CliError::internal)?;
+                catalog.add_file(version, program, base, &frame, &key)?;
+                out += &format!("{what}: {}\n", megabytes(frame.len() as u64));
+            }
+        }
+    }
+    catalog.add_release(version, None, &key)?;
+    Ok(format!("{out}published {version}; roll it out with: tidegate upgrade {version} --group GROUP\n"))
+}
+
+/// Reads `FILE` or `PROCESSOR=FILE`.
+fn read(argument: &str) -> Result<(Program, Vec<u8>), CliError> {
+    let named = argument.split_once('=').filter(|(name, _)| PROCESSORS.iter().any(|(_, known)| known == name));
+    let path = Path::new(named.map_or(argument, |(_, file)| file));
+    let bytes = program_in(path).map_err(|e| CliError::cannot_read(path, &e))?;
+    let machine = match bytes[..] {
+        [0x7f, b'E', b'L', b'F', ..] => bytes.get(18..20).map(|code| u16::from_le_bytes([code[0], code[1]])),
+        _ => None,
+    };
+    let shown = PROCESSORS.iter().find(|(code, _)| Some(*code) == machine).map(|(_, name)| *name);
+    let unknown =
+        || CliError::usage(format!("{argument} is neither a Linux program nor the .tar.gz archive of a release"));
+    let processor = named.map(|(name, _)| name).or(shown).ok_or_else(unknown)?.to_owned();
+    Ok((Program { processor, size: bytes.len() as u64, blake3: Hash::of(&bytes), files: Vec::new() }, bytes))
+}
+
+fn program_in(path: &Path) -> std::io::Result<Vec<u8>> {
+    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    if path.extension().is_some_and(|extension| extension == "gz") {
+        for entry in tar::Archive::new(flate2::read::GzDecoder::new(file)).entries()? {
+            let entry = entry?;
+            let is_program = entry.header().mode()? & 0o100 != 0 && entry.header().entry_type().is_file();
+            if is_program && entry.path()?.ends_with("tidegate") && entry.size() > bytes.len() as u64 {
+                bytes.clear();
+                entry.take(PROGRAM_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+            }
+        }
+    } else {
+        file.take(PROGRAM_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    }
+    match bytes.len() as u64 > PROGRAM_BYTES_MAX {
+        true => Err(std::io::Error::other(format!("the program has more than {PROGRAM_BYTES_MAX} bytes"))),
+        false => Ok(bytes),
+    }
+}

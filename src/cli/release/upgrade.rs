@@ -1,0 +1,72 @@
+//! `tidegate upgrade`: starts the rollout of a release.
+
+use std::path::PathBuf;
+
+use super::catalog::Catalog;
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::error::CliError;
+use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::server_files::RELEASE_KEY;
+use crate::shared::text::text;
+use tidegate_fleet::release::{NAME, Version};
+
+pub const AFTER: &str = "\
+Each gateway downloads the program for its processor, and restarts into it. The installed program watches it for ten
+minutes (downlink.upgrade_trial), and commits it if the broker has confirmed an event and devices can connect. Otherwise
+the old program runs again, and the rollout stops and shows the reason. Waves work as for \"tidegate config push\".
+
+  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz
+  tidegate upgrade 0.3.1 --node press-7 --wait
+  tidegate upgrade 0.3.1 --group plant-7
+  tidegate upgrade 0.3.0 --all --rollback
+
+A gateway never takes an older version by itself, and aborting a rollout does not undo a committed upgrade. --rollback
+signs the permission to go back with the release key. The version that is installed on a gateway needs no publishing.
+
+Exit codes: as for \"tidegate config push\".";
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct UpgradeArgs {
+    /// Version to run, as listed by `tidegate release list`
+    #[arg(value_parser = Version::parse)]
+    version: Version,
+    /// Allow gateways to go back to this older version, all at once unless --waves is given
+    #[arg(long)]
+    rollback: bool,
+    /// With --rollback: file with the release key [default: the one from `tidegate init`, while it is on this machine]
+    #[arg(long, value_name = "FILE", requires = "rollback")]
+    sign: Option<PathBuf>,
+    #[command(flatten)]
+    to: TargetArgs,
+    #[command(flatten)]
+    how: RolloutArgs,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
+    let UpgradeArgs { version, rollback, to, how, .. } = args;
+    let plan = how.plan((to.all || !to.group.is_empty()) && !rollback)?;
+    let mut catalog = Catalog::fetch(args.at.client()?)?;
+    let nodes = catalog.cloud.nodes(&to.node, &to.group, to.all)?;
+    let runs =
+        nodes.iter().filter_map(|node| Some((Version::parse(&text(node, "software")).ok()?, text(node, "node"))));
+    let newest = runs.max().filter(|(running, _)| running > version);
+    let number = match (rollback, newest) {
+        (true, newest) => {
+            let from = catalog.versions().last().copied().max(newest.map(|(running, _)| running));
+            catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
+        }
+        (false, Some((running, node))) => {
+            return Err(CliError::usage(format!("{node} runs {running}, which is newer; to go back, add --rollback")));
+        }
+        (false, None) => catalog.number(*version).ok_or_else(|| {
+            CliError::usage(format!(
+                "version {version} is not published; see `tidegate release list` and `tidegate release publish --help`"
+            ))
+        })?,
+    };
+    let id = how.id(&format!("upgrade-{version}"));
+    let request = RolloutRequest { id: &id, to, plan: &plan, how, rollback: *rollback };
+    request.run(&catalog.cloud, &format!("/v1/models/{NAME}/rollouts"), &[("version", number.into())])
+}

@@ -1,0 +1,169 @@
+//! Sends requests to gateways through the cloud, and waits for their answers.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::cloud_client::{CloudAddressArgs, CloudClient, encode};
+use super::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
+use super::text::{ago, text};
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::Action;
+use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
+
+/// Pause after each question to the cloud, which limits the requests per second of an address.
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// Default time to wait for an answer.
+pub const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Options that make a command ask gateways through the cloud.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RemoteArgs {
+    /// Ask this gateway, through the cloud; can be repeated
+    #[arg(long, value_name = "NODE")]
+    pub node: Vec<String>,
+    /// Ask the gateways in this group; can be repeated
+    #[arg(long, value_name = "GROUP")]
+    pub group: Vec<String>,
+    /// Stop waiting for answers after this time; a request waits a day for its gateway [default: 5min]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Fetch the answer to an earlier request instead of asking again
+    #[arg(long, value_name = "ID", requires = "node", conflicts_with = "group")]
+    request: Option<String>,
+    #[command(flatten)]
+    at: CloudAddressArgs,
+}
+
+/// A request whose answer has not been read to its end.
+pub struct Request {
+    node: String,
+    id: String,
+    next_part: usize,
+    content: Vec<u8>,
+}
+
+impl RemoteArgs {
+    pub fn is_given(&self) -> bool {
+        !self.node.is_empty() || !self.group.is_empty()
+    }
+
+    pub fn is_single(&self) -> bool {
+        self.node.len() == 1 && self.group.is_empty()
+    }
+
+    pub fn client(&self, config: Option<&Path>) -> Result<CloudClient, CliError> {
+        self.at.with(config).client()
+    }
+
+    /// Asks every gateway, and passes each answer to `take` as it arrives. One gateway's error stops no other.
+    pub fn ask_all(
+        &self,
+        cloud: &CloudClient,
+        action: &Action,
+        mut take: impl FnMut(&str, Vec<u8>) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let (mut open, mut errors) = (Vec::new(), Vec::new());
+        for node in cloud.nodes(&self.node, &self.group, false)? {
+            let sent = match &self.request {
+                Some(id) => Ok(Request::new(&text(&node, "node"), id)),
+                None => Request::send(cloud, &text(&node, "node"), action).inspect(|_| note_if_offline(&node)),
+            };
+            sent.map_or_else(|e| errors.push(e), |request| open.push(request));
+        }
+        let (started, limit) = (Instant::now(), self.timeout.unwrap_or(TIMEOUT));
+        while !open.is_empty() && started.elapsed() < limit {
+            open.retain_mut(|request| {
+                let done = match request.poll(cloud) {
+                    Ok(false) => return true,
+                    Ok(true) => take(&request.node, std::mem::take(&mut request.content)),
+                    Err(e) => Err(e),
+                };
+                errors.extend(done.err());
+                false
+            });
+        }
+        errors.extend(open.iter().map(Request::unanswered));
+        let messages: Vec<&str> = errors.iter().map(|e| &*e.message).collect();
+        errors.first().map_or(Ok(()), |first| Err(CliError { code: first.code, message: messages.join("\n") }))
+    }
+}
+
+impl Request {
+    fn new(node: &str, id: &str) -> Self {
+        Self { node: node.to_owned(), id: id.to_owned(), next_part: 0, content: Vec::new() }
+    }
+
+    pub fn send(cloud: &CloudClient, node: &str, action: &Action) -> Result<Self, CliError> {
+        let sent =
+            cloud.post(&format!("/v1/nodes/{}/requests", encode(node)), &json!({ "action": action }).to_string())?;
+        Ok(Self::new(node, &text(&sent, "id")))
+    }
+
+    /// Fetches the parts that have arrived, and returns whether the answer is complete.
+    pub fn poll(&mut self, cloud: &CloudClient) -> Result<bool, CliError> {
+        std::thread::sleep(POLL_PAUSE);
+        let path = format!("/v1/nodes/{}/requests/{}?offset={}", encode(&self.node), encode(&self.id), self.next_part);
+        let mut found = match cloud.get(&path) {
+            Err(e) if e.code == EXIT_TEMPORARY => return Ok(false),
+            found => found?,
+        };
+        let failed = |why: &str| CliError { code: EXIT_FAILED, message: format!("{}: {why}", self.node) };
+        for part in serde_json::from_value::<Vec<AnswerPart>>(found["parts"].take()).unwrap_or_default() {
+            if let Some(error) = &part.error {
+                return Err(failed(error));
+            }
+            let content = part.content().filter(|more| self.content.len() + more.len() <= ANSWER_BYTES_MAX);
+            self.content.extend(content.ok_or_else(|| failed("its answer is damaged or too large"))?);
+            self.next_part += 1;
+            if part.is_last {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes and returns the complete lines that have arrived.
+    pub fn take_lines(&mut self) -> String {
+        let end = self.content.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        String::from_utf8_lossy(self.content.drain(..end).as_slice()).into_owned()
+    }
+
+    /// Returns the whole answer, or `None` if it has not arrived `within` that time.
+    pub fn wait(&mut self, cloud: &CloudClient, within: Duration) -> Result<Option<Vec<u8>>, CliError> {
+        let started = Instant::now();
+        while !self.poll(cloud)? {
+            if started.elapsed() >= within {
+                return Ok(None);
+            }
+        }
+        Ok(Some(std::mem::take(&mut self.content)))
+    }
+
+    fn unanswered(&self) -> CliError {
+        let Self { node, id, .. } = self;
+        CliError::temporary(format!(
+            "{node} has not answered; the request waits a day for it. To fetch the answer, repeat the command \
+             with --node {node} --request {id}"
+        ))
+    }
+}
+
+/// Asks one gateway and returns its answer.
+pub fn ask(cloud: &CloudClient, node: &str, action: &Action, within: Duration) -> Result<Vec<u8>, CliError> {
+    let mut request = Request::send(cloud, node, action)?;
+    cloud.nodes(&[node.to_owned()], &[], false)?.iter().for_each(note_if_offline);
+    let late = || CliError::temporary(format!("{node} has not answered; the request waits a day for it"));
+    request.wait(cloud, within)?.ok_or_else(late)
+}
+
+pub fn note_if_offline(node: &Value) {
+    if node["present"] != true {
+        eprintln!(
+            "tidegate: {} is offline (last seen: {}); waiting for it",
+            text(node, "node"),
+            ago(&node["last_seen_at"])
+        );
+    }
+}

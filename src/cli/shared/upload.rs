@@ -1,0 +1,60 @@
+//! Uploads a version of a model, or a file of a release.
+
+use std::io::{self, Cursor, Read};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::cloud_client::{CloudClient, encode};
+use super::error::CliError;
+use tidegate_fleet::manifest::Manifest;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Fetches a model's catalog entry, or JSON null if it has never been published.
+pub fn catalog_entry(cloud: &CloudClient, name: &str) -> Result<Value, CliError> {
+    Ok(cloud.find(&format!("/v1/models/{}", encode(name)))?.unwrap_or_default())
+}
+
+/// Publishes the content from `open`. `envelope` is `manifest` with its signature, in one line.
+pub fn version<R: Read + 'static>(
+    cloud: &CloudClient,
+    manifest: &Manifest,
+    envelope: &str,
+    open: impl Fn() -> Result<R, CliError>,
+) -> Result<Value, CliError> {
+    cloud.upload(&format!("/v1/models/{}/versions", encode(manifest.name.as_str())), || {
+        let line = Cursor::new(format!("{envelope}\n").into_bytes());
+        let size = line.get_ref().len() as u64 + manifest.size;
+        Ok((ProgressReader::new(line.chain(open()?), size), size))
+    })
+}
+
+/// A reader that periodically prints upload progress to stderr.
+struct ProgressReader<R> {
+    inner: R,
+    read: u64,
+    total: u64,
+    last_report: Instant,
+}
+
+impl<R> ProgressReader<R> {
+    fn new(inner: R, total: u64) -> Self {
+        Self { inner, read: 0, total, last_report: Instant::now() }
+    }
+}
+
+impl<R: Read> Read for ProgressReader<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(to)?;
+        self.read += read as u64;
+        let is_all = self.read == self.total && read > 0;
+        if self.last_report.elapsed() >= PROGRESS_INTERVAL || (is_all && self.total > (8 << 20)) {
+            self.last_report = Instant::now();
+            let megabytes = |bytes: u64| bytes as f64 / 1e6;
+            let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
+            eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total));
+        }
+        Ok(read)
+    }
+}

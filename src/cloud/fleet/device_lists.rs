@@ -1,0 +1,124 @@
+//! Stores signed device lists, and sends each gateway those that its heartbeat lacks.
+//!
+//! A list has no rollout and no trial: a blocked device must be out at once, and must never come back with a revert.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use tokio_util::sync::CancellationToken;
+
+use super::operator_requests::{RequestError, refused};
+use super::rollout::NodeId;
+use super::state::ControlState;
+use super::{Control, DOCUMENTS};
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::{Action, DeviceList, Envelope, Rejection};
+
+const TICK: Duration = Duration::from_millis(250);
+/// Delay before the same lists are sent again. It doubles, because the gateway may keep rejecting them.
+const RESEND_DELAY: Duration = Duration::from_secs(30);
+const RESEND_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of gateways that are written to at the same time.
+const WINDOW: usize = 32;
+
+/// The owners whose lists apply to a gateway, and the versions of those lists that it lacks.
+#[derive(Clone, PartialEq, Eq)]
+struct Shortfall {
+    owners: Vec<ListOwner>,
+    lists: Vec<(ListOwner, u64)>,
+}
+
+struct Attempt {
+    sent: Option<Shortfall>,
+    again_at: Instant,
+    delay: Duration,
+}
+
+impl Control {
+    /// Verifies a signed device list and stores it.
+    pub async fn upload_device_list(&self, bytes: &[u8], by: &str) -> Result<DeviceList, RequestError> {
+        self.require_read(DOCUMENTS, "the documents topic")?;
+        let unsigned = |e| RequestError::Invalid(format!("the request body is not a signed device list: {e}"));
+        let envelope = Envelope::decode(bytes).map_err(unsigned)?;
+        let list = self.with(|state| state.documents.check_device_list(&envelope)).map_err(|why| match why {
+            Rejection::DeviceListOlder { .. } => RequestError::Conflict(why.to_string()),
+            _ => refused(why),
+        })?;
+        self.store_envelope(list.owner.to_string(), by, &envelope).await.map(|()| list)
+    }
+
+    /// Returns the newest signed list of `owner`.
+    pub fn device_list(&self, owner: &ListOwner) -> Option<String> {
+        self.with(|state| Some(state.documents.device_list(owner)?.envelope.encode()))
+    }
+
+    async fn send_device_lists(&self, node: NodeId, Shortfall { owners, lists }: Shortfall) {
+        let mut lists: Vec<_> = lists.iter().map(|(owner, _)| self.device_list(owner)).collect();
+        // A gateway that has only left a group needs the owners alone.
+        lists.resize(lists.len().max(1), None);
+        for list in lists {
+            let action = Action::DeviceLists { owners: owners.clone(), list };
+            if let Err(error) = self.send_request(node.as_str(), action, None, "the cloud").await {
+                return tracing::warn!(%node, %error, "cannot send a gateway its device lists; retrying later");
+            }
+        }
+    }
+}
+
+impl ControlState {
+    /// Returns the owners whose lists apply to `node`.
+    pub fn list_owners(&self, node: &NodeId) -> Vec<ListOwner> {
+        let groups = self.members.groups(node).iter().cloned().map(ListOwner::Group);
+        groups.chain([ListOwner::Node(node.to_string())]).collect()
+    }
+
+    /// Returns whether the last heartbeat of `node` shows other device lists than it should have.
+    pub fn lacks_device_lists(&self, node: &NodeId) -> bool {
+        self.shortfall(node).is_some()
+    }
+
+    fn shortfall(&self, node: &NodeId) -> Option<Shortfall> {
+        let (has, owners) = (&self.fleet.get(node)?.health.as_ref()?.device_lists, self.list_owners(node));
+        let newer = |owner: &ListOwner| {
+            let version = self.documents.device_list(owner)?.version;
+            has.get(owner).is_none_or(|has| *has < version).then(|| (owner.clone(), version))
+        };
+        let lists: Vec<_> = owners.iter().filter_map(newer).collect();
+        (!lists.is_empty() || has.keys().any(|owner| !owners.contains(owner))).then_some(Shortfall { owners, lists })
+    }
+}
+
+/// Sends the missing lists to gateways that are online while this process is the leader, until `stop` is canceled.
+pub async fn run(control: Control, stop: CancellationToken) {
+    let mut attempts = BTreeMap::<NodeId, Attempt>::new();
+    while stop.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
+        let (now, now_ms, present_ms, mut due) = (Instant::now(), control.now_ms(), control.present_ms(), Vec::new());
+        {
+            let mut shared = control.lock();
+            let (is_leader, state) = (shared.is_leader, &mut shared.state);
+            let changed = std::mem::take(&mut state.lists_to_check);
+            for node in &changed {
+                attempts.entry(node.clone()).or_insert(Attempt { sent: None, again_at: now, delay: RESEND_DELAY });
+            }
+            attempts.retain(|node, attempt| {
+                if now < attempt.again_at && !changed.contains(node) {
+                    return is_leader;
+                }
+                let is_present = state.fleet.get(node).is_some_and(|seen| seen.is_present(now_ms, present_ms));
+                let Some(shortfall) = state.shortfall(node).filter(|_| is_leader && is_present) else { return false };
+                let is_on_its_way = attempt.sent.as_ref().is_some_and(|sent| {
+                    sent.owners == shortfall.owners && shortfall.lists.iter().all(|list| sent.lists.contains(list))
+                });
+                if !is_on_its_way || now >= attempt.again_at {
+                    let delay = if is_on_its_way { (attempt.delay * 2).min(RESEND_DELAY_MAX) } else { RESEND_DELAY };
+                    *attempt = Attempt { sent: Some(shortfall.clone()), again_at: now + delay, delay };
+                    due.push((node.clone(), shortfall));
+                }
+                true
+            });
+        }
+        let sends: Vec<_> = due.into_iter().map(|(node, lacking)| control.send_device_lists(node, lacking)).collect();
+        stop.run_until_cancelled(futures_util::stream::iter(sends).buffer_unordered(WINDOW).count()).await;
+    }
+}

@@ -1,0 +1,160 @@
+//! The device lists that operators have sent from the center, and how they combine with the local devices file.
+//!
+//! For each name, the gateway's own list comes before those of its groups, and those before the local file. A device
+//! that any of them disables is disabled. A list whose group the gateway has left keeps its version and blocks its
+//! devices, so that the cloud, which decides the groups, cannot bring back a credential.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use super::devices_file::{self, Device};
+use super::devices_file_guard::LoadedDevices;
+use tidegate_common::sys::files;
+
+/// The file in `node.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
+const FILE: &str = "device-lists";
+const FILE_BYTES_MAX: u64 = 32 << 20;
+
+#[derive(Debug, Default)]
+pub struct DeviceLists {
+    path: Option<PathBuf>,
+    /// By owner. `group:NAME` sorts before `node:NAME`.
+    lists: Mutex<BTreeMap<String, StoredList>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredList {
+    version: u64,
+    /// In the format of the devices file.
+    devices: String,
+    applies: bool,
+}
+
+/// A list whose signature the caller has verified.
+pub struct NewList {
+    pub owner: String,
+    pub version: u64,
+    pub devices: String,
+}
+
+impl DeviceLists {
+    /// Reads the stored lists, with blocking I/O. The cloud sends damaged ones again.
+    pub fn open(data_dir: &Path) -> Self {
+        let path = data_dir.join(FILE);
+        let stored =
+            files::read_regular(&path, FILE_BYTES_MAX).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self { path: Some(path), lists: Mutex::new(stored.unwrap_or_default()) }
+    }
+
+    /// Returns the version of each list that applies.
+    pub fn versions(&self) -> Vec<(String, u64)> {
+        self.lock().iter().filter(|(_, list)| list.applies).map(|(owner, list)| (owner.clone(), list.version)).collect()
+    }
+
+    /// Makes the lists of `owners` the ones that apply, and stores `new`. Returns whether anything changed. Blocks on
+    /// disk I/O.
+    pub fn update(&self, owners: &[String], new: Option<NewList>) -> Result<bool, String> {
+        let before = self.lock().clone();
+        let mut lists = before.clone();
+        if let Some(NewList { owner, version, devices }) = new {
+            if !owners.contains(&owner) {
+                return Err(format!("the device list of {owner} is not for this gateway"));
+            }
+            devices_file::parse(&owner, &devices).map_err(|e| e.to_string())?;
+            if let Some(old) = lists
+                .get(&owner)
+                .filter(|old| version < old.version || version == old.version && devices != old.devices)
+            {
+                return Err(format!(
+                    "device list {version} of {owner} is not newer than the accepted list {}",
+                    old.version
+                ));
+            }
+            lists.insert(owner, StoredList { version, devices, applies: true });
+        }
+        lists.iter_mut().for_each(|(owner, list)| list.applies = owners.contains(owner));
+        if lists == before {
+            return Ok(false);
+        }
+        if let Some(path) = &self.path {
+            let bytes = serde_json::to_vec(&lists).unwrap_or_default();
+            files::replace_private(path, &bytes, 0o600).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+        }
+        *self.lock() = lists;
+        Ok(true)
+    }
+
+    /// Adds the listed devices to those of the `local` file. Returns `None` if there is neither.
+    pub fn merge(&self, local: Option<LoadedDevices>) -> Option<LoadedDevices> {
+        let lists = self.lock().clone();
+        if lists.is_empty() {
+            return local;
+        }
+        let LoadedDevices { devices, mut removed } = local.unwrap_or_default();
+        let mut all: BTreeMap<String, Device> =
+            devices.into_iter().map(|device| (device.name.clone(), device)).collect();
+        let (current, former): (Vec<_>, Vec<_>) = lists.iter().partition(|(_, list)| list.applies);
+        for (owner, list) in current.into_iter().chain(former) {
+            for device in devices_file::parse(owner, &list.devices).unwrap_or_default() {
+                let disabled = device.disabled || all.get(&device.name).is_some_and(|below| below.disabled);
+                match all.get_mut(&device.name) {
+                    Some(kept) if !list.applies => kept.disabled = disabled,
+                    _ => {
+                        removed.remove(device.name.as_str());
+                        all.insert(device.name.clone(), Device { disabled: disabled || !list.applies, ..device });
+                    }
+                }
+            }
+        }
+        Some(LoadedDevices { devices: all.into_values().collect(), removed })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StoredList>> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(owner: &str, version: u64, devices: &[(&str, bool)]) -> Option<NewList> {
+        let entry = |(name, disabled): &(&str, bool)| format!("[[device]]\nname = \"{name}\"\ndisabled = {disabled}\n");
+        Some(NewList { owner: owner.into(), version, devices: devices.iter().map(entry).collect() })
+    }
+
+    fn admitted(lists: &DeviceLists) -> Vec<String> {
+        let local = ["local", "blocked"].map(|name| Device { name: name.into(), ..Device::default() }).to_vec();
+        let merged = lists.merge(Some(LoadedDevices { devices: local, ..LoadedDevices::default() })).unwrap();
+        merged.devices.into_iter().filter(|device| !device.disabled).map(|device| device.name).collect()
+    }
+
+    #[test]
+    fn an_older_list_is_refused_even_after_a_restart_and_a_change_of_groups() {
+        let (dir, owners) = (tempfile::tempdir().unwrap(), ["group:a".to_owned()]);
+        let lists = DeviceLists::open(dir.path());
+        assert_eq!(lists.update(&owners, list("group:a", 2, &[("pump", true)])), Ok(true));
+        assert_eq!(lists.update(&[], None), Ok(true));
+        let lists = DeviceLists::open(dir.path());
+        for version in [1, 2] {
+            assert!(
+                lists.update(&owners, list("group:a", version, &[("pump", false)])).unwrap_err().contains("not newer")
+            );
+        }
+        assert_eq!(lists.update(&owners, list("group:a", 2, &[("pump", true)])), Ok(true));
+        assert_eq!(lists.versions(), [("group:a".to_owned(), 2)]);
+    }
+
+    #[test]
+    fn leaving_a_group_ends_its_credentials_and_keeps_its_blocks() {
+        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned(), "node:n".to_owned()]);
+        lists.update(&owners, list("group:a", 1, &[("pump", false), ("blocked", true)])).unwrap();
+        lists.update(&owners, list("node:n", 1, &[("own", false), ("blocked", false)])).unwrap();
+        assert_eq!(admitted(&lists), ["local", "own", "pump"]);
+        lists.update(&owners[1..], None).unwrap();
+        assert_eq!(admitted(&lists), ["local", "own"]);
+    }
+}

@@ -1,0 +1,292 @@
+//! Finds the gateway's problems and figures. The status page and the heartbeats show the same ones.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::{HttpContext, admin};
+use crate::inference::Inference;
+use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_common::sys::files;
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::health::{Health, Problem};
+use tidegate_storage::outbox::LaneStatus;
+
+/// The file in the data directory that counts the starts.
+const STARTS: &str = "starts";
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(86_400);
+/// Time before its expiry from which a certificate or token is a problem, in seconds.
+const EXPIRY_WARNING_S: i64 = 21 * 86_400;
+/// Age of the oldest undelivered event from which it is a problem, in milliseconds.
+const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
+/// Time for which a connected lane may have a backlog without a receipt.
+const STALL_MAX: Duration = Duration::from_secs(900);
+const FREE_BYTES_MIN: u64 = 100 << 20;
+/// Share of `outbox.max_bytes` that must be left for new events.
+const ROOM_MIN: f64 = 0.2;
+/// Time for which a write may wait for the disk, in seconds.
+const DISK_WAIT_S_MAX: f64 = 30.0;
+
+/// What the checks need besides the components of [`HttpContext`]. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Vitals {
+    data_dir: Option<PathBuf>,
+    restarts: u64,
+    inference: Option<Inference>,
+    /// Why another release runs than the committed one.
+    fallback: Option<String>,
+    /// The value of each watched counter, and when it last changed.
+    changes: Arc<Mutex<BTreeMap<String, (u64, Instant)>>>,
+}
+
+impl Vitals {
+    /// Counts this start. Blocks on disk I/O.
+    pub fn start(data_dir: &Path, inference: Inference, fallback: Option<String>) -> Self {
+        let path = data_dir.join(STARTS);
+        let restarts =
+            files::read_text_prefix(&path, 32).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0_u64);
+        if let Err(error) = files::overwrite(&path, format!("{:20}\n", restarts.saturating_add(1)).as_bytes()) {
+            tracing::debug!(%error, "cannot count this start");
+        }
+        Self { data_dir: Some(data_dir.to_owned()), restarts, inference: Some(inference), fallback, ..Self::default() }
+    }
+
+    /// Returns for how long the counter `name` has had `value`, as far as the checks have seen.
+    fn unchanged_for(&self, name: String, value: u64) -> Duration {
+        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = changes.entry(name).or_insert((value, Instant::now()));
+        if known.0 != value {
+            *known = (value, Instant::now());
+        }
+        known.1.elapsed()
+    }
+
+    fn has_grown(&self, name: String, value: u64, within: Duration) -> bool {
+        self.unchanged_for(name, value) < within && value > 0
+    }
+}
+
+/// The process's metrics in their text format.
+struct Samples(String);
+
+impl Samples {
+    /// Returns the labels and the value of each series of the metric `name`.
+    fn of<'s>(&'s self, name: &'s str) -> impl Iterator<Item = (&'s str, f64)> {
+        self.0.lines().filter_map(move |line| {
+            let (labels, value) = line.strip_prefix("tidegate_")?.strip_prefix(name)?.rsplit_once(' ')?;
+            (labels.is_empty() || labels.starts_with('{')).then_some((labels, value.parse().ok()?))
+        })
+    }
+
+    /// Returns the sum of the series whose labels contain `part`.
+    fn sum(&self, name: &str, part: &str) -> f64 {
+        self.of(name).filter(|(labels, _)| labels.contains(part)).map(|(_, value)| value).sum()
+    }
+}
+
+/// Returns the gateway's health now.
+pub fn check(gateway: &HttpContext) -> Health {
+    let (vitals, now_ms) = (&gateway.vitals, gateway.clock.unix_ms());
+    let (links, samples) = (gateway.links.snapshot(), Samples(gateway.metrics.text().unwrap_or_default()));
+    let free_bytes = vitals.data_dir.as_deref().and_then(|dir| files::free_bytes(dir).ok());
+    let mut problems = fleet_problems(gateway, &links);
+    for lane in gateway.outbox.status() {
+        problems.extend(lane_problems(vitals, &lane, &links.get(&lane.lane).cloned().unwrap_or_default(), now_ms));
+    }
+    problems.extend(disk_problems(gateway, &samples, free_bytes));
+    problems.extend(device_problems(gateway, &samples));
+    let certificates = certificates(gateway, &samples);
+    for (file, expires_s) in &certificates {
+        problems.extend(match expires_s - now_ms / 1000 {
+            ..0 => Some(Problem::error("certificate-expiry", "A certificate has expired", file)),
+            left @ ..EXPIRY_WARNING_S => Some(Problem::warning(
+                "certificate-expiry",
+                format!("A certificate expires in {}", count(left as u64 / 86_400, "day")),
+                file,
+            )),
+            _ => None,
+        });
+    }
+    // A joined gateway renews its own token.
+    let mut tokens =
+        samples.of("uplink_token_expiry_timestamp_seconds").filter(|_| gateway.links.membership().is_none());
+    if let Some((_, end_s)) = tokens.find(|(_, end_s)| *end_s > 0.0 && *end_s as i64 - now_ms / 1000 < EXPIRY_WARNING_S)
+        && vitals.unchanged_for("token".into(), end_s as u64) > DAY
+    {
+        problems.push(Problem::warning(
+            "token-expiry",
+            "The broker token expires soon",
+            "write a new one to uplink.token_file",
+        ));
+    }
+    problems
+        .extend(vitals.fallback.iter().map(|why| Problem::warning("upgrade-fallback", "An earlier release runs", why)));
+    problems.sort_by_key(|problem| problem.severity);
+    let control = gateway.downlink.snapshot().link;
+    let errors =
+        links.values().chain([&control]).filter_map(|link| Some((link.last_error_ms?, link.last_error.clone()?)));
+    let lists = gateway.authenticator.device_lists().into_iter();
+    Health {
+        problems,
+        link_error: errors.max().filter(|(at_ms, _)| now_ms - at_ms < 3_600_000).map(|(_, error)| error),
+        free_bytes,
+        flash_bytes_per_day: gateway.outbox.wear().written_bytes_per_day,
+        link_bytes: gateway.links.traffic(None).wire_bytes,
+        certificate_expiry_s: certificates.iter().map(|(_, expires_s)| *expires_s).min(),
+        restarts: vitals.restarts,
+        is_open: gateway.authenticator.status().mode == "open",
+        device_lists: lists.filter_map(|(owner, version)| Some((ListOwner::try_from(owner).ok()?, version))).collect(),
+    }
+}
+
+fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -> Vec<Problem> {
+    let (mut found, mut unlinked) = (Vec::new(), BTreeMap::<&str, Vec<&str>>::new());
+    for (lane, link) in links {
+        if link.state == LinkState::Down || link.state == LinkState::Connecting && link.last_error.is_some() {
+            unlinked.entry(link.last_error.as_deref().unwrap_or_default()).or_default().push(lane);
+        }
+    }
+    for (why, lanes) in unlinked {
+        let summary = format!("No connection to Pulsar for {}", lanes.join(", "));
+        found.push(Problem::error("uplink-down", summary, format!("events are kept on disk: {why}")));
+    }
+    match gateway.links.membership() {
+        Some(member) => {
+            if member.is_clone {
+                let detail = "its disk was copied from another gateway; name it with \"tidegate nodes approve\"";
+                found.push(Problem::warning("clone", "This machine is a clone", detail));
+            }
+            found.extend(match (member.state, member.problem) {
+                ("joined", why) => {
+                    why.map(|why| Problem::warning("not-renewed", "The credentials were not renewed", why))
+                }
+                (_, why) => {
+                    let detail = format!("events are kept on disk: {}", why.unwrap_or_else(|| "joining".to_owned()));
+                    Some(Problem::error("not-joined", "The gateway is not part of a fleet", detail))
+                }
+            });
+        }
+        None if links.values().any(|link| link.state == LinkState::Off) => {
+            let detail = "events are kept on disk and are not delivered; run \"tidegate join\", or set uplink.pulsar";
+            found.push(Problem::warning("no-uplink", "No uplink is configured", detail));
+        }
+        None => {}
+    }
+    let copy = links.values().find_map(|link| link.duplicate_identity.as_ref());
+    found.extend(copy.map(|why| Problem::error("duplicate-identity", "Another gateway uses the same identity", why)));
+    found
+}
+
+fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: i64) -> Vec<Problem> {
+    let (name, mut found) = (&lane.lane, Vec::new());
+    let about = |what: &str| format!("Lane {name} {what}");
+    found.extend(lane.refusing.iter().map(|why| Problem::error("events-refused", about("is rejecting events"), why)));
+    if vitals.has_grown(format!("lost {name}"), lane.lost.iter().map(|(_, events)| events).sum(), DAY) {
+        let lost: Vec<_> =
+            lane.lost.iter().map(|(why, events)| format!("{} {}", count(*events, "event"), why.code())).collect();
+        let detail = format!("{}; \"tidegate audit\" shows which", lost.join(", "));
+        found.push(Problem::error("events-lost", about("has lost events"), detail));
+    }
+    let is_due = link.state == LinkState::Up && lane.backlog_events > link.lingering;
+    if vitals.unchanged_for(format!("confirmed {name}"), if is_due { lane.confirmed } else { u64::MAX }) > STALL_MAX
+        && is_due
+    {
+        found.push(Problem::error("uplink-stalled", about("gets no receipts"), "it is connected; check the broker"));
+    } else if let Some(age_ms) = lane.oldest_ms.map(|at| now_ms - at).filter(|age| *age > BACKLOG_AGE_MS_MAX) {
+        let detail = format!("{} wait, the oldest for {} h", count(lane.backlog_events, "event"), age_ms / 3_600_000);
+        found.push(Problem::warning("backlog-old", about("has an old backlog"), detail));
+    }
+    found.extend(link.paused_by.iter().map(|why| Problem::warning("lane-paused", about("is paused"), why)));
+    found.extend(link.warning.iter().map(|why| Problem::warning("lane-warning", about("needs attention"), why)));
+    if lane.dead_letters > 0 {
+        let detail = format!(
+            "Pulsar rejected {}; \"tidegate outbox dead-letters list\" says why",
+            count(lane.dead_letters, "event")
+        );
+        found.push(Problem::warning("dead-letters", about("has dead letters"), detail));
+    }
+    found
+}
+
+fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u64>) -> Vec<Problem> {
+    let failing = |(what, why)| {
+        Problem::error(
+            "journal-failing",
+            "Some data is not being stored",
+            format!("the journal of {what} is failing: {why}"),
+        )
+    };
+    let mut found: Vec<_> = admin::failing_journals(gateway).map(failing).collect();
+    if samples.sum("oldest_work_seconds", "") > DISK_WAIT_S_MAX {
+        found.push(Problem::error(
+            "disk-hangs",
+            "The disk does not respond",
+            "events are not acknowledged; check the card",
+        ));
+    }
+    let buckets = samples.of("outbox_commit_seconds_bucket").filter_map(|(labels, _)| {
+        let bound = labels.split("le=\"").nth(1)?.split('"').next()?;
+        bound.parse().is_ok_and(|seconds: f64| seconds >= 1.0).then(|| format!("le=\"{bound}\""))
+    });
+    let commits = |bound: &str| samples.sum("outbox_commit_seconds_bucket", bound);
+    let slow = buckets.take(1).map(|second| commits("le=\"+Inf\"") - commits(&second)).sum::<f64>();
+    if gateway.vitals.has_grown("slow commits".into(), slow as u64 / 10, HOUR) {
+        found.push(Problem::warning(
+            "disk-slow",
+            "The disk is slow",
+            "commits take over a second; the card may be worn",
+        ));
+    }
+    if let Some(free) = free_bytes.filter(|free| *free < FREE_BYTES_MIN) {
+        found.push(Problem::warning("disk-full", "The disk is nearly full", format!("{} MiB are free", free >> 20)));
+    } else if let Some((_, room)) = samples.of("outbox_room_ratio").find(|(_, room)| *room < ROOM_MIN) {
+        let detail = format!("{:.0}% of outbox.max_bytes is left for new events", room * 100.0);
+        found.push(Problem::warning("disk-full", "The outbox is nearly full", detail));
+    }
+    found
+}
+
+fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {
+    let (vitals, mut found) = (&gateway.vitals, Vec::new());
+    for (name, bridge) in gateway.bridges.snapshot() {
+        if let Some(why) = bridge.last_error.as_ref().filter(|_| !bridge.connected) {
+            found.push(Problem::error("bridge-down", format!("Bridge {name} is not connected"), why));
+        }
+        let refused = vitals.has_grown(format!("bridge {name}"), bridge.refused, HOUR);
+        let refused = refused.then(|| format!("{} could not be stored; see the log", count(bridge.refused, "message")));
+        let warning = |why| Problem::warning("bridge-warning", format!("Bridge {name} needs attention"), why);
+        found.extend(bridge.waiting.or(bridge.warning).or(refused).map(warning));
+    }
+    for (model, why) in vitals.inference.iter().flat_map(Inference::problems) {
+        found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), why));
+    }
+    let (identity, tls) = (gateway.authenticator.status(), gateway.tls.as_ref().and_then(|tls| tls.status().error));
+    let files = [identity.devices_file_error, identity.jwt_key_file_error, tls].into_iter().flatten();
+    found.extend(files.map(|why| Problem::warning("file-not-applied", "A changed file was not applied", why)));
+    let dropped = ["\"full\"", "\"total\""].map(|reason| samples.sum("mqtt_dropped_total", reason) as u64);
+    if vitals.has_grown("dropped".into(), dropped.iter().sum(), HOUR) {
+        let detail = "a subscriber is offline or slow; delivery to the cloud is not affected";
+        found.push(Problem::warning("mqtt-dropping", "Messages for an MQTT subscriber are dropped", detail));
+    }
+    let denials = gateway.authenticator.denials();
+    if vitals.has_grown("denials".into(), denials.values().sum::<u64>() / 100, HOUR) {
+        let reasons: Vec<_> = denials.iter().map(|(reason, n)| format!("{n} x {reason}")).collect();
+        found.push(Problem::warning("clients-denied", "Clients are being denied", reasons.join(", ")));
+    }
+    found
+}
+
+/// Returns the file of each certificate that the gateway shows, and its expiry in Unix seconds.
+fn certificates(gateway: &HttpContext, samples: &Samples) -> Vec<(String, i64)> {
+    let server = gateway.tls.iter().flat_map(|tls| tls.status().certificates);
+    let file = |labels: &str| labels.split('"').nth(1).unwrap_or_default().to_owned();
+    let client =
+        samples.of("client_certificate_expiry_timestamp_seconds").map(|(labels, at)| (file(labels), at as i64));
+    server.map(|own| (own.file.display().to_string(), own.expires_unix_s)).chain(client).collect()
+}
+
+fn count(n: u64, what: &str) -> String {
+    format!("{n} {what}{}", if n == 1 { "" } else { "s" })
+}

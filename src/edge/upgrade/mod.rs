@@ -1,0 +1,28 @@
+//! Replaces the gateway's program with a signed release, without touching the installed one.
+//!
+//! ```text
+//! service manager ─► installed program (launcher) ─┬─ no release ─► runs the gateway itself
+//!                                                  ├─ committed ──► executes programs/HASH
+//!                                                  └─ candidate ──► verifies it, and watches it as a child (supervisor)
+//! ```
+//! The running gateway downloads a release like a model, and asks for its trial (`agents::models::upgrade`). The
+//! launcher and the gateway share only the file with the [`state`], and the variables in `sys::run`. Every later
+//! release must keep both readable for the program that was installed first.
+//!
+//! Architecture invariants:
+//! - A program is on disk and synced before the state names it, and the state is replaced atomically.
+//! - Whatever is missing or damaged, the installed program runs.
+//! - Only the installed program commits a trial.
+
+pub mod launcher;
+pub mod programs;
+pub mod state;
+mod supervisor;
+
+use tidegate_common::sys::run::RELEASE_VARIABLE;
+use tidegate_fleet::release::Version;
+
+/// Returns the version of the release that this process was started as.
+pub fn running_version() -> Version {
+    std::env::var(RELEASE_VARIABLE).ok().and_then(|text| Version::parse(&text).ok()).unwrap_or_else(Version::own)
+}

@@ -1,0 +1,109 @@
+//! The directory `programs` in the data directory: the [`UpgradeState`], and each program under its hash. All functions
+//! block on disk I/O.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::running_version;
+use super::state::UpgradeState;
+use tidegate_common::sys::files;
+use tidegate_fleet::hash::{Hash, Hasher};
+
+const STATE: &str = "state";
+/// Enough for a release and its manifest of the maximum size.
+const STATE_BYTES_MAX: u64 = 512 << 10;
+
+#[derive(Clone, Debug)]
+pub struct Programs(PathBuf);
+
+impl Programs {
+    pub fn of(data_dir: &Path) -> Self {
+        Self(data_dir.join("programs"))
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        self.0.parent().unwrap_or(&self.0)
+    }
+
+    /// Returns whether the directory exists and belongs to this user. Root must not run what the service can write.
+    pub fn is_own(&self) -> bool {
+        fs::symlink_metadata(&self.0).is_ok_and(|dir| dir.is_dir() && dir.uid() == rustix::process::geteuid().as_raw())
+    }
+
+    /// Reads the state. A missing or damaged file counts as no upgrade at all.
+    pub fn state(&self) -> UpgradeState {
+        let bytes = files::read_regular(&self.0.join(STATE), STATE_BYTES_MAX).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// Changes the state durably, and returns it. The launcher and its child take turns.
+    pub fn update(&self, change: impl FnOnce(&mut UpgradeState)) -> io::Result<UpgradeState> {
+        files::create_dir_durable(&self.0)?;
+        let _turn = files::lock_dir(&self.0)?;
+        let before = self.state();
+        let mut state = before.clone();
+        change(&mut state);
+        if state != before {
+            files::replace(&self.0.join(STATE), &serde_json::to_vec(&state)?)?;
+        }
+        Ok(state)
+    }
+
+    pub fn path(&self, program: Hash) -> PathBuf {
+        self.0.join(program.to_string())
+    }
+
+    /// Returns whether the file of `program` exists and has that hash.
+    pub fn is_intact(&self, program: Hash) -> bool {
+        hash_of(&self.path(program)).is_ok_and(|found| found == program)
+    }
+
+    pub fn add(&self, hash: Hash, program: &[u8]) -> io::Result<()> {
+        files::create_dir_durable(&self.0)?;
+        files::replace_private(&self.path(hash), program, 0o700)
+    }
+
+    /// Deletes the programs that the state does not name.
+    pub fn prune(&self) {
+        let kept: Vec<PathBuf> = self.state().files().map(|hash| self.path(hash)).collect();
+        let all = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let unused =
+            all.filter(|file| !file.file_name().to_string_lossy().starts_with(STATE) && !kept.contains(&file.path()));
+        // A file that stays only takes space.
+        unused.for_each(|file| drop(fs::remove_file(file.path())));
+    }
+
+    /// Notes that this process has started well.
+    pub fn clear_failed_starts(&self) {
+        if self.state().failed_starts > 0
+            && let Err(error) = self.update(|state| state.failed_starts = 0)
+        {
+            tracing::warn!(%error, "cannot note that this release has started well");
+        }
+    }
+
+    /// Returns why this process is neither the committed release nor the one on trial, if that is so.
+    pub fn fallback(&self) -> Option<String> {
+        let state = self.state();
+        let committed = state.committed.filter(|own| own.version != running_version() && state.on_trial().is_none())?;
+        Some(format!(
+            "version {0} is damaged or failed to start; run \"tidegate upgrade {0}\" again",
+            committed.version
+        ))
+    }
+}
+
+pub fn hash_of(file: &Path) -> io::Result<Hash> {
+    let (mut reader, mut hasher) = (BufReader::with_capacity(256 << 10, File::open(file)?), Hasher::default());
+    loop {
+        let bytes = reader.fill_buf()?;
+        let count = bytes.len();
+        if count == 0 {
+            return Ok(hasher.hash());
+        }
+        hasher.update(bytes);
+        reader.consume(count);
+    }
+}

@@ -1,0 +1,72 @@
+//! Device lists: the devices of one gateway or group, with the hashes of their credentials. [pure]
+
+use serde::{Deserialize, Serialize};
+
+use super::{Envelope, PayloadKind, Rejection, VerifiedPayload};
+use tidegate_config::overlay::VERSION_MAX;
+
+/// Maximum size of a list's JSON in bytes, enough for 2,000 devices with a token each.
+pub const DEVICE_LIST_BYTES_MAX: usize = 300 * 1024;
+
+/// Whose devices a list has. A gateway's own list comes after those of its groups.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum ListOwner {
+    Group(String),
+    Node(String),
+}
+
+impl std::fmt::Display for ListOwner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Group(group) => write!(f, "group:{group}"),
+            Self::Node(node) => write!(f, "node:{node}"),
+        }
+    }
+}
+
+impl TryFrom<String> for ListOwner {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match text.split_once(':') {
+            Some(("group", name)) => tidegate_config::node_id(name).map(Self::Group),
+            Some(("node", name)) => tidegate_config::node_id(name).map(Self::Node),
+            _ => Err("a device list belongs to group:NAME or node:NAME".to_owned()),
+        }
+    }
+}
+
+impl From<ListOwner> for String {
+    fn from(owner: ListOwner) -> Self {
+        owner.to_string()
+    }
+}
+
+/// The whole list of one owner, signed with an artifact key. Only the highest version counts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeviceList {
+    pub owner: ListOwner,
+    /// Starts at 1 and increases with every change.
+    pub version: u64,
+    /// The devices, in the format of the devices file.
+    pub devices: String,
+}
+
+impl DeviceList {
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::DeviceList, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses a list from a payload signed by an artifact key. Its devices are checked by the gateway.
+    pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
+        verified.parse(PayloadKind::DeviceList, DEVICE_LIST_BYTES_MAX, |list: &Self| {
+            match (1..=VERSION_MAX).contains(&list.version) {
+                true => Ok(()),
+                false => Err(format!("its version is {}, expected 1 to {VERSION_MAX}", list.version)),
+            }
+        })
+    }
+}

@@ -1,0 +1,151 @@
+//! Requests for a gateway itself, and their answers. [pure]
+//!
+//! A request travels in the queue of device commands, so it waits for a gateway that is offline. The answer travels in
+//! reports, so it arrives even if no lane delivers. The [`Action`]s are all that a request can do: none names a file or
+//! a program.
+
+use serde::{Deserialize, Serialize};
+
+use super::device_list::ListOwner;
+use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
+use crate::names::{check_device, check_id};
+use tidegate_common::event::Timestamp;
+use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
+
+/// Maximum size of an answer before compression, in bytes.
+pub const ANSWER_BYTES_MAX: usize = 512 * 1024;
+
+/// Maximum size of one part before compression, in bytes. In base64, it fits a report.
+pub const PART_BYTES_MAX: usize = 40 * 1024;
+
+/// Maximum time for which one request follows the log or waits for a command's result, in seconds.
+pub const WAIT_S_MAX: u32 = 60;
+
+/// A request, signed with a controller key. Unknown fields are rejected, because they could be restrictions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GatewayRequest {
+    pub node: String,
+    /// Names the answer.
+    pub id: String,
+    pub action: Action,
+    pub issued_at: Timestamp,
+    pub expires_at: Timestamp,
+    /// Name of the operator.
+    pub by: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayAction"))]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Action {
+    /// Answered with log lines.
+    Logs {
+        /// Maximum age of the first line, in seconds on the gateway's clock.
+        since_s: u64,
+        /// The timestamp of the last line that the operator already has.
+        #[serde(default)]
+        after: Option<String>,
+        /// Time for which new lines are sent too, in seconds.
+        #[serde(default)]
+        follow_s: u32,
+    },
+    /// Answered with the JSON of `tidegate doctor`.
+    Doctor,
+    /// Answered with a `.tar.gz` file.
+    SupportBundle,
+    /// Answered with a JSON array of `[key, value, source]`.
+    Configuration,
+    /// Answered with nothing, before the gateway stops.
+    Restart,
+    /// Answered with a device's pending commands, one JSON object per line.
+    Commands { device: String },
+    /// Answered with the JSON of a command's state, once it has finished or `wait_s` seconds have passed.
+    CommandState { device: String, id: String, wait_s: u32 },
+    /// Answered with the JSON of the command's state.
+    CancelCommand { device: String, id: String },
+    /// Says which device lists apply, and carries the envelope of at most one. Answered by the next heartbeat.
+    #[cfg_attr(feature = "testing", schemars(skip))]
+    DeviceLists { owners: Vec<ListOwner>, list: Option<String> },
+}
+
+impl Action {
+    /// Describes the action for logs.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Logs { .. } => "logs".to_owned(),
+            Self::Doctor => "doctor".to_owned(),
+            Self::SupportBundle => "support-bundle".to_owned(),
+            Self::Configuration => "config show".to_owned(),
+            Self::Restart => "restart".to_owned(),
+            Self::Commands { device } => format!("command list {device}"),
+            Self::CommandState { device, id, .. } => format!("result of command {id} for {device}"),
+            Self::CancelCommand { device, id } => format!("command cancel {device} {id}"),
+            Self::DeviceLists { .. } => "device lists".to_owned(),
+        }
+    }
+
+    /// Checks the names and times in the action.
+    pub fn check(&self) -> Result<(), String> {
+        match self {
+            Self::Logs { follow_s: wait_s, .. } | Self::CommandState { wait_s, .. } if *wait_s > WAIT_S_MAX => {
+                Err(format!("the request waits for {wait_s} s, the limit is {WAIT_S_MAX}"))
+            }
+            Self::Logs { after: Some(time), .. } => {
+                Timestamp::parse(time).map(drop).map_err(|_| "\"after\" is not a timestamp".to_owned())
+            }
+            Self::Commands { device } => check_device(device),
+            Self::CommandState { device, id, .. } | Self::CancelCommand { device, id } => {
+                check_device(device).and_then(|()| check_id(id))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl GatewayRequest {
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::Request, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses a request from a payload signed by a controller key, and checks that it is for `node`.
+    pub fn of(verified: &VerifiedPayload, node: &str) -> Result<Self, Rejection> {
+        let what = PayloadKind::Request;
+        let check = |request: &Self| check_id(&request.id).and_then(|()| request.action.check());
+        let request = verified.parse(what, DOCUMENT_BYTES_MAX, check)?;
+        match request.node == node {
+            true => Ok(request),
+            false => Err(Rejection::ForeignNode { what, for_node: request.node, this_node: node.to_owned() }),
+        }
+    }
+}
+
+/// One piece of the answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct AnswerPart {
+    /// Counts from 0. A part 0 starts the answer again, because the gateway may repeat a request after a crash.
+    pub index: u32,
+    pub is_last: bool,
+    /// Why the gateway did not carry the request out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// One Zstandard frame (RFC 8878) of at most [`PART_BYTES_MAX`] bytes of content, in base64.
+    #[serde(with = "json::base64")]
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
+    pub zstd: Vec<u8>,
+}
+
+impl AnswerPart {
+    /// Compresses `content`, which has at most [`PART_BYTES_MAX`] bytes.
+    pub fn new(index: u32, is_last: bool, content: &[u8]) -> Self {
+        // Compressing into memory cannot fail.
+        Self { index, is_last, error: None, zstd: zstd::bulk::compress(content, 6).unwrap_or_default() }
+    }
+
+    /// Returns the content, or `None` if the part is damaged or too large.
+    pub fn content(&self) -> Option<Vec<u8>> {
+        zstd::bulk::decompress(&self.zstd, PART_BYTES_MAX).ok()
+    }
+}

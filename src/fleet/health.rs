@@ -1,0 +1,118 @@
+//! What a gateway knows about its own condition. Its status page and its heartbeats show the same problems. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::artifact::device_list::ListOwner;
+use tidegate_common::sys::text::shorten;
+
+/// Maximum number of problems in a heartbeat. The most severe ones are kept.
+pub const PROBLEMS_MAX: usize = 12;
+
+/// Maximum length of a text in a heartbeat, in bytes.
+const TEXT_BYTES_MAX: usize = 600;
+
+/// Maximum number of device lists of one gateway.
+pub const DEVICE_LISTS_MAX: usize = 65;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Events are not accepted, not delivered or lost.
+    Error,
+    /// The gateway works, but needs attention.
+    #[serde(other)]
+    Warning,
+}
+
+impl Severity {
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayProblem"))]
+pub struct Problem {
+    /// The kind of problem, such as `uplink-down`. `docs/reference/observability.md` lists them.
+    pub code: String,
+    pub severity: Severity,
+    /// A short sentence that stays the same while the problem lasts.
+    pub summary: String,
+    /// The cause and the remedy.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+}
+
+impl Problem {
+    pub fn error(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { code: code.to_owned(), severity: Severity::Error, summary: summary.into(), detail: detail.into() }
+    }
+
+    pub fn warning(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, ..Self::error(code, summary, detail) }
+    }
+}
+
+/// The part of a heartbeat that says how the gateway is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayHealth"))]
+#[serde(default)]
+pub struct Health {
+    /// The current problems, errors first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
+    /// The last error of a link to the broker within the last hour, even if the link works again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link_error: Option<String>,
+    /// Free space on the file system of the data directory, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// Bytes that the process writes to flash per day, at its average rate so far.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flash_bytes_per_day: Option<u64>,
+    /// IP bytes sent and received on the link since the process started.
+    pub link_bytes: u64,
+    /// When the first of the gateway's certificates expires, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_expiry_s: Option<i64>,
+    /// Number of starts with this data directory, after the first.
+    pub restarts: u64,
+    /// Whether clients without a credential are admitted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_open: bool,
+    /// The version of each device list in effect.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, u64>"))]
+    pub device_lists: BTreeMap<ListOwner, u64>,
+}
+
+impl Health {
+    /// Applies the limits of a heartbeat, and replaces control characters.
+    #[must_use]
+    pub fn bounded(mut self) -> Self {
+        let bound = |text: &mut String, max| *text = shorten(text, max).replace(char::is_control, " ");
+        self.problems.truncate(PROBLEMS_MAX);
+        for Problem { code, summary, detail, .. } in &mut self.problems {
+            *code = code.chars().filter(|c| c.is_ascii_lowercase() || *c == '-').take(32).collect();
+            bound(summary, TEXT_BYTES_MAX / 4);
+            bound(detail, TEXT_BYTES_MAX);
+        }
+        self.link_error.iter_mut().for_each(|error| bound(error, TEXT_BYTES_MAX));
+        self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
+        self
+    }
+
+    /// Estimates the size in memory or as JSON, in bytes.
+    pub fn bytes(&self) -> usize {
+        let problems: usize = self.problems.iter().map(|problem| problem.summary.len() + problem.detail.len()).sum();
+        problems
+            + 128 * (2 + self.problems.len() + self.device_lists.len())
+            + self.link_error.as_deref().map_or(0, str::len)
+    }
+}

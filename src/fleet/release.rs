@@ -1,0 +1,201 @@
+//! Releases of Tidegate itself: which programs they have, and which gateways may take them. [pure]
+//!
+//! A release travels like a model. It is one version of the reserved model [`NAME`], whose file is the JSON of a
+//! [`Release`]. Each program, and each patch from an earlier program, is a version of the reserved model [`FILES`]. A
+//! release key signs the manifests of both. A gateway downloads only the smallest file that gives its program.
+
+use std::io::{self, Read as _, Write as _};
+
+use serde::{Deserialize, Serialize};
+
+use crate::artifact::{Sha256Digest, json};
+use crate::hash::Hash;
+
+/// The model whose versions describe releases. Its version numbers give the order of publication.
+pub const NAME: &str = "tidegate";
+
+/// The model whose versions are compressed programs and patches.
+pub const FILES: &str = "tidegate-files";
+
+/// The key in a manifest's metadata with the [`Release::version`], for lists.
+pub const VERSION_KEY: &str = "release";
+
+/// Maximum size of a release's JSON, in bytes.
+pub const RELEASE_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum size of a program, in bytes. One with inference has about 40 MB.
+pub const PROGRAM_BYTES_MAX: u64 = 256 << 20;
+
+/// The base-2 logarithm of the largest Zstandard window, which holds an earlier program and the new one.
+const WINDOW_LOG_MAX: u32 = 29;
+
+/// Returns whether a model name belongs to releases.
+pub fn is_reserved(name: &str) -> bool {
+    [NAME, FILES].contains(&name)
+}
+
+/// Returns the name of this machine's processor, as releases use it.
+pub fn processor() -> &'static str {
+    match std::env::consts::ARCH {
+        "arm" => "armv7",
+        other => other,
+    }
+}
+
+/// A version number `MAJOR.MINOR.PATCH`, in the order of Semantic Versioning 2.0.0 §11.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Version([u32; 3]);
+
+impl Version {
+    /// Returns the version of this program.
+    pub fn own() -> Self {
+        Self::parse(env!("CARGO_PKG_VERSION")).unwrap_or(Self([0; 3]))
+    }
+
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let numbers: Option<Vec<u32>> = text.split('.').map(|number| number.parse().ok()).collect();
+        let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
+        numbers.map(Self).ok_or_else(|| "expected a version such as 0.3.1".to_owned())
+    }
+}
+
+impl std::fmt::Display for Version {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [major, minor, patch] = self.0;
+        write!(f, "{major}.{minor}.{patch}")
+    }
+}
+
+impl TryFrom<String> for Version {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Self::parse(&text)
+    }
+}
+
+impl From<Version> for String {
+    fn from(version: Version) -> Self {
+        version.to_string()
+    }
+}
+
+/// The description of a release. Unknown fields are ignored, because every earlier release must be able to upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    pub version: Version,
+    /// The newest version from which a gateway may go back to this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_from: Option<Version>,
+    /// At most one per processor. A rollback to the installed program needs none.
+    pub programs: Vec<Program>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// See [`processor`].
+    pub processor: String,
+    /// Size of the executable file, in bytes.
+    pub size: u64,
+    pub blake3: Hash,
+    pub files: Vec<ProgramFile>,
+}
+
+/// A Zstandard frame (RFC 8878) whose content is the program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramFile {
+    /// The earlier program that is the frame's dictionary, if it is a patch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<Hash>,
+    /// Size of the frame, in bytes.
+    pub size: u64,
+    /// The version of [`FILES`] that holds it, and the digest of its manifest.
+    pub version: u64,
+    pub digest: Sha256Digest,
+}
+
+impl Release {
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        json::read(bytes, RELEASE_BYTES_MAX).map_err(|e| format!("the release cannot be read: {e}; publish it again"))
+    }
+
+    /// Checks that a gateway with the version `running` may switch to this release.
+    ///
+    /// `number` is its place in the order of publication, and `number_max` the highest that the gateway has committed.
+    /// A permission to go back therefore works only once.
+    pub fn check_follows(&self, running: Version, number: u64, number_max: u64) -> Result<(), String> {
+        let may_go_back = number > number_max && self.rollback_from.is_some_and(|from| running <= from);
+        match self.version >= running || may_go_back {
+            true => Ok(()),
+            false => Err(format!(
+                "version {0} is older than the running {running}; to go back, run \"tidegate upgrade {0} --rollback\" \
+                 with the release key",
+                self.version
+            )),
+        }
+    }
+}
+
+impl Program {
+    /// Returns the smallest file for a gateway that has the program `base`.
+    pub fn smallest_file(&self, base: Option<Hash>) -> Option<&ProgramFile> {
+        self.files.iter().filter(|file| file.base.is_none() || file.base == base).min_by_key(|file| file.size)
+    }
+
+    /// Returns the program in `frame`. Fails unless it has the signed size and hash.
+    pub fn unpack(&self, frame: &[u8], base: &[u8]) -> io::Result<Vec<u8>> {
+        let mut decoder = zstd::Decoder::with_ref_prefix(frame, base)?;
+        decoder.window_log_max(WINDOW_LOG_MAX)?;
+        let mut program = Vec::new();
+        decoder.take(self.size.min(PROGRAM_BYTES_MAX) + 1).read_to_end(&mut program)?;
+        match Hash::of(&program) == self.blake3 {
+            true => Ok(program),
+            false => Err(io::Error::new(io::ErrorKind::InvalidData, "the program differs from the signed one")),
+        }
+    }
+}
+
+/// Compresses `program`, with the earlier program `base` as the dictionary unless that is empty.
+pub fn pack(program: &[u8], base: &[u8]) -> io::Result<Vec<u8>> {
+    /// Above this size, which only unoptimized programs reach, the best level would take minutes.
+    const LARGE_BYTES: usize = 64 << 20;
+    let mut encoder =
+        zstd::Encoder::with_ref_prefix(Vec::new(), if program.len() > LARGE_BYTES { 1 } else { 19 }, base)?;
+    encoder.set_pledged_src_size(Some(program.len() as u64))?;
+    encoder.window_log(((program.len() + base.len()).max(1 << 10).ilog2() + 1).min(WINDOW_LOG_MAX))?;
+    encoder.long_distance_matching(true)?;
+    encoder.write_all(program)?;
+    encoder.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(text: &str) -> Version {
+        Version::parse(text).unwrap()
+    }
+
+    #[test]
+    fn older_release_needs_a_new_permission_to_go_back() {
+        let plain = Release { version: version("0.3.9"), rollback_from: None, programs: Vec::new() };
+        assert!(plain.check_follows(version("0.3.2"), 1, 5).is_ok());
+        assert!(plain.check_follows(version("0.3.10"), 9, 5).unwrap_err().contains("--rollback"));
+        let back = Release { rollback_from: Some(version("0.4.0")), ..plain };
+        assert!(back.check_follows(version("0.4.0"), 6, 5).is_ok());
+        assert!(back.check_follows(version("0.4.0"), 6, 6).is_err(), "used before");
+        assert!(back.check_follows(version("0.4.1"), 6, 5).is_err(), "signed before that version existed");
+    }
+
+    #[test]
+    fn patch_is_small_and_gives_the_program_only_with_its_base() {
+        let old: Vec<u8> = (0..2000_u32).flat_map(|n| Hash::of(&n.to_le_bytes()).bytes().to_vec()).collect();
+        let new = [&old[..30_000], b"one changed line", &old[30_000..]].concat();
+        let program = Program { processor: "x".into(), size: new.len() as u64, blake3: Hash::of(&new), files: vec![] };
+        let (whole, patch) = (pack(&new, &[]).unwrap(), pack(&new, &old).unwrap());
+        assert!(patch.len() * 100 < whole.len(), "{} of {}", patch.len(), whole.len());
+        assert!(program.unpack(&whole, &[]).unwrap() == new && program.unpack(&patch, &old).unwrap() == new);
+        assert!(program.unpack(&patch, &new).is_err() && program.unpack(&whole[..100], &[]).is_err());
+    }
+}

@@ -1,0 +1,88 @@
+//! Works on joined gateways only through the cloud, as operators do who can never log in.
+
+mod devices;
+mod diagnosis;
+mod interruptions;
+mod layers;
+mod upgrades;
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::gateway::{Gateway, GatewayBuilder};
+use crate::support::server::Server;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Options for a rollout that starts with one gateway, and does not soak.
+const WAVES: &str = "--waves 1%,100% --soak 0s --timeout 90s";
+
+/// A server, and gateways `gw-0`, `gw-1`, … in the group `plant`.
+struct Site {
+    gateways: Vec<Gateway>,
+    server: Server,
+}
+
+impl Site {
+    /// `downlink` has the keys of that section in each gateway's local configuration.
+    fn start(count: usize, downlink: &str) -> Self {
+        let mut site = Self { gateways: Vec::new(), server: Server::init() };
+        (0..count).for_each(|_| site.add(Gateway::builder(), "--group plant", downlink));
+        site
+    }
+
+    fn add(&mut self, builder: GatewayBuilder, profile: &str, downlink: &str) {
+        let token = self.server.join_token(&profile.split_whitespace().collect::<Vec<_>>());
+        let builder = builder.name(&format!("gw-{}", self.gateways.len())).join(&token);
+        let gateway = builder.sections(&format!("[downlink]\n{downlink}\n")).start();
+        self.wait_node(&gateway.name, |node| node["present"] == true && node["health"].is_object());
+        self.gateways.push(gateway);
+    }
+
+    /// Runs a command line on the server, and returns its exit code and all its output.
+    fn run(&self, line: &str) -> (i32, String) {
+        let (code, out, err) = self.server.cli(&line.split_whitespace().collect::<Vec<_>>());
+        (code, out + &err)
+    }
+
+    /// Runs a command line that must succeed, and returns its standard output.
+    fn ok(&self, line: &str) -> String {
+        let (code, out, err) = self.server.cli(&line.split_whitespace().collect::<Vec<_>>());
+        let logs: String = self.gateways.iter().map(|gateway| gateway.log_tail()).collect();
+        assert_eq!(code, 0, "tidegate {line}\n{out}{err}\n{logs}");
+        out
+    }
+
+    /// Runs a command line that must end with `code` and print `text`.
+    fn fails(&self, line: &str, code: i32, text: &str) -> String {
+        let (found, said) = self.run(line);
+        assert!(found == code && said.contains(text), "tidegate {line}: exit code {found}\n{said}");
+        said
+    }
+
+    /// Writes a file in the server's directory, and returns its path.
+    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+        let path = self.server.path("work").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content).unwrap();
+        path.display().to_string()
+    }
+
+    fn push_line(&self, document: &str, to: &str) -> String {
+        format!("config push {} {to} --wait {WAVES}", self.file("document.toml", document))
+    }
+
+    fn wait_node(&mut self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+        self.server.wait_until(&format!("/v1/nodes/{name}"), wanted)
+    }
+}
+
+/// Posts `body` as an event of `device`, and returns the status, or `None` without a response.
+fn post(url: &str, device: &str, token: Option<&str>, body: &str) -> Option<u16> {
+    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
+    let request = ureq::Agent::from(config.build()).post(format!("{url}/v1/devices/{device}/events"));
+    let request =
+        token.iter().fold(request, |request, token| request.header("authorization", format!("Bearer {token}")));
+    Some(request.header("content-type", "application/json").send(body).ok()?.status().as_u16())
+}

@@ -1,0 +1,166 @@
+//! Upgrades with good and bad programs. A release is a script that names its version and executes the real program.
+
+use std::fs;
+use std::path::Path;
+
+use super::{PATIENCE, Site, WAVES, post};
+use crate::support::BINARY;
+use crate::support::gateway::Gateway;
+use crate::support::process::{program, run};
+
+const INSTALLED: &str = env!("CARGO_PKG_VERSION");
+const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
+
+/// Returns a program that runs the shell commands `before`, and then the gateway.
+pub(super) fn script(version: &str, before: &str) -> String {
+    let real = program(Path::new(BINARY)).display().to_string();
+    format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
+}
+
+impl Site {
+    pub(super) fn publish(&self, version: &str, content: impl AsRef<[u8]>, options: &str) -> String {
+        let file = self.file(version, content);
+        self.ok(&format!("release publish {version} {}={file} {options}", tidegate_fleet::release::processor()))
+    }
+
+    pub(super) fn wait_version(&mut self, name: &str, version: &str) {
+        self.wait_node(name, |node| node["software"] == version && node["present"] == true);
+    }
+
+    /// Rolls `version` out to the group, and checks that it fails with `reason` on one gateway, and reaches no other.
+    fn expect_failure(&mut self, version: &str, reason: &str) -> String {
+        let said = self.fails(&format!("upgrade {version} --group plant --wait {WAVES}"), 1, reason);
+        assert!(said.contains(&format!("1 of {} gateways received it, 1 failed", self.gateways.len())), "{said}");
+        for at in 0..self.gateways.len() {
+            self.wait_version(&format!("gw-{at}"), INSTALLED);
+            assert_eq!(post(&self.gateways[at].url(), "pump", None, "{}"), Some(202));
+            self.gateways[at].wait_drained(PATIENCE);
+            let kept = fs::read_dir(self.gateways[at].data_dir().join("programs")).into_iter().flatten().flatten();
+            assert!(kept.map(|file| file.file_name()).all(|name| name == "state"));
+        }
+        said
+    }
+}
+
+#[test]
+fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
+    let mut site = Site::start(2, SHORT_TRIAL);
+    let padding: String = crate::support::models::noise(1, 200_000).iter().map(|byte| format!("{byte:02x}")).collect();
+    let first = script("9.0.1", "") + &padding;
+    site.publish("9.0.1", &first, "");
+    site.ok(&format!("upgrade 9.0.1 --all --wait {WAVES}"));
+    site.wait_version("gw-0", "9.0.1");
+    site.wait_version("gw-1", "9.0.1");
+
+    let base = format!("--base {}={}", tidegate_fleet::release::processor(), site.file("base", first));
+    site.publish("9.0.2", script("9.0.2", "") + &padding, &base);
+    site.ok("upgrade 9.0.2 --node gw-0 --wait");
+    site.gateways[0].kill_and_restart();
+    site.wait_node("gw-0", |node| node["health"]["restarts"] == 3 && node["software"] == "9.0.2");
+    assert!(site.ok("release list").contains("0.00 MB"), "the patch is tiny");
+
+    site.fails("upgrade 9.0.1 --node gw-0", 64, "--rollback");
+    // A cloud can assign any release that was ever signed.
+    let url = format!("{}/v1/models/tidegate/assign", site.server.url());
+    let request = site.server.agent().post(url).header("authorization", site.server.bearer());
+    assert_eq!(request.send_json(serde_json::json!({"version": 1, "nodes": ["gw-0"]})).unwrap().status(), 200);
+    site.wait_node("gw-0", |node| {
+        node["models"]["reported"][0]["reason"].as_str().is_some_and(|why| why.starts_with("older"))
+    });
+
+    let artifact = site.server.path("offline-keys/artifact.key").display().to_string();
+    site.fails(&format!("upgrade 9.0.1 --node gw-0 --rollback --sign {artifact}"), 64, "release_keys");
+    site.ok("upgrade 9.0.1 --node gw-0 --rollback --wait");
+    site.wait_version("gw-0", "9.0.1");
+    site.ok(&format!("upgrade {INSTALLED} --all --rollback --wait"));
+    site.wait_version("gw-0", INSTALLED);
+    site.wait_version("gw-1", INSTALLED);
+    site.gateways[0].stop();
+}
+
+#[test]
+fn a_program_that_cannot_run_or_crashes_stops_at_the_canary() {
+    let mut site = Site::start(3, "upgrade_trial = \"10s\"");
+    let mut small = fs::read("/bin/true").unwrap();
+    site.publish("9.0.1", &small[..2000], "");
+    site.expect_failure("9.0.1", "does not run on this");
+    // The ELF header's code for RISC-V.
+    small[18] = 243;
+    site.ok(&format!("release publish 9.0.2 {}", site.file("riscv", &small)));
+    site.expect_failure("9.0.2", "has no program for");
+    site.publish("9.0.3", &small, "");
+    site.expect_failure("9.0.3", "does not run on this");
+    site.publish("9.0.4", script("9.0.4", "echo cannot frobnicate >&2; exit 3"), "");
+    site.expect_failure("9.0.4", "exit status: 3; its last lines: cannot frobnicate");
+    site.publish("9.0.5", script("9.0.5", "(sleep 4; kill -9 $$) &"), "");
+    site.expect_failure("9.0.5", "SIGKILL");
+}
+
+#[test]
+fn a_program_that_hangs_stops_at_the_canary() {
+    let mut site = Site::start(2, "upgrade_trial = \"14s\"");
+    site.publish("9.0.1", script("9.0.1", "exec sleep 600"), "");
+    site.expect_failure("9.0.1", "did not start within 20s");
+    site.publish("9.0.2", script("9.0.2", "(sleep 4; kill -STOP $$) &"), "");
+    site.expect_failure("9.0.2", "its last lines: ");
+}
+
+#[test]
+fn a_program_that_cannot_deliver_stops_at_the_canary() {
+    let mut site = Site::start(2, SHORT_TRIAL);
+    site.publish("9.0.1", script("9.0.1", "export TIDEGATE_UPLINK_TENANT=elsewhere"), "");
+    site.expect_failure("9.0.1", "got no event confirmed");
+}
+
+#[test]
+fn an_upgrade_during_an_outage_is_tried_again() {
+    let mut site = Site::start(1, SHORT_TRIAL);
+    let (once, pid) = (site.server.path("once").display().to_string(), site.server.pid().unwrap());
+    site.publish("9.0.1", script("9.0.1", &format!("mkdir {once} && kill -STOP {pid}")), "");
+    // The server may stop before it answers.
+    let line = ["upgrade", "9.0.1", "--node", "gw-0", "--config", site.server.config()];
+    let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
+    site.gateways[0].wait_for("to give up for now", PATIENCE, |own| own.log().contains("tried again once it can"));
+    site.server.signal("CONT");
+    site.wait_node("gw-0", |node| node["software"] == "9.0.1" && node["models"]["reported"][0]["outcome"] == "active");
+}
+
+#[test]
+fn an_aborted_trial_ends_and_a_damaged_release_gives_way_to_the_installed_program() {
+    let mut site = Site::start(1, "upgrade_trial = \"1h\"");
+    site.publish("9.0.1", script("9.0.1", ""), "");
+    site.ok("upgrade 9.0.1 --node gw-0 --id first");
+    site.wait_version("gw-0", "9.0.1");
+    assert!(site.ok("nodes").contains("upgrade on trial"));
+    site.ok("rollout abort first");
+    site.wait_version("gw-0", INSTALLED);
+
+    site.gateways[0].edit_config("1h", "1s");
+    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.gateways[0].stop();
+    let files = fs::read_dir(site.gateways[0].data_dir().join("programs")).unwrap().flatten();
+    files.filter(|file| file.file_name() != "state").for_each(|file| fs::write(file.path(), "#!/bin/sh\n").unwrap());
+    site.gateways[0].start_again();
+    site.wait_node("gw-0", |node| node["software"] == INSTALLED && node["problems"][0]["code"] == "upgrade-fallback");
+    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.wait_version("gw-0", "9.0.1");
+}
+
+#[test]
+fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
+    let mut site = Site::start(0, "");
+    site.publish("9.0.1", script("9.0.1", ""), "");
+    let (token, gateway) = (site.server.join_token(&[]), Gateway::builder().name("gw-0").start());
+    site.gateways.push(gateway);
+    let (code, _, said) =
+        run(Path::new(BINARY), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
+    assert_eq!(code, 0, "{said}");
+    site.wait_version("gw-0", INSTALLED);
+    site.fails("upgrade 9.0.1 --node gw-0 --wait", 1, "downlink.upgrades = true");
+
+    site.gateways[0].stop();
+    let mut command = std::process::Command::new(BINARY);
+    command.args(["edge", "--config", site.gateways[0].config()]).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
+    let _pod = crate::support::process::Running(command.spawn().unwrap());
+    site.fails("upgrade 9.0.1 --node gw-0 --wait", 1, "runs in a container");
+}
