@@ -19,12 +19,13 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
     ("Look", &["doctor", "nodes", "logs", "tail", "audit", "outbox", "replay"]),
     ("Change", &["config", "model", "rollout", "command", "devices", "upgrade"]),
-    ("Set up", &["init", "join-token", "join", "login", "operators", "keys"]),
+    ("Set up", &["init", "join-token", "join", "login", "keys"]),
 ];
 
 /// Commands that few people need. They are only named, so that the overview fits on one screen.
-const MORE: [&str; 11] = [
+const MORE: [&str; 12] = [
     "check",
+    "operators",
     "operator-log",
     "restart",
     "release",
@@ -36,6 +37,8 @@ const MORE: [&str; 11] = [
     "completions",
     "man",
 ];
+
+const MORE_PER_LINE: usize = 7;
 
 pub const AFTER_COMPLETIONS: &str = "\
 Install for all users (as root; takes effect in new shells):
@@ -91,7 +94,8 @@ fn overview(top: &clap::Command) -> String {
         }
     }
     let more: Vec<&str> = MORE.into_iter().filter(|name| top.find_subcommand(name).is_some()).collect();
-    format!("{out}More: {}\n", more.join(", "))
+    let lines: Vec<String> = more.chunks(MORE_PER_LINE).map(|names| names.join(", ")).collect();
+    format!("{out}More: {}\n", lines.join(",\n      "))
 }
 
 fn summary(command: &clap::Command) -> String {
@@ -161,7 +165,8 @@ mod tests {
         assert!(long.lines().all(|line| line.chars().count() <= 80), "{long}");
         for listed in command().get_subcommands() {
             let row = format!("  {} ", listed.get_name());
-            let is_named = long.lines().last().unwrap().split([' ', ',']).any(|word| word == listed.get_name());
+            let is_named =
+                long.split("More:").last().unwrap().split([' ', ',', '\n']).any(|word| word == listed.get_name());
             assert!(is_named || long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
         }
         assert_eq!(long.contains("\n  edge "), cfg!(feature = "edge"));

@@ -155,7 +155,10 @@ impl LayerDocument {
             ConfigErrors::new(vec![Problem { location, key: key.to_owned(), text }])
         };
         let header = Header::of(name, text)?;
-        let mut settings: Table = text.parse().map_err(|e: toml::de::Error| error("", e.message().to_owned()))?;
+        let mut settings: Table = text.parse().map_err(|e: toml::de::Error| {
+            // Our own parser names the line and the key.
+            check_alone(PushedDocument { name, text }).err().unwrap_or_else(|| error("", e.message().to_owned()))
+        })?;
         let declared = settings.remove(Header::NAME).and_then(|section| section.get(VARIABLES).cloned());
         let mut variables = BTreeMap::new();
         if let Some(declared) = &declared {

@@ -16,6 +16,7 @@
 pub mod agents;
 pub mod app;
 mod blocking;
+mod command_json;
 pub mod inference;
 pub mod ingest;
 pub mod upgrade;

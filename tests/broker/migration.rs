@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tidegate_fleet::artifact::SecretKey;
-use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::stored_in;
@@ -22,6 +20,8 @@ use crate::support::oracle::judge;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use crate::support::{topic, wait_for_count};
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_pulsar::names;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const TENANT: &str = "plant";
@@ -197,6 +197,7 @@ impl Server {
         fs::write(&model, noise(1, 4 << 20)).unwrap();
         self.operate(&format!("config push {document} --sign {anna} --version 7 --all --waves 100% --soak 0s --wait"));
         self.operate(&format!("model publish press {model} --format opaque --sign {anna}"));
+        self.operate("nodes set press-8 --group new");
         self.operate("command send valve close --node press-8 --id before");
         self.send_without_a_gateway(1);
         wait_json(&mut cloud, "/v1/audit?sink=late", |audit| audit["totals"]["without_stream"] == 1);

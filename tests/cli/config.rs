@@ -270,7 +270,7 @@ fn config_and_key_command_usage_errors_include_remedies() {
     assert!(desk.refused(&["signing", "./a.key"]).contains("already exists, and keys are never overwritten"));
     assert_eq!(fs::read(desk.path("a.key")).unwrap(), before);
     assert!(desk.refused(&["signing", "./none/a.key"]).contains("the directory of none/a.key does not exist"));
-    desk.write("d.toml", "[document]\nversion = 3\n");
+    desk.write("d.toml", "[document]\nversion = 3\nexpires = 2099-01-01T00:00:00Z\n");
     for (words, answer) in [
         (
             ["sign", "./d.toml", "--key", "./d.toml"].as_slice(),
@@ -287,10 +287,6 @@ fn config_and_key_command_usage_errors_include_remedies() {
             "--expires: \"soon\" is not a valid duration",
         ),
         (&["sign", "./e.toml", "--key", "./a.key", "--version", "0"], "0 is not in 1..=9007199254740991"),
-        (
-            &["sign", "./f.toml", "--key", "./a.key", "--version", "2"],
-            "[document] has no version; add version = 2 to it",
-        ),
         (&["sign", "./none.toml", "--key", "./a.key"], "cannot read none.toml: No such file"),
         (
             &["diff", "./d.toml"],
@@ -303,7 +299,6 @@ fn config_and_key_command_usage_errors_include_remedies() {
         ),
     ] {
         desk.write("e.toml", "");
-        desk.write("f.toml", "[document]\nexpires = 2027-01-31T12:00:00Z\n");
         let err = desk.refused(words);
         assert!(err.contains(answer), "{words:?}: {err}");
     }

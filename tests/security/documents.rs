@@ -130,7 +130,13 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 async fn pushed_bridge_may_read_password_file_only_if_local_configuration_allows_it() {
     let mut site = start_site("confined").await;
     let (fake_cloud, node) = site.fake_cloud_and_gateway();
-    let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
+    let broker = Server::answering(|packet| match packet[0] {
+        // CONNECT gets a CONNACK, and SUBSCRIBE a SUBACK with its packet ID (MQTT 3.1.1, sections 3.2 and 3.9).
+        0x10 => vec![0x20, 2, 0, 0],
+        0x82 => vec![0x90, 3, packet[2], packet[3], 1],
+        _ => Vec::new(),
+    });
+    let (other, file) = (broker, node.config_file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     for line in [format!("allowed_servers = [\"mqtt://{}\"]", other.address), format!("allowed_files = [{file:?}]")] {
         let (outcome, detail) = push(fake_cloud, node, &bridge(&other, &file)).await;

@@ -18,7 +18,7 @@ a release key, which nothing else needs. \"tidegate upgrade\" then rolls the rel
 
 With --base, gateways that run that earlier program download only a patch.
 
-  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz --base tidegate-edge-0.3.0-armv7.tar.gz
+  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz --base old/tidegate
   tidegate release publish 0.3.1 target/dist/tidegate --sign release.key
   tidegate upgrade 0.3.1 --group plant-7
 

@@ -180,7 +180,7 @@ impl AuditedSite {
     /// Returns the row of `node` in the output of `tidegate nodes`.
     pub fn node_row(&self, node: &str) -> Result<String, String> {
         let (code, out, err) = run(Path::new(BINARY), &["nodes", node, "--config", self.clouds[0].config()]);
-        if code == 0 { Ok(out) } else { Err(err) }
+        out.lines().nth(1).filter(|_| code == 0).map(str::to_owned).ok_or(err)
     }
 }
 

@@ -1,15 +1,13 @@
 //! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `nodes`.
 
+use super::fake_gateways::{BAD, FakeGateways};
+use super::site::{document, start_site};
+use crate::support::keys::{CONTROLLER, key};
+use crate::support::site::PATIENCE;
 use tidegate_cloud::topics::{Cluster, TopicEvent, tail};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, TrustStore};
 use tidegate_pulsar::names;
-
-use super::fake_gateways::{BAD, FakeGateways};
-use super::site::{document, start_site};
-use crate::support::keys::CONTROLLER;
-use crate::support::keys::key;
-use crate::support::site::PATIENCE;
 
 fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
     let (is, out, err) = done;
@@ -53,7 +51,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&done, 1, &["aborted", "1 failed", "failed: press-2: not-connected"]);
     site.wait(0, "/v1/nodes/press-2", |node| node["assignment"]["outstanding"] == false);
     let nodes = site.cli(0, &["nodes", "--group", "plant-7"]);
-    told(&nodes, 0, &["press-1", "version 2", "ok"]);
+    told(&nodes, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
     assert_eq!(nodes.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", nodes.1);
     told(&site.cli(0, &["nodes", "press-9"]), 64, &["press-9", "never reported"]);
 
@@ -63,7 +61,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&done, 0, &["failure", "not-connected", "version 3", "success"]);
 
     let done = site.cli(0, &["config", "rollback", "--node", "press-3", "--wait"]);
-    told(&done, 0, &["press-3: rolling back to version 1", "completed: 1 of 1"]);
+    told(&done, 0, &["press-3: removing the gateway layer", "completed: 1 of 1"]);
     assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (2, 1));
     let done = site.cli(0, &["config", "rollback", "--all", "--to", "local", "--wait"]);
     told(&done, 0, &["local, completed: 3 of 3"]);
@@ -98,6 +96,8 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
     site.wait_ready(0);
     let send =
         |more: &[&str]| site.cli(0, &[&["command", "send", "sensor-3", "reboot", "--node", "press-7"], more].concat());
+    told(&send(&[]), 64, &["there is no gateway press-7"]);
+    told(&site.cli(0, &["nodes", "set", "press-7", "--group", "new"]), 0, &[]);
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
     told(&send(&["--id", "c 1"]), 64, &["422"]);
     told(&send(&["--expires", "10000d"]), 64, &["at most 365d"]);

@@ -6,9 +6,7 @@ use std::net::TcpStream;
 use serde_json::{Value, json};
 
 use super::site::{document, plan, sha256, start_site};
-use crate::support::keys::ARTIFACT;
-use crate::support::keys::CONTROLLER;
-use crate::support::keys::signed_document;
+use crate::support::keys::{ARTIFACT, CONTROLLER, signed_document};
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -140,6 +138,7 @@ const GIVEN_UP: usize = 5;
 async fn operator_request_completes_and_is_logged_after_client_disconnects() {
     let site = start_site("orders-gone", 1, "");
     site.wait_ready(0);
+    assert_eq!(site.request(0, "POST", "/v1/nodes/press-7/set", r#"{"groups":["new"]}"#).0, 200);
     let (path, body) = ("/v1/nodes/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
     let url = site.clouds[0].url();
     let address = url.strip_prefix("http://").unwrap();
@@ -155,9 +154,10 @@ async fn operator_request_completes_and_is_logged_after_client_disconnects() {
         client.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
         client.write_all(body.as_bytes()).unwrap();
     }
-    let all = |orders: &Value| orders["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP);
+    let all = |orders: &Value| orders["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP + 1);
     let orders = site.wait(0, "/v1/operator-log", all);
-    assert!(orders["items"].as_array().unwrap().iter().all(|order| order["status"] == 201), "{orders:#}");
+    let sent = orders["items"].as_array().unwrap().iter().filter(|order| order["status"] == 201);
+    assert_eq!(sent.count(), GIVEN_UP, "{orders:#}");
     let (status, answer) = site.request(0, "POST", path, body);
     assert_eq!(status, 201, "{answer:#}");
 }

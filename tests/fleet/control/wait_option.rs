@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use super::fake_gateways::{BAD, FakeGateways};
 use super::site::{document, plan, start_site};
 use crate::support::eventually;
-use crate::support::site::PATIENCE;
-use crate::support::site::Site;
+use crate::support::site::{PATIENCE, Site};
 
 impl Site {
     /// Pushes `text` as a document of `version`, and waits.
@@ -178,7 +177,7 @@ async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
     let (code, text) = site.push_of(1, "max_batch = 5", &["--node", "press-1"]);
     assert_eq!(code, 0, "{text}");
     // It completes although the document fails there.
-    let bad = site.store(0, &document(2, BAD));
+    let bad = site.store(0, &(document(2, BAD) + "nodes = [\"press-1\"]\n"));
     let mut lenient = plan(&[100], 0);
     lenient["on_failure"] = json!("pause");
     site.push(0, "bad", Some(&bad), &json!({ "nodes": ["press-1"] }), &lenient);

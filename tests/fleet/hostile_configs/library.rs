@@ -345,12 +345,12 @@ fn ways_in() -> Vec<Entry> {
         document(
             "bridge-to-nowhere",
             |_| "[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:9\"\ntopics = [\"#\"]\n".into(),
-            COMMITTED,
+            Becomes::Tried(&["unhealthy"]),
         ),
         document(
             "bridge-to-a-mute-host",
             |p| format!("[[bridge]]\nname = \"old\"\nurl = \"mqtt://{}\"\ntopics = [\"#\"]\n", p.taken),
-            COMMITTED,
+            Becomes::Tried(&["unhealthy"]),
         ),
         message(
             "bridge-to-itself",

@@ -5,9 +5,6 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tidegate_fleet::artifact::SecretKey;
-use tidegate_fleet::join::{Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
-use tidegate_pulsar::names;
 
 use crate::support::BINARY;
 use crate::support::files::read_events;
@@ -15,6 +12,9 @@ use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::process::{Tidegate, pause_since, run};
 use crate::support::server::{HOST, Server};
 use crate::support::site::PATIENCE;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::join::{Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
+use tidegate_pulsar::names;
 
 const PRESS: &str = "/v1/nodes/press-7";
 const DATA: &str = r#"{"posted":true}"#;
@@ -249,7 +249,9 @@ fn card_restored_on_the_same_hardware_needs_no_operator() {
     gateway.start_again();
     post(&gateway, 3);
     server.wait_exact(5);
-    server.wait_until(PRESS, |node| node["present"] == true);
+    server.wait_until(PRESS, |node| {
+        node["present"] == true && node["health"]["restarts"] == 1 && node["problems"][0].is_null()
+    });
     let listed = server.succeed(&["nodes"]);
     assert!(listed.lines().count() == 2 && listed.ends_with("ok\n"), "{listed}");
 }

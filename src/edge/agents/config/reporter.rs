@@ -30,7 +30,7 @@ const REJECTIONS_MAX: usize = 16;
 /// Interval for repeating the whole progress of the lanes, in case a sink has started over with empty state.
 const WHOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Time after a start in which changes are looked for more often, because links and bridges are still connecting.
+/// Time after a connect in which changes are looked for more often, because lanes and bridges are connecting too.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
 
 /// The kind of a report, which determines how it is retried.
@@ -61,6 +61,7 @@ pub struct Reporter {
     unsent_rejections: VecDeque<GatewayReport>,
     /// Time of the next check whether a heartbeat is due. `None` while disconnected.
     presence_due: Option<Instant>,
+    connected_at: Instant,
     pub heartbeats: Heartbeats,
     /// When the whole progress of the lanes was last sent, and what the cloud knows of it now.
     progress: Option<(Instant, Vec<LaneProgress>)>,
@@ -86,6 +87,7 @@ impl Reporter {
                 queue,
                 unsent_rejections: VecDeque::new(),
                 presence_due: None,
+                connected_at: Instant::now(),
                 heartbeats: Heartbeats::default(),
                 progress: None,
             },
@@ -138,7 +140,8 @@ impl Reporter {
 
     /// Handles a new connection to the cloud: sends the queued rejection reports and schedules an immediate heartbeat.
     pub fn link_up(&mut self) {
-        self.presence_due = Some(Instant::now());
+        self.connected_at = Instant::now();
+        self.presence_due = Some(self.connected_at);
         self.heartbeats.request();
         self.progress = None;
         self.resend_rejections();
@@ -207,7 +210,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
-        let every = if self.origin.elapsed() < SETTLING_TIME { every.min(SETTLING_TIME / 4) } else { every };
+        let every =
+            if self.reporter.connected_at.elapsed() < SETTLING_TIME { every.min(SETTLING_TIME / 4) } else { every };
         self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
     }
 

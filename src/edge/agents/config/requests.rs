@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use crate::blocking::run_blocking;
-use crate::ingest::http::commands::json;
+use crate::command_json;
 use tidegate_commands::{CommandState, Commands};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::logs::archive::Archive;
@@ -102,7 +102,7 @@ impl Requests {
 
     async fn waiting_commands(&self, device: &str) -> Result<Vec<u8>, String> {
         let waiting = self.commands.waiting(device, 0, ANSWER_BYTES_MAX / 2).await.map_err(|e| e.to_string())?;
-        let lines = waiting.iter().map(|command| json::waiting(&|at| self.commands.to_timestamp(at), command));
+        let lines = waiting.iter().map(|command| command_json::waiting(&|at| self.commands.to_timestamp(at), command));
         Ok(lines.flat_map(|line| line.into_iter().chain(*b"\n")).collect())
     }
 
@@ -114,7 +114,7 @@ impl Requests {
                 Some(CommandState::Waiting(_)) if Instant::now() < until => {
                     let _ = tokio::time::timeout_at(until, watcher.changed()).await;
                 }
-                Some(state) => return Ok(json::state(&|at| self.commands.to_timestamp(at), &state)),
+                Some(state) => return Ok(command_json::state(&|at| self.commands.to_timestamp(at), &state)),
                 None => {
                     let unknown = || format!("device {device:?} has no command {id:?}, or it ended too long ago");
                     let (subject, outcome) = self.commands.unqueued(device, id).ok_or_else(unknown)?;

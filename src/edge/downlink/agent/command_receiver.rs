@@ -285,7 +285,7 @@ mod tests {
             trust: watch::channel(Arc::new(TrustStore::of_controller(key.public()))).1,
             rejected: mpsc::channel(1).0,
         };
-        let verify = |hour: i64| {
+        let handle = async |hour: i64| {
             let at = |hour: i64| Timestamp::from_unix_ms(1_800_000_000_000 + hour * 3_600_000);
             let command = Command {
                 node: "press-7".to_owned(),
@@ -299,8 +299,9 @@ mod tests {
                 by: String::new(),
             };
             let bytes: Bytes = command.to_envelope().signed_by(&key).encode().into();
-            receiver.verify(&bytes).map(drop).map_err(|(code, _)| code)
+            assert!(receiver.verify(&bytes).is_ok());
+            receiver.store(&command).await.map_err(|(code, _)| code)
         };
-        assert_eq!([0, 48, 0].map(verify), [Ok(()), Ok(()), Err("expired")]);
+        assert_eq!([handle(0).await, handle(48).await, handle(0).await], [Ok(()), Ok(()), Err("expired")]);
     }
 }

@@ -15,7 +15,6 @@
 
 mod config;
 mod device;
-pub mod json;
 mod operator;
 mod stream;
 

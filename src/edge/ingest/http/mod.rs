@@ -24,7 +24,7 @@ mod inflate;
 mod influx;
 mod metrics;
 #[cfg(test)]
-mod openapi;
+pub(crate) mod openapi;
 mod problem;
 mod stall_guard;
 mod timer;

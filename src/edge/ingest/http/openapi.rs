@@ -6,8 +6,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::commands::json::{self, CommandView};
 use super::{admin, devices, events, history, problem};
+use crate::command_json::{self, CommandView};
 use tidegate_commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSION_NAME_BYTES_MAX};
 use tidegate_common::openapi::{self, AddSchema, content, reference};
@@ -366,7 +366,7 @@ fn document() -> Value {
         let (method, path) = described.route.split_once(' ').unwrap();
         paths[path][method.to_lowercase()] = operation(described, path);
     }
-    let requests: &[AddSchema] = schema_types![json::Document, CommandResult, Attribute, EntityTags];
+    let requests: &[AddSchema] = schema_types![command_json::Document, CommandResult, Attribute, EntityTags];
     let responses: &[AddSchema] = schema_types! {
         problem::Document, events::Accepted, CommandList, CommandReceipt, ConfigVersion, devices::DeviceList,
         admin::Status, history::HistoryResponse, Liveness, admin::Ready,

@@ -20,7 +20,7 @@ fn assignment_without_models_omits_the_models_field() {
     let payload = serde_json::to_string(&assignment(3, None, 0)).unwrap();
     assert_eq!(
         payload,
-        r#"{"node":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","document":null,"reason":"a test","by":"anna"}"#
+        r#"{"node":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","documents":[],"reason":"a test","by":"anna"}"#
     );
     // An assignment without the field assigns no models.
     let read: Assignment = serde_json::from_str(&payload).unwrap();
@@ -37,7 +37,7 @@ fn assignment_json_lists_each_model_with_name_version_digest_and_mode() {
         format!(r#"{{"name":"{name}","version":{version},"digest":"{digest}","mode":"{mode}"}}"#)
     };
     let listed = [model("anomaly", 7, "active"), model("anomaly", 8, "shadow"), model("old", 1, "off")].join(",");
-    assert!(payload.contains(&format!(r#""document":null,"models":[{listed}],"reason""#)), "{payload}");
+    assert!(payload.contains(&format!(r#""documents":[],"models":[{listed}],"reason""#)), "{payload}");
     assert_eq!(assigned(models.clone()).unwrap().assignment.models, models);
 }
 

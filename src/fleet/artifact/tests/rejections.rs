@@ -152,18 +152,13 @@ fn validly_signed_but_malformed_assignment_is_rejected() {
         |a| a["by"] = "a\nb".into(),
         |a| a["issued_at"] = "yesterday".into(),
         |a| a["only_on_sundays"] = true.into(),
-        |a| a["document"] = serde_json::json!({"sha256": "00", "version": 1}),
-        |a| a["document"] = serde_json::json!({"sha256": "00".repeat(32), "version": 0}),
-        |a| drop(a.as_object_mut().unwrap().remove("document")),
+        |a| a["documents"] = serde_json::json!([{"sha256": "00", "version": 1}]),
+        |a| a["documents"] = serde_json::json!([{"sha256": "00".repeat(32), "version": 0}]),
+        |a| drop(a.as_object_mut().unwrap().remove("documents")),
     ] {
         let mut shown = serde_json::to_value(assignment(4, None, 0)).unwrap();
         edit(&mut shown);
         let got = with(&edit);
-        // A missing document is read as null, which selects the local configuration.
-        if shown.get("document").is_none() {
-            assert!(got.is_ok());
-            continue;
-        }
         assert_eq!(got.unwrap_err().code(), "malformed", "{shown}");
     }
 }

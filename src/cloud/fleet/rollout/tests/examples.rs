@@ -278,7 +278,7 @@ fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
         operator(&mut state, EventKind::Departed { nodes: vec!["".into()] }),
         Err(EventRejection::Malformed(_))
     ));
-    let reason = "x".repeat(513);
+    let reason = "x".repeat(crate::fleet::rollout::REASON_BYTES_MAX + 1);
     assert!(matches!(
         operator(&mut state, EventKind::Aborted { rollout: rollout(1), reason }),
         Err(EventRejection::Malformed(_))
@@ -522,7 +522,7 @@ fn rollout_records_from_earlier_releases_round_trip_unchanged() {
         r#"{"at_ms":3,"by":{"operator":{"name":"ada"}},"what":{"enrolled":{"rollout":"r","nodes":["press-7"]}}}"#,
         r#"{"at_ms":4,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"node":"press-7","number":3,"verdict":"failure","reason":"unhealthy"}]}}}"#,
         r#"{"at_ms":5,"by":{"operator":{"name":"ada"}},"what":{"advanced":{"rollout":"r","wave":1}}}"#,
-        r#"{"at_ms":6,"by":{"operator":{"name":"ada"}},"what":{"assigned":{"nodes":["press-7"],"target":null}}}"#,
+        r#"{"at_ms":6,"by":{"operator":{"name":"ada"}},"what":{"assigned":{"nodes":["press-7"],"target":{"layers":[]}}}}"#,
     ];
     let since_then = [
         r#"{"at_ms":7,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"soaking":{"rollout":"r"}}}"#,

@@ -102,8 +102,8 @@ fn full_queue_of_config_trial_reports_drops_oldest_and_counts_the_drops() {
 
 #[test]
 fn config_trial_failure_message_is_truncated_at_character_boundary() {
-    let failure = Failure::new(ConfigFailureReason::Invalid, "€".repeat(100));
-    assert_eq!(failure.detail, "€".repeat(85));
+    let failure = Failure::new(ConfigFailureReason::Invalid, "€".repeat(300));
+    assert_eq!(failure.detail, "€".repeat(225) + " …");
 }
 
 /// Every later release must read this record.

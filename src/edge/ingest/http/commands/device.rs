@@ -8,7 +8,8 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 use super::stream::{self, LAST_EVENT_ID};
-use super::{ServerState, json, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
+use super::{ServerState, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
+use crate::command_json;
 use crate::ingest::http::problem::{self, FullResponse, HttpResponse};
 use tidegate_commands::result::{ANSWER_BYTES_MAX, parse};
 use tidegate_commands::{AnswerResult, CommandError, CommandState, Transport};
@@ -48,7 +49,7 @@ pub async fn all(
         if i > 0 {
             body.push(b',');
         }
-        body.extend_from_slice(&json::waiting(&|at| commands.to_timestamp(at), command));
+        body.extend_from_slice(&command_json::waiting(&|at| commands.to_timestamp(at), command));
         commands.delivered(Transport::Poll);
     }
     body.extend_from_slice(b"]}\n");
@@ -77,7 +78,7 @@ pub async fn one(
             None => with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?,
         };
     }
-    Ok(no_store(problem::json_response(StatusCode::OK, json::state(&|at| commands.to_timestamp(at), &state))))
+    Ok(no_store(problem::json_response(StatusCode::OK, command_json::state(&|at| commands.to_timestamp(at), &state))))
 }
 
 /// Stores the result that a device reports for a command. Responds with 200 once the result is on disk.

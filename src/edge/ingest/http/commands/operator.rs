@@ -6,7 +6,8 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{ServerState, json, query, read_small_body, with_commit_timeout};
+use super::{ServerState, query, read_small_body, with_commit_timeout};
+use crate::command_json;
 use crate::ingest::http::problem::{self, FullResponse};
 use tidegate_commands::{AddResult, CommandError, CommandState};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -29,7 +30,7 @@ pub async fn post(
     let commands = &shared.gateway.commands;
     // JSON escapes and base64 at most double the size, except for text full of control characters.
     let body = read_small_body(shared, who, body, commands.payload_bytes_max() * 2 + ENVELOPE_BYTES).await?;
-    let added = with_commit_timeout(commands.add(json::request(who.name(), device, &body)?)).await?;
+    let added = with_commit_timeout(commands.add(command_json::request(who.name(), device, &body)?)).await?;
     let (status, state) = match added {
         AddResult::New(command) => (StatusCode::CREATED, CommandState::Waiting(command)),
         AddResult::Repeated(state) => (StatusCode::OK, state),
@@ -39,7 +40,7 @@ pub async fn post(
         CommandState::Closed(closed) => &closed.id,
     };
     let location = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
-    let mut response = problem::json_response(status, json::state(&|at| commands.to_timestamp(at), &state));
+    let mut response = problem::json_response(status, command_json::state(&|at| commands.to_timestamp(at), &state));
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(LOCATION, location);
     }
@@ -75,7 +76,9 @@ pub async fn cancel(shared: &ServerState, device: &str, id: &str) -> Result<Full
         return Err(Rejection::new(RejectionKind::CommandFinished, detail));
     }
     match with_commit_timeout(commands.cancel(device, id)).await? {
-        Some(state) => Ok(problem::json_response(StatusCode::OK, json::state(&|at| commands.to_timestamp(at), &state))),
+        Some(state) => {
+            Ok(problem::json_response(StatusCode::OK, command_json::state(&|at| commands.to_timestamp(at), &state)))
+        }
         None => Err(super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() })),
     }
 }

@@ -17,7 +17,8 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use tokio_util::sync::CancellationToken;
 
 use super::device::no_store;
-use super::{ListenerPermit, ServerState, json, with_commit_timeout};
+use super::{ListenerPermit, ServerState, with_commit_timeout};
+use crate::command_json;
 use crate::ingest::http::problem::HttpResponse;
 use tidegate_commands::{Commands, DeviceWatcher, Transport};
 use tidegate_decode::rejection::Rejection;
@@ -86,7 +87,7 @@ impl Listener {
             if let Some(command) = with_commit_timeout(next).await.ok()?.first() {
                 self.after = command.seq;
                 self.commands.delivered(Transport::Stream);
-                return Some(event(&command.id, &json::waiting(&|at| self.commands.to_timestamp(at), command)));
+                return Some(event(&command.id, &command_json::waiting(&|at| self.commands.to_timestamp(at), command)));
             }
             tokio::select! {
                 biased;

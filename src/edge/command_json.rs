@@ -1,4 +1,4 @@
-//! Parses and renders the JSON representation of commands.
+//! Parses and renders the JSON representation of commands, for the HTTP API and for answers to the center.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use serde_json::value::RawValue;
 
 #[cfg(test)]
 use crate::ingest::http::openapi;
-use crate::ingest::http::problem::to_json;
 use tidegate_commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
 use tidegate_commands::{CommandState, Request};
 use tidegate_common::event::Timestamp;
@@ -149,6 +148,10 @@ fn finished(to_timestamp: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> 
         detail: serde_json::from_slice(&closed.outcome.detail).ok(),
         ..CommandView::default()
     })
+}
+
+fn to_json(view: &CommandView<'_>) -> Vec<u8> {
+    serde_json::to_vec(view).unwrap_or_default()
 }
 
 /// Renders a waiting or finished command as JSON.
