@@ -9,7 +9,9 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use super::programs::Programs;
 use super::state::{Candidate, Program, STARTS_MAX, Stage, UpgradeState};
 use super::supervisor::{self, Ending};
-use tidegate_common::sys::run::{LAUNCHER_VARIABLE, RELEASE_VARIABLE, again, installed_program, restart};
+use tidegate_common::sys::run::{
+    LAUNCHER_VARIABLE, RELEASE_VARIABLE, SUPERVISED_VARIABLE, again, installed_program, restart,
+};
 use tidegate_common::sys::sd_notify;
 use tidegate_config::edge::EdgeConfig;
 use tidegate_config::{Env, LocalConfig};
@@ -28,6 +30,10 @@ pub fn launch(config_file: Option<&Path>) {
     if let Some(candidate) = std::env::var_os(CANDIDATE_VARIABLE) {
         // Whatever the candidate does, it must not outlive its supervisor. The setting survives `exec`.
         let _ = set_parent_process_death_signal(Some(Signal::KILL));
+        // The signal is not sent for a parent that has died already.
+        if std::env::var(SUPERVISED_VARIABLE) != Ok(std::os::unix::process::parent_id().to_string()) {
+            std::process::exit(1);
+        }
         let error = again(Path::new(&candidate)).env_remove(CANDIDATE_VARIABLE).exec();
         eprintln!("cannot execute the program: {error}");
         std::process::exit(126);

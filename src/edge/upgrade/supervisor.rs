@@ -74,7 +74,7 @@ async fn run(mut command: Command, programs: &Programs, program: Program, config
     let silence = config.downlink.upgrade_trial.clamp(SILENCE.0, SILENCE.1);
     let silence = sd_notify::watchdog().map_or(silence, |own| own.min(silence));
     command.env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", silence.as_micros().to_string());
-    command.env_remove("WATCHDOG_PID").env(SUPERVISED_VARIABLE, "1").stderr(Stdio::piped());
+    command.env_remove("WATCHDOG_PID").env(SUPERVISED_VARIABLE, std::process::id().to_string()).stderr(Stdio::piped());
     let [mut terminate, mut interrupt, mut hang_up] =
         [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;

@@ -77,7 +77,9 @@ impl Drop for StopOnDrop<'_> {
 /// Kills the process, and waits until the child that it may have had has died too.
 fn kill(gateway: &mut Gateway) {
     gateway.kill9();
+    let killed = std::time::Instant::now();
     while Command::new("pgrep").args(["-f", gateway.config()]).output().unwrap().status.success() {
+        assert!(killed.elapsed() < PATIENCE, "the candidate has outlived its supervisor");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -115,6 +117,7 @@ fn power_cuts_during_upgrades_strand_no_gateway_and_lose_no_event() {
     upgrade_with_interruptions(site, |gateway| {
         card.run(CUT);
         kill(gateway);
-        card.run("umount data; mount -o loop image data");
+        // A process has no name any more while its last threads still hold files.
+        card.run("for _ in $(seq 600); do ! umount data || break; sleep 0.1; done; mount -o loop image data");
     });
 }
