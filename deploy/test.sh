@@ -38,6 +38,7 @@ install_all() {
   need_mosquitto
   need_postgres
   need tinyproxy=tinyproxy-bin faketime=faketime
+  has prometheus-alertmanager || need_server prometheus-alertmanager
   is_installed squid-openssl || need_server squid-openssl squid
   . deploy/python.sh
   . deploy/node.sh

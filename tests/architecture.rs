@@ -27,8 +27,10 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
 ];
 
 /// The modules of the cloud crate, from the bottom up. Each may import only those before it.
-const CLOUD_ROOMS: &[&str] =
-    &["topics", "audit", "store", "fleet", "history", "stream", "replay", "migrate", "api", "run"];
+const CLOUD_ROOMS: &[&str] = &[
+    "topics", "audit", "store", "fleet", "history", "alerts", "keeper", "stream", "export", "replay", "migrate", "api",
+    "run",
+];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[

@@ -113,7 +113,7 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
         prefix: "kill-test-".into(),
     };
     let fleet = HttpDevices::start(plan.clone());
-    let is_shown = |cloud: &Tidegate| cloud.get("/v1/readings").is_some_and(|page| page["total"].as_u64() > Some(0));
+    let is_shown = |cloud: &Tidegate| cloud.get("/v1/devices").is_some_and(|page| page["total"].as_u64() > Some(0));
     system.cloud.wait_for("to show the first event", START_MAX, is_shown);
     say(&format!("the first event is in the console {:.2} s after the start", started.elapsed().as_secs_f64()));
     let watched = watch(&mut system, &fleet, total)?;

@@ -60,7 +60,8 @@ async fn retain(broker: &Broker) {
             if log.should_log("") {
                 tracing::warn!(
                     "the broker is short of disk space and deletes acknowledged messages early, so replays reach \
-                     less far back; free up disk space, or raise broker.disk_max"
+                     less far back; {}",
+                    store.space.remedy()
                 );
             }
         }

@@ -22,6 +22,9 @@ const SEGMENT_BYTES_MAX: u64 = 32 << 20;
 /// Upper limit of the disk space reserved for the catalog, so that acknowledgments can be saved on a full disk.
 const FREE_BYTES_MAX: u64 = 256 << 20;
 
+/// Keeps segments and margins usable after a start on a full disk.
+const SCALE_MIN: u64 = 16 << 20;
+
 pub struct Store {
     pub catalog: Catalog,
     /// The directory of all segment files.
@@ -55,6 +58,8 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Counts the bytes of segment files against `broker.disk_max` and against the free space of their disk.
 pub struct Space {
     max: u64,
+    /// What the broker can use at most: `max`, or less on a small disk. Margins are a share of it.
+    scale: u64,
     used: AtomicI64,
     /// Bytes of accepted entries that are not written yet.
     reserved: AtomicI64,
@@ -68,16 +73,17 @@ pub struct Space {
 
 impl Space {
     pub fn new(max: u64, used: u64, free: u64) -> Self {
+        let scale = max.min(used.saturating_add(free).max(SCALE_MIN));
         let [used, reserved, free, deletable] = [used, 0, free, 0].map(|bytes| AtomicI64::new(signed(bytes)));
-        Self { max, used, reserved, free, deletable, pressure: Notify::new() }
+        Self { max, scale, used, reserved, free, deletable, pressure: Notify::new() }
     }
 
     pub fn segment_bytes(&self) -> u64 {
-        (self.max / 16).min(SEGMENT_BYTES_MAX)
+        (self.scale / 16).min(SEGMENT_BYTES_MAX)
     }
 
     fn margin(&self) -> i64 {
-        signed((self.max / 16).min(FREE_BYTES_MAX))
+        signed((self.scale / 16).min(FREE_BYTES_MAX))
     }
 
     /// Returns the room below `broker.disk_max`, and the room on the disk.
@@ -90,6 +96,12 @@ impl Space {
     pub fn available(&self) -> u64 {
         let (below_max, on_disk) = self.rooms();
         (below_max.min(on_disk) + self.deletable.load(Relaxed).max(0)).max(0).cast_unsigned()
+    }
+
+    /// Returns what would give more room.
+    pub fn remedy(&self) -> &'static str {
+        let (below_max, on_disk) = self.rooms();
+        if below_max <= on_disk { "raise broker.disk_max" } else { "free up disk space, or give the sinks a limit" }
     }
 
     /// Returns whether acknowledged entries should be deleted early, so that producers need not be refused.

@@ -17,14 +17,16 @@ const COLUMNS_MAX: usize = 100;
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
-    ("Look", &["doctor", "nodes", "logs", "tail", "audit", "outbox", "replay"]),
+    ("Look", &["doctor", "nodes", "alerts", "logs", "tail", "export", "audit"]),
     ("Change", &["config", "model", "rollout", "command", "devices", "upgrade"]),
     ("Set up", &["init", "join-token", "join", "login", "keys"]),
 ];
 
 /// Commands that few people need. They are only named, so that the overview fits on one screen.
-const MORE: [&str; 12] = [
+const MORE: [&str; 14] = [
     "check",
+    "outbox",
+    "replay",
     "operators",
     "operator-log",
     "restart",

@@ -8,6 +8,7 @@ macro_rules! eprintln {
 }
 
 mod access;
+mod alerts;
 mod audit;
 #[cfg(feature = "cloud")]
 mod broker;
@@ -22,6 +23,7 @@ mod diagnostics;
 mod doctor;
 #[cfg(feature = "edge")]
 mod edge;
+mod export;
 mod help;
 #[cfg(feature = "cloud")]
 mod init;
@@ -178,6 +180,12 @@ enum Command {
     /// Follow events as they arrive in the cloud
     #[command(after_long_help = tail::AFTER)]
     Tail(tail::TailArgs),
+    /// Write stored events as CSV, Parquet or NDJSON
+    #[command(after_long_help = export::AFTER)]
+    Export(export::ExportArgs),
+    /// List, silence and test alerts
+    #[command(after_long_help = alerts::AFTER)]
+    Alerts(alerts::AlertsArgs),
     /// Print, count or copy events that Pulsar retains
     #[command(subcommand)]
     Replay(replay::ReplayCommand),
@@ -246,6 +254,8 @@ fn run(command: Command) -> ExitCode {
         Command::Keys(command) => keys::run(&command),
         Command::ToDevice(command) => return command::run(&command),
         Command::Tail(args) => tail::run(&args),
+        Command::Export(args) => export::run(&args),
+        Command::Alerts(args) => alerts::run(&args),
         Command::Replay(command) => replay::run(&command),
         Command::Completions(args) => {
             help::completions(&args);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::shared::args::condition;
+use crate::shared::args::{condition, range_end, range_start};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_FAILED};
 use crate::shared::table::table;
@@ -65,8 +65,8 @@ pub struct SelectionArgs {
     /// Read only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Start at a time (2026-12-01T08:00:00Z) or, with --partition, after a Pulsar entry ID (1042:17) [default: the
-    /// oldest event]
+    /// Start at a time (24h, 2026-12-01, 2026-12-01T08:00:00Z) or, with --partition, after a Pulsar entry ID (1042:17)
+    /// [default: the oldest event]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// End at a time or after a Pulsar entry ID [default: the current end of the topic]
@@ -81,8 +81,8 @@ pub struct SelectionArgs {
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,
-    /// Only events whose data has this value at this path, such as '$.motor.state=on'; can be repeated
-    #[arg(long = "where", value_name = "$.PATH=VALUE", value_parser = condition)]
+    /// Only events whose data meets this, such as '$.motor.state=on' or '$.temperature>=70'; can be repeated
+    #[arg(long = "where", value_name = "CONDITION", value_parser = condition)]
     conditions: Vec<(String, String)>,
     /// Maximum number of events to read per second [default: 10000]
     #[arg(long, value_name = "N")]
@@ -155,8 +155,11 @@ impl SelectionArgs {
     fn request_body(&self, target: &str) -> String {
         let conditions: Map<String, Value> =
             self.conditions.iter().map(|(path, value)| (path.clone(), value.as_str().into())).collect();
+        // The cloud checks whatever is not a time, because it may be an entry ID.
+        let from = self.from.as_ref().map(|text| range_start(text).unwrap_or_else(|_| text.clone()));
+        let to = self.to.as_ref().map(|text| range_end(text).unwrap_or_else(|_| text.clone()));
         let mut body = json!({
-            "lane": self.lane, "topic": self.topic, "partition": self.partition, "from": self.from, "to": self.to,
+            "lane": self.lane, "topic": self.topic, "partition": self.partition, "from": from, "to": to,
             "node": self.node, "device": self.device, "type": self.ty, "rate": self.rate,
             "where": conditions, "target": target,
         });
@@ -174,7 +177,7 @@ fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Valu
 
 fn read(what: &SelectionArgs) -> Result<(), CliError> {
     let cloud = what.at.client()?;
-    let (location, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
+    let (location, events) = cloud.download("POST", "/v1/replays", &what.request_body("download"))?;
     let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), data_output());
     let broken = |e: io::Error| {
         let replay = cloud.get(&location).unwrap_or_default();

@@ -56,8 +56,8 @@ pub struct TailArgs {
     /// Only events in this lane
     #[arg(long)]
     pub lane: Option<String>,
-    /// Only events whose data has this value at this path, such as '$.motor.state=on'; can be repeated
-    #[arg(long = "where", value_name = "$.PATH=VALUE", value_parser = condition)]
+    /// Only events whose data meets this, such as '$.motor.state=on' or '$.temperature>=70'; can be repeated
+    #[arg(long = "where", value_name = "CONDITION", value_parser = condition)]
     pub conditions: Vec<(String, String)>,
     /// Print each event in full, as one line of JSON
     #[arg(long)]

@@ -4,7 +4,8 @@
 //! ```text
 //! run                                  starts and stops the process
 //! api                                  all HTTP handlers
-//! history  stream  replay  migrate     recent values, live events, replays, the move to another cluster
+//! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
+//! history  alerts  keeper              series and alerts, and the one process that runs them
 //! fleet                                registry, reports, rollouts, documents, models
 //! store                                consumes, checks and writes events; the sinks
 //! audit                                which sequence numbers have arrived
@@ -13,10 +14,13 @@
 //! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
 //! this.
 
+mod alerts;
 pub mod api;
 pub mod audit;
+mod export;
 pub mod fleet;
 mod history;
+mod keeper;
 pub mod migrate;
 mod replay;
 pub mod run;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::api;
+use crate::export::Exports;
 use crate::fleet::models::Models;
 use crate::fleet::{self, Control};
-use crate::history::Readings;
+use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::store::dead_letters::DeadLetters;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
@@ -20,7 +21,7 @@ use crate::store::observer::Observers;
 use crate::store::partition_consumer::{self, Purpose};
 use crate::store::sinks::LaneLock;
 use crate::store::sinks::bucket::Uploader;
-use crate::store::{lane, standby};
+use crate::store::{lane, retention, standby};
 use crate::stream::LiveStream;
 use crate::topics::{Cluster, TopicError, lock_watch};
 use tidegate_common::net::ProxyRule;
@@ -128,11 +129,11 @@ pub fn start(
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
     let (cloud_metrics, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
-    let readings = Readings::new(clock.clone());
-    let observers = Observers::new([Box::new(live.clone()), Box::new(readings.clone())]);
+    let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), clock.clone())?;
+    let observers = Observers::new([Box::new(live.clone())]);
     let mut free = monitors.iter().cloned();
     for (at, sink) in config.sinks.iter().enumerate() {
-        // Only the first sink feeds the live stream and the history, so that they get each event once.
+        // Only the first sink feeds the live stream, so that it gets each event once.
         let observers = if at == 0 { observers.clone() } else { Observers::default() };
         let mut uploads = Vec::new();
         for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
@@ -158,6 +159,7 @@ pub fn start(
             let (sink, clock, observers) = (sink.clone(), clock.clone(), observers.clone());
             tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, claim, clock, observers }));
         }
+        tasks.spawn_contained("retention", retention::run(sink.clone(), clock.clone(), tasks.stopping().clone()));
         if let Sink::Files(config) = sink {
             let uploads = Uploader { config: config.clone(), lanes: uploads };
             tasks.spawn_contained("completed files", uploads.run(tasks.stopping().clone()));
@@ -168,7 +170,8 @@ pub fn start(
         api::ApiContext {
             monitors: monitors.clone(),
             live,
-            readings,
+            exports: Exports::new(keeper.clone(), tasks.stopping().clone()),
+            keeper,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             control,

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
+use super::history::{AlertRule, History, Receiver};
 use super::key_text::{RevokedId, TrustedKey};
 use super::log::Log;
 use super::names::{ACCESS_KEY, HOST_NAME, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
@@ -23,8 +24,10 @@ use super::value_types::{
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) const SECTIONS: [&str; 12] =
-    ["pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "control", "join", "models", "trace", "log"];
+pub(super) const SECTIONS: [&str; 15] = [
+    "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "alert", "notify", "control", "join",
+    "models", "trace", "log",
+];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
@@ -40,6 +43,10 @@ pub struct CloudConfig {
     pub tls: Tls,
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
+    pub history: History,
+    /// The `[[alert]]` tables. See [`CloudConfig::alert_rules`].
+    pub alerts: Vec<AlertRule>,
+    pub receivers: Vec<Receiver>,
     pub control: Control,
     pub join: Join,
     pub models: Models,
@@ -204,6 +211,10 @@ section! {
         name: String = FILES.into(), key(LANE_NAME);
         /// Directory for the event files. Each lane gets its own subdirectory.
         dir: PathBuf = "./tidegate-events".into(), key(FilePath);
+        /// Age at which completed files are deleted. If neither this nor `max_bytes` is set, nothing is ever deleted.
+        keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
+        /// Maximum size of the files of all lanes. Beyond it, the oldest are deleted.
+        max_bytes: Option<u64> = None, key(Optional(Size(MIB, 1024 * TIB))).example("\"20GiB\"");
         /// Compressed size at which a file is closed and a new one is started.
         rotate_bytes: u64 = 128 * MIB, key(Size(64 << 10, TIB));
         /// Age at which a file is closed and a new one is started, even if it is smaller than `rotate_bytes`.
@@ -251,6 +262,9 @@ section! {
         /// Name of the events table. Events that the database rejects go to `<table>_rejected`, and `<table>_streams`
         /// records what has arrived from each gateway.
         table: String = "events".into(), key(TABLE_NAME);
+        /// Age at which rows are deleted, counted from the later of their `time` and `received_at`. If not set, nothing
+        /// is ever deleted.
+        keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
         /// Number of buffered rows that triggers a write. Batches grow larger while the previous write is still
         /// running.
         batch: u32 = 5000, key(Count(1, 50_000));
@@ -413,6 +427,9 @@ impl Default for CloudConfig {
             tls: Tls::default(),
             lanes: vec![Lane::default()],
             sinks: vec![Sink::Files(FilesSink::default())],
+            history: History::default(),
+            alerts: Vec::new(),
+            receivers: Vec::new(),
             control: Control::default(),
             join: Join::default(),
             models: Models::default(),
@@ -435,6 +452,9 @@ impl CloudConfig {
             tls: reader.section(),
             lanes: non_empty(reader.tables(Lane::NAME, |fields| Some(Lane::read(fields))), default.lanes),
             sinks: non_empty(reader.tables(FilesSink::NAME, read_sink), default.sinks),
+            history: reader.section(),
+            alerts: reader.tables(AlertRule::NAME, |fields| Some(AlertRule::read(fields))).unwrap_or_default(),
+            receivers: reader.tables(Receiver::NAME, |fields| Some(Receiver::read(fields))).unwrap_or_default(),
             control: reader.section(),
             join: reader.section(),
             models: reader.section(),
@@ -491,6 +511,10 @@ impl CloudConfig {
                 }
             }
         }
+        lines.extend(changes(&self.history, &default.history));
+        let rules = self.alerts.iter().map(|rule| (rule, if rule.enabled { rule.describe() } else { "off".into() }));
+        lines.extend(rules.map(|(rule, condition)| format!("alert {}: {condition}", rule.name)));
+        lines.extend(self.receivers.iter().map(|receiver| format!("notify {}", receiver.name)));
         lines.extend(changes(&self.control, &default.control));
         lines.extend(changes(&self.join, &default.join));
         lines.extend(changes(&self.models, &default.models));
@@ -542,6 +566,7 @@ pub(super) fn variables() -> Vec<String> {
         variables_of::<Broker>(),
         variables_of::<Http>(),
         variables_of::<Tls>(),
+        variables_of::<History>(),
         variables_of::<Control>(),
         variables_of::<Join>(),
         variables_of::<Models>(),

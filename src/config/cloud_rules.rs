@@ -48,6 +48,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     sinks(&config.sinks, reader);
     control(&config.control, reader);
     join(&config.join, reader);
+    super::history::check(config, reader);
     exposure(config, reader);
     super::device_rules::check_tls_keys(&config.tls, reader);
     readable::<Models>(None, "ca_file", config.models.ca_file.as_deref(), reader);
@@ -237,6 +238,10 @@ fn sinks(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
 fn bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
     readable::<FilesSink>(Some(index), "secret_key_file", files.secret_key_file.as_deref(), reader);
     readable::<FilesSink>(Some(index), "ca_file", files.ca_file.as_deref(), reader);
+    if files.bucket.is_some() && (files.keep_for.is_some() || files.max_bytes.is_some()) {
+        let text = "would lose the files that keep_for or max_bytes deletes; use the bucket's lifecycle rules instead";
+        reader.error(KeyPath::in_table::<FilesSink>(index, "bucket"), text);
+    }
     if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
         let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";
         reader.error(KeyPath::in_table::<FilesSink>(index, "rotate_bytes"), text);
@@ -244,7 +249,12 @@ fn bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
 }
 
 /// Reports an error if this process cannot open the file that `key` names.
-fn readable<S: Section>(index: Option<usize>, key: &'static str, path: Option<&Path>, reader: &mut ConfigReader<'_>) {
+pub(super) fn readable<S: Section>(
+    index: Option<usize>,
+    key: &'static str,
+    path: Option<&Path>,
+    reader: &mut ConfigReader<'_>,
+) {
     let Some(path) = path.filter(|_| reader.checks_files()) else { return };
     if let Err(e) = std::fs::File::open(path) {
         let text = format!("{} cannot be read: {e}; name a file that this process can read", path.display());

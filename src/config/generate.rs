@@ -4,6 +4,7 @@
 
 use std::fmt::Write as _;
 
+use super::history::{AlertRule, History, Receiver};
 use super::table::{Key, Section};
 use super::{cloud, edge};
 use crate::log::Log;
@@ -58,6 +59,9 @@ pub fn cloud() -> String {
     keys::<cloud::FilesSink>(&mut out, Header::Array, &cloud::files_keys());
     keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::postgres_keys());
     keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::clickhouse_keys());
+    section::<History>(&mut out, Header::Table);
+    section::<AlertRule>(&mut out, Header::ArrayInComment);
+    section::<Receiver>(&mut out, Header::ArrayInComment);
     section::<cloud::Control>(&mut out, Header::Table);
     section::<cloud::Join>(&mut out, Header::Table);
     section::<cloud::Models>(&mut out, Header::Table);

@@ -122,6 +122,7 @@ impl CloudConfig {
         let mut config = Self::read_keys(&mut reader);
         cloud_rules::resolve_embedded(&mut config, &mut reader, env);
         cloud_rules::check(&config, &mut reader);
+        super::history::add_copy(&mut config, &mut reader);
         let other = OtherMode { file: "edge.toml", sections: &edge::SECTIONS, variables: edge::variables() };
         reader.finish(config, &other)
     }

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
+use super::secret::Secret;
 use super::suggest::closest;
 use super::value_types::{Resource, ValueType, echo, quoted};
 use tidegate_common::net::proxy::{PROXY_KEY, Proxy, is_loopback_host};
@@ -247,6 +248,31 @@ impl ValueType for SourceUrl {
 
     fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
+    }
+}
+
+/// Value type for an `http://` or `https://` URL that is never shown, because chat services put their secret into it.
+pub(super) struct WebhookUrl;
+
+impl ValueType for WebhookUrl {
+    type Value = Secret;
+
+    fn expected(&self) -> String {
+        "a URL such as \"https://ntfy.example/plant-7\"".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Secret, String> {
+        let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+        let host = rest.and_then(|rest| rest.split(['/', '?']).next());
+        match host.filter(|_| text.bytes().all(|byte| byte.is_ascii_graphic())) {
+            Some(host) if host.contains('@') => Err("contains credentials; give them as token_file".to_owned()),
+            Some(host) => authority(host, host, 443).map(|_| Secret::new(text)),
+            None => Err(format!("is not an http:// or https:// URL; write {}", self.expected())),
+        }
+    }
+
+    fn render(&self, _: &Secret) -> Option<String> {
+        None
     }
 }
 

@@ -177,12 +177,12 @@ export const token = {
 export let serverNow = Date.now();
 
 /** Fetches JSON from `path`. If `order` is given, sends it as the body of a POST. */
-export async function ask(path, order) {
+export async function ask(path, order, method = order ? "POST" : "GET") {
   const headers = { accept: "application/json" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
-  const request = { headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(PATIENCE_MS) };
+  const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(PATIENCE_MS) };
   if (order) {
-    Object.assign(request, { method: "POST", body: JSON.stringify(order) });
+    request.body = JSON.stringify(order);
     headers["content-type"] = "application/json";
   }
   let answer, text;
@@ -204,7 +204,7 @@ export async function ask(path, order) {
   return value;
 }
 
-/** Runs `work` now and then every `ms` while the tab is visible, even after a failure. */
+/** Runs `work` now and then every `ms()` milliseconds while the tab is visible, even after a failure. */
 export function repeat(ms, work) {
   let timer = 0;
   const run = async () => {
@@ -213,7 +213,7 @@ export function repeat(ms, work) {
       if (!document.hidden) await work();
     } finally {
       clearTimeout(timer);
-      timer = setTimeout(run, ms);
+      timer = setTimeout(run, ms());
     }
   };
   document.addEventListener("visibilitychange", () => document.hidden || run());
@@ -252,27 +252,4 @@ export class Freshness {
         : state("bad", `stale: last updated ${duration(seconds)} ago (${this.#why || "no recent response"})`);
     show($("fresh"), text);
   }
-}
-
-/** Wires up the #token button and the #token-form dialog. Calls `changed` when the token changes. */
-export function tokens(changed) {
-  const [dialog, input] = [$("token-form"), $("token-text")];
-  const label = () => ($("token").textContent = token.get() ? "Token: set" : "Token…");
-  const keep = (text) => {
-    token.set(text);
-    dialog.close();
-    label();
-    changed();
-  };
-  $("token").addEventListener("click", () => {
-    input.value = "";
-    dialog.showModal();
-  });
-  dialog.querySelector("form").addEventListener("submit", (event) => {
-    event.preventDefault();
-    keep(input.value.trim());
-  });
-  $("token-forget").addEventListener("click", () => keep(""));
-  $("token-cancel").addEventListener("click", () => dialog.close());
-  label();
 }

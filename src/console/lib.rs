@@ -1,8 +1,8 @@
 //! Serves the gateway's status page and the cloud's web console from files embedded in the binary. [pure]
 //!
 //! ```text
-//! common.js  chart.js  style.css       both
-//! edge/      index.html  edge.js       GET / on a gateway
+//! common.js  style.css                 both
+//! edge/      index.html  edge.js  …    GET / on a gateway
 //! cloud/     index.html  cloud.js  …   GET / on a cloud process
 //! ```
 //! The files are public and contain no data. The pages load their data from the API with the viewer's permissions.
@@ -33,21 +33,28 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-const COMMON: [File; 4] = [
+const COMMON: [File; 3] = [
     ("style.css", STYLE, include_bytes!("style.css")),
     ("common.js", SCRIPT, include_bytes!("common.js")),
-    ("chart.js", SCRIPT, include_bytes!("chart.js")),
     ("icon.svg", IMAGE, include_bytes!("icon.svg")),
 ];
 
-const EDGE: [File; 2] =
-    [("", HTML, include_bytes!("edge/index.html")), ("edge.js", SCRIPT, include_bytes!("edge/edge.js"))];
+const EDGE: [File; 3] = [
+    ("", HTML, include_bytes!("edge/index.html")),
+    ("chart.js", SCRIPT, include_bytes!("edge/chart.js")),
+    ("edge.js", SCRIPT, include_bytes!("edge/edge.js")),
+];
 
-const CLOUD: [File; 7] = [
+const CLOUD: [File; 12] = [
     ("", HTML, include_bytes!("cloud/index.html")),
     ("cloud.js", SCRIPT, include_bytes!("cloud/cloud.js")),
     ("fleet.js", SCRIPT, include_bytes!("cloud/fleet.js")),
     ("devices.js", SCRIPT, include_bytes!("cloud/devices.js")),
+    ("gateway.js", SCRIPT, include_bytes!("cloud/gateway.js")),
+    ("plot.js", SCRIPT, include_bytes!("cloud/plot.js")),
+    ("alerts.js", SCRIPT, include_bytes!("cloud/alerts.js")),
+    ("models.js", SCRIPT, include_bytes!("cloud/models.js")),
+    ("actions.js", SCRIPT, include_bytes!("cloud/actions.js")),
     ("rollouts.js", SCRIPT, include_bytes!("cloud/rollouts.js")),
     ("events.js", SCRIPT, include_bytes!("cloud/events.js")),
     ("records.js", SCRIPT, include_bytes!("cloud/records.js")),
@@ -107,7 +114,7 @@ mod tests {
     use super::*;
 
     /// Limit on the total size of both pages' files, because the binary has a size budget.
-    const BYTES_MAX: usize = 100 << 10;
+    const BYTES_MAX: usize = 140 << 10;
 
     fn text(page: Page, path: &str) -> String {
         String::from_utf8(page.respond(path, None).unwrap().into_body().to_vec()).unwrap()

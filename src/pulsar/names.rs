@@ -21,6 +21,9 @@ pub const ROLLOUTS: &str = "rollouts";
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
+/// The namespace in which cloud processes talk to each other. Only they may access it, and it retains almost nothing.
+pub const CLOUD: &str = "cloud";
+
 /// Name of the message property that identifies an event's origin: the gateway, its run and the lane.
 ///
 /// The value has the form `node.run.lane`.
@@ -102,6 +105,11 @@ pub fn leader_topic(tenant: &str) -> String {
 /// Returns the topic with the audit log of operator actions, which records who requested each change and its result.
 pub fn operator_log_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/orders")
+}
+
+/// Returns the topic through which cloud processes ask the one that keeps the history.
+pub fn history_topic(tenant: &str) -> String {
+    format!("persistent://{tenant}/{CLOUD}/history")
 }
 
 /// Returns the topic with the model catalog, which lists all completely published versions.

@@ -5,11 +5,12 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::provision::{api, config_for, everything, failure, provision};
 use crate::support::pulsar_client::{client, receive, send};
-use serde_json::{Value, json};
 use tidegate_cli::provision::{ProvisionArgs, run};
 use tidegate_config::cloud::{Cluster, Lane};
 use tidegate_pulsar::admin::{Change, Verb};
@@ -24,14 +25,14 @@ fn second_provisioning_run_changes_nothing() {
     let mut config = config_for(&broker, "twice");
     config.lanes = vec![lane("alarms", 1), lane("telemetry", 3)];
     let first = provision(&config, false).unwrap();
-    assert!(first.contains("done: 14 steps"), "{first}");
+    assert!(first.contains("done: 15 steps"), "{first}");
 
     let api = api(&broker);
     let before = everything(&api);
     assert_eq!(before["topics"]["persistent://twice/telemetry/telemetry-partition-2"], json!(["tidegate-cloud"]));
     assert_eq!(before["topics"]["persistent://twice/telemetry/alarms-dead"], json!(["tidegate-cloud"]));
     assert_eq!(before["namespaces"]["twice/telemetry"]["retention_policies"]["retentionTimeInMinutes"], 7 * 1440);
-    for namespace in ["telemetry", "control", "reports", "rollouts", "models"] {
+    for namespace in ["telemetry", "control", "reports", "rollouts", "models", "cloud"] {
         assert_eq!(api.namespace_deduplication("twice", namespace).unwrap(), Some(true), "{namespace}");
     }
     // The log has unlimited retention, reports do not; auto-created topics are not partitioned.
@@ -46,7 +47,9 @@ fn second_provisioning_run_changes_nothing() {
 
     let second = provision(&config, false).unwrap();
     assert!(second.contains("nothing to do"), "{second}");
-    for namespace in ["twice/telemetry", "twice/control", "twice/reports", "twice/rollouts", "twice/models"] {
+    for namespace in
+        ["twice/telemetry", "twice/control", "twice/reports", "twice/rollouts", "twice/models", "twice/cloud"]
+    {
         assert_eq!(everything(&api)["namespaces"][namespace], before["namespaces"][namespace]);
     }
 }
@@ -61,10 +64,10 @@ fn provisioning_dry_run_prints_plan_and_changes_nothing() {
     assert_eq!(everything(&api), empty);
     assert!(plan.contains("1. dry: create tenant dry, allowed in dry\n"), "{plan}");
     assert!(plan.contains("create topic telemetry with 4 partitions"), "{plan}");
-    assert!(plan.contains("10 steps to do; --dry-run: nothing was changed"), "{plan}");
+    assert!(plan.contains("11 steps to do; --dry-run: nothing was changed"), "{plan}");
 
     let done = provision(&config, false).unwrap();
-    assert!(done.contains("done: 10 steps"), "{done}");
+    assert!(done.contains("done: 11 steps"), "{done}");
     let full = everything(&api);
     assert_ne!(full, empty);
     let mut wider = config.clone();

@@ -8,6 +8,7 @@ mod console;
 mod contiguity;
 mod crashes;
 mod failover;
+mod history;
 mod live_stream;
 mod restore;
 mod traces;

@@ -1,5 +1,5 @@
-//! Provides a Python with the tests' tools: the Pulsar and Paho clients, OpenTelemetry's types, schemathesis and
-//! ClickHouse's engine.
+//! Provides a Python with the tests' tools: the Pulsar and Paho clients, OpenTelemetry's types, schemathesis,
+//! ClickHouse's engine, and the readers of exports.
 
 use std::path::PathBuf;
 

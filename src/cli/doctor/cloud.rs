@@ -15,10 +15,11 @@ use super::{certificates, clock, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
+use tidegate_cloud::store::retention::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{PostgresSink, Sink};
+use tidegate_config::cloud::{FilesSink, PostgresSink, Sink};
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
@@ -62,7 +63,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None };
-            Check::blocking("disk", move || disk::check(&store))
+            let (files, now_ms) = (files.clone(), clock.unix_ms());
+            Check::blocking("disk", move || [disk::check(&store), Vec::from_iter(forecast(&files, now_ms))].concat())
         }
         Sink::Postgres(table) => database(table.clone()),
         Sink::ClickHouse(table) => {
@@ -96,6 +98,17 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
     }
     gateway::port("HTTP", "http.listen", listen)
         .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
+}
+
+/// Returns `None` if the sink has no directory yet, or this user cannot read it.
+fn forecast(sink: &FilesSink, now_ms: i64) -> Option<Finding> {
+    let forecast = Forecast::of(sink, now_ms).ok()?;
+    let what = format!("the disk of the sink {} {}", sink.name, forecast.describe());
+    let remedy = "add space, or set keep_for or max_bytes in its [[sink]] to delete old events";
+    Some(match forecast.is_urgent() {
+        true => Finding::warning("disk", what, "events are no longer stored once it is full", remedy),
+        false => Finding::ok("disk", what),
+    })
 }
 
 fn database(table: PostgresSink) -> Check {

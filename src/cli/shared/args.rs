@@ -3,8 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use chrono::{Days, Local, NaiveDate, NaiveDateTime, TimeDelta, TimeZone as _};
 use clap::Args;
 
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::units::parse_duration;
 use tidegate_config::{Mode, node_id};
 
 #[derive(Args, Clone, Debug)]
@@ -55,11 +59,46 @@ fn label(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Parses a `--where` condition of the form `$.PATH=VALUE`.
+/// Splits a `--where` condition at its first `=`, as the cloud's API takes it.
 pub fn condition(text: &str) -> Result<(String, String), String> {
-    let (path, value) =
-        text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("expected '$.PATH=VALUE'")?;
-    Ok((path.to_owned(), value.to_owned()))
+    if !text.starts_with('$') || !text.contains(['=', '<', '>']) {
+        return Err("expected '$.PATH=VALUE', or one of !=, <, <=, > and >= in place of =".to_owned());
+    }
+    let (before, after) = text.split_once('=').unwrap_or((text, ""));
+    Ok((before.to_owned(), after.to_owned()))
+}
+
+/// Parses the start of a range of time into RFC 3339. Without a zone, a time is in this machine's.
+pub fn range_start(text: &str) -> Result<String, String> {
+    range_bound(text, 0)
+}
+
+/// Like [`range_start`], but a date includes that whole day.
+pub fn range_end(text: &str) -> Result<String, String> {
+    range_bound(text, 1)
+}
+
+fn range_bound(text: &str, days: u64) -> Result<String, String> {
+    let ago = || {
+        i64::try_from(parse_duration(text).ok()?.as_millis())
+            .ok()
+            .map(|ms| Clock::system().unix_ms().saturating_sub(ms))
+    };
+    let local = || {
+        let date = NaiveDate::parse_from_str(text, "%Y-%m-%d").ok();
+        let midnight = date.and_then(|date| date.checked_add_days(Days::new(days))?.and_hms_opt(0, 0, 0));
+        let time = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
+        let naive = midnight.or_else(|| time("%Y-%m-%dT%H:%M")).or_else(|| time("%Y-%m-%dT%H:%M:%S"))?;
+        // Summer time skips an hour, and in some countries midnight with it.
+        [0, 1]
+            .into_iter()
+            .find_map(|hours| Local.from_local_datetime(&(naive + TimeDelta::hours(hours))).earliest())
+            .map(|time| time.timestamp_millis())
+    };
+    let time = Timestamp::parse(text).ok().or_else(|| ago().or_else(local).map(Timestamp::from_unix_ms));
+    time.map(|time| time.to_string()).ok_or_else(|| {
+        "expected a time ago (24h, 7d), a date (2026-12-22), a local time (\"2026-12-22 08:00\") or RFC 3339".to_owned()
+    })
 }
 
 /// Parses a URL option, which must use the `http` or `https` scheme.

@@ -302,8 +302,8 @@ impl CloudClient {
     /// Sends a POST request and streams the response without a size or time limit.
     ///
     /// Returns the `Location` header, where the operation's status can be queried, and the body.
-    pub fn download(&self, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
-        let request = self.request("POST", path).header("content-type", "application/json").body(body.to_owned());
+    pub fn download(&self, method: &str, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
+        let request = self.request(method, path).header("content-type", "application/json").body(body.to_owned());
         let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
         let limits = self.agent.configure_request(request).timeout_global(None);
         let request = limits.timeout_recv_response(Some(RESPONSE_TIMEOUT)).build();

@@ -18,6 +18,7 @@ use crate::fleet::state::is_node;
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::request::ANSWER_BYTES_MAX;
 
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     match request.method {
@@ -45,6 +46,19 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             let from = query.get("offset").map_or(Ok(0), str::parse);
             let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
             Ok(json(StatusCode::OK, &json!({ "parts": control.answer_parts(node, id, from) })))
+        }
+        // Browsers cannot decompress zstd.
+        ["nodes", node, "requests", id, "text"] => {
+            require_loaded(control, REPORTS)?;
+            let parts = control.answer_parts(node, id, 0);
+            let content =
+                || parts.iter().filter_map(|part| part.content()).flatten().take(ANSWER_BYTES_MAX).collect::<Vec<u8>>();
+            let text =
+                parts.last().filter(|part| part.is_last).map(|_| String::from_utf8_lossy(&content()).into_owned());
+            Ok(json(
+                StatusCode::OK,
+                &json!({ "text": text, "error": parts.iter().find_map(|part| part.error.as_ref()) }),
+            ))
         }
         ["device-lists", owner] => {
             require_loaded(control, DOCUMENTS)?;

@@ -1,18 +1,137 @@
-//! Serves `/v1/readings`: the recent values of devices.
+//! Serves the history of devices, exports and alerts.
 
-use warp::http::StatusCode;
-use warp::reply::Response;
+use hyper::StatusCode;
+use hyper::header::{self, HeaderValue};
+use serde::Deserialize;
+use serde_json::json as object;
+use tokio_stream::wrappers::ReceiverStream;
+use warp::reply::{Reply as _, Response};
 
-use super::response::{Problem, Query, json};
-use crate::history::{Readings, Selection};
+use super::body::parse_json;
+use super::response::{Problem, Query, RequestSummary, json, typed};
+use super::{ApiContext, AuthorizedRequest, no_handler, stream};
+use crate::alerts::{self, Silence};
+use crate::export::{Exports, Format, Plan};
+use crate::history::query::Selection;
+use crate::keeper::Question;
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::random;
+use tidegate_config::units::parse_duration;
 
-pub fn handle(readings: &Readings, query: &Query) -> Result<Response, Problem> {
-    let (offset, points) = (query.get("offset").unwrap_or("0"), query.get("points").unwrap_or("false"));
-    let invalid = |name, text, valid| Problem::bad_request(format!("invalid {name} {text:?}; use {valid}"));
-    let selection = Selection {
-        name: query.get("name").unwrap_or_default(),
-        offset: offset.parse().map_err(|_| invalid("offset", offset, "a number from 0"))?,
-        with_points: points.parse().map_err(|_| invalid("points", points, "true or false"))?,
+const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
+const SILENCE_TEXT_BYTES_MAX: usize = 256;
+/// The range of all times that an event can have: 1900 to 2262.
+const ALL_TIME_MS: (i64, i64) = (-2_208_988_800_000, 9_223_372_036_000);
+
+/// In the three patterns, `*` matches any characters.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SilenceRequest {
+    rule: String,
+    gateway: Option<String>,
+    device: Option<String>,
+    /// A duration such as `2h`.
+    #[serde(rename = "for")]
+    duration: String,
+    #[serde(default)]
+    reason: String,
+}
+
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let (keeper, query, mut about) = (&shared.keeper, request.query, String::new());
+    let question = match (request.method, request.path) {
+        ("GET", ["devices"]) => Question::Devices(selection(query, false)?),
+        ("GET", ["series"]) => Question::Series(selection(query, true)?),
+        ("GET", ["events"]) => Question::Events(selection(query, true)?),
+        ("GET", ["export"]) => return export(&shared.exports, query),
+        ("GET", ["exports", id]) => {
+            let progress =
+                shared.exports.progress(id).ok_or_else(|| Problem::not_found("this process has no such export"))?;
+            return Ok(json(StatusCode::OK, &progress));
+        }
+        ("GET", ["alerts"]) => Question::Alerts,
+        ("POST", ["alerts", "test"]) => {
+            let results = alerts::test(&keeper.config().receivers, request.by, keeper.clock()).await;
+            return Ok(json(StatusCode::OK, &object!({ "items": results })));
+        }
+        ("POST", ["alerts", "silences"]) => {
+            let asked: SilenceRequest = parse_json(body)?;
+            let silence = asked.silence(request.by, keeper.clock().unix_ms())?;
+            about = format!(
+                "{} of gateway {} and device {} for {}",
+                silence.rule, silence.gateway, silence.device, asked.duration
+            );
+            Question::Silence(silence)
+        }
+        ("DELETE", ["alerts", "silences", id]) => Question::Unsilence((*id).to_owned()),
+        _ => return Err(no_handler(request)),
     };
-    Ok(json(StatusCode::OK, &readings.view(&selection)))
+    let refused = |(status, why)| Problem::new(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), why);
+    let mut response = typed(StatusCode::OK, "application/json", keeper.ask(question).await.map_err(refused)?);
+    response.extensions_mut().insert(RequestSummary(about));
+    Ok(response)
+}
+
+impl SilenceRequest {
+    fn silence(&self, by: &str, now_ms: i64) -> Result<Silence, Problem> {
+        let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
+        let time_ms = parse_duration(&self.duration).map_err(|why| invalid(&why))?.as_millis();
+        let [gateway, device] =
+            [&self.gateway, &self.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
+        if !(1..=SILENCE_MS_MAX).contains(&time_ms) {
+            return Err(invalid("the duration is out of range; use more than 0s and at most 365d"));
+        } else if [&self.rule, &gateway, &device, &self.reason].iter().any(|text| text.len() > SILENCE_TEXT_BYTES_MAX) {
+            return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
+        }
+        let (id, rule, reason) = (random::hex16(), self.rule.clone(), self.reason.clone());
+        Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
+    }
+}
+
+fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
+    let time = |name| {
+        query.get(name).map(Timestamp::parse).transpose().map_err(|why| Problem::bad_request(format!("{name}: {why}")))
+    };
+    match [time("from")?, time("to")?] {
+        [Some(from), Some(to)] if from >= to => {
+            Err(Problem::bad_request("the time range is empty; let it start before its end"))
+        }
+        range => Ok(range),
+    }
+}
+
+fn selection(query: &Query, needs_device: bool) -> Result<Selection, Problem> {
+    let offset = query.get("offset").unwrap_or("0");
+    let offset =
+        offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))?;
+    if needs_device && query.get("device").is_none() {
+        return Err(Problem::bad_request("the parameter device is missing; /v1/devices lists the devices"));
+    }
+    let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
+    let [node, device, name] = ["node", "device", "name"].map(|name| query.get(name).map(str::to_owned));
+    Ok(Selection { node, device: device.unwrap_or_default(), name: name.unwrap_or_default(), offset, from_ms, to_ms })
+}
+
+fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
+    let (format, content_type) = match query.get("format").unwrap_or("csv") {
+        "csv" => (Format::Csv, "text/csv; charset=utf-8"),
+        "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
+        "ndjson" => (Format::Ndjson, "application/x-ndjson"),
+        other => return Err(Problem::bad_request(format!("invalid format {other:?}; use csv, parquet or ndjson"))),
+    };
+    let series = query.get("series").map(str::to_owned);
+    if series.is_some() && format == Format::Ndjson {
+        return Err(Problem::bad_request("ndjson has whole events, so it cannot select series; use csv or parquet"));
+    }
+    let [from, to] = time_range(query)?;
+    let (from, to) =
+        (from.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.0)), to.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.1)));
+    let (id, body) = exports
+        .start(Plan { filter: stream::filter(query)?, series, from, to, format })
+        .map_err(Problem::unavailable)?;
+    let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().extend(HeaderValue::from_str(&format!("/v1/exports/{id}")).map(|at| (header::LOCATION, at)));
+    Ok(response)
 }

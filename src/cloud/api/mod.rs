@@ -34,10 +34,11 @@ use self::response::{Problem, Query, json, typed};
 use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::audit::AuditAction;
+use crate::export::Exports;
 use crate::fleet::Control;
 use crate::fleet::models::Models;
 use crate::fleet::views::StatusView;
-use crate::history::Readings;
+use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
 use crate::stream::LiveStream;
@@ -87,7 +88,8 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 pub(super) struct ApiContext {
     pub monitors: Arc<[LaneMonitor]>,
     pub live: LiveStream,
-    pub readings: Readings,
+    pub keeper: Keeper,
+    pub exports: Exports,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
@@ -361,6 +363,9 @@ async fn dispatch<B: Buf>(
         ["join" | "join-tokens", ..] => {
             Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
         }
+        ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
+            Box::pin(history::handle(shared, authorized, &body.bytes)).await
+        }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["nodes" | "device-lists" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
@@ -377,7 +382,6 @@ fn get(
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ["stream"] => stream::subscribe(shared, request, authorized),
-        ["readings"] => history::handle(&shared.readings, authorized.query),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
@@ -402,6 +406,8 @@ fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
 struct Status {
     ready: bool,
     version: &'static str,
+    /// Whether this process keeps the history and sends the alerts.
+    is_keeper: bool,
     listeners: usize,
     lanes: Vec<LaneStatus>,
     control: StatusView,
@@ -417,6 +423,7 @@ impl Status {
         Self {
             ready,
             version: env!("CARGO_PKG_VERSION"),
+            is_keeper: shared.keeper.history().is_some(),
             listeners: shared.live.listeners(),
             lanes,
             control: shared.control.status(),

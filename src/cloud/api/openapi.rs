@@ -12,6 +12,7 @@ use super::operators::{Operator, Role};
 use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
+use crate::alerts::AlertsView;
 use crate::fleet::commands::{ActionOrder, CommandRequest};
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
@@ -21,7 +22,7 @@ use crate::fleet::node_requests::{
 use crate::fleet::node_view::NodeView;
 use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
-use crate::history::store::ReadingsView;
+use crate::history::query::{Chart, DevicePage, EventPage};
 use crate::replay::{ReplayRequest, ReplayView};
 use tidegate_common::openapi::{self, AddSchema, content, reference};
 use tidegate_common::{schema_types, untyped_bodies};
@@ -63,7 +64,15 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "",
         "200 text/event-stream, 101, 404",
     ),
-    ("GET /v1/readings", "Lists the devices by name, with their readings of the last hour", "", "200 Readings"),
+    ("GET /v1/devices", "Lists the devices by name, with their first series", "", "200 DevicePage, 404"),
+    ("GET /v1/series", "Returns a device's series between two times in RFC 3339", "", "200 Chart, 404"),
+    ("GET /v1/events", "Returns a device's last stored events between two times", "", "200 EventPage, 404"),
+    ("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson", "", "200 */*"),
+    ("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is", "", "200 Export"),
+    ("GET /v1/alerts", "Lists the alerts, silences, rules and receivers", "", "200 Alerts, 404"),
+    ("POST /v1/alerts/test", "Sends a sample to every receiver", "", "200 ReceiverList"),
+    ("POST /v1/alerts/silences", "Keeps matching alerts from being sent", "SilenceRequest", "200 Silence"),
+    ("DELETE /v1/alerts/silences/{silence}", "Ends a silence", "", "200 Silence"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
@@ -122,6 +131,12 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "Returns the parts of a gateway's answer that have arrived",
         "",
         "200 Answer",
+    ),
+    (
+        "GET /v1/nodes/{node}/requests/{request}/text",
+        "Returns that answer as text, once it is complete",
+        "",
+        "200 AnswerText",
     ),
     ("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or node:NAME", "", "200 Envelope"),
     (
@@ -193,6 +208,7 @@ untyped_bodies! {
     Problem { title: String, status: u16, detail: String }
     Health { #[schemars(extend("enum" = ["alive", "ready"]))] status: String }
     AuditActionResult { streams: u64, events: u64 }
+    ReceiverList { items: Vec<crate::alerts::ReceiverView> }
     RenumberResult { log: u64 }
     NodePage { items: Vec<NodeView>, next: Option<String> }
     JoinTokenList { items: Vec<TokenView> }
@@ -202,6 +218,7 @@ untyped_bodies! {
     Signature { #[serde(default, skip_serializing_if = "String::is_empty")] keyid: String, sig: String }
     StoredDocument { sha256: Sha256Digest, version: u64, warnings: Vec<String> }
     Answer { parts: Vec<AnswerPart> }
+    AnswerText { text: Option<String>, error: Option<String> }
     StoredDeviceList { version: u64 }
     StoredKeyring { version: u64, warnings: Vec<String> }
     RolloutList { items: Vec<RolloutView> }
@@ -219,13 +236,14 @@ fn schemas() -> Map<String, Value> {
     let requests: &[AddSchema] = schema_types! {
         ActionRequest, RenumberRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
         ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
-        ActionOrder,
+        ActionOrder, super::history::SilenceRequest,
     };
     let responses: &[AddSchema] = schema_types! {
-        Problem, Health, Status, AuditResponse, AuditActionResult, ReadingsView, Operator, operator_log::View,
+        Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, Answer, StoredDeviceList,
+        Greeting, JoinReply, JoinTokenList, Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
+        ReceiverList, crate::export::Progress,
     };
     openapi::schemas(requests, responses)
 }
@@ -254,11 +272,10 @@ fn parameters(route: &Route) -> Vec<Value> {
     let in_query = route.query.iter().map(|name| match *name {
         PATHS => json!({
             "name": "where", "in": "query", "style": "form", "explode": true,
-            "description": "Required values at JSON paths in the event data, such as $.motor.state=on",
+            "description": "Conditions on the event data, such as $.motor.state=on or $.temperature>=70",
             "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
-        "points" => json!({ "name": name, "in": "query", "schema": { "type": "boolean" } }),
         "partition" | "offset" | "bundle" => {
             json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } })
         }

@@ -111,7 +111,7 @@ pub fn subscribe(
     Ok(response.map(|()| bytes::Bytes::new().into()))
 }
 
-fn filter(query: &Query) -> Result<Filter, Problem> {
+pub(super) fn filter(query: &Query) -> Result<Filter, Problem> {
     let parameter = |name| query.get(name).map(Into::into);
     let mut filter = Filter {
         node: parameter("node"),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::Control;
 use super::membership::{Gateway, Machine, Standing};
 use super::number_conflicts::NumberConflict;
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
@@ -13,7 +14,7 @@ use super::views::{LayerView, NamedDocument, time};
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::assignment_number::AssignmentNumber;
-use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::health::{Health, Problem, Severity};
 use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome, RunningConfig};
 
 /// Difference between the clocks of gateway and cloud from which it is a problem, in milliseconds.
@@ -303,5 +304,42 @@ impl ControlState {
             ));
         }
         problems
+    }
+}
+
+/// What alerts need to know about a gateway.
+#[derive(Clone, Debug)]
+pub struct NodeCondition {
+    pub is_online: bool,
+    /// Whether it is online, and has neither an error nor a backlog.
+    pub is_delivering: bool,
+    /// `None` for a gateway that is locked out, and so is not expected to report.
+    pub last_seen_ms: Option<i64>,
+    pub problems: Vec<Problem>,
+}
+
+impl Control {
+    /// Returns the condition of each gateway that has reported, or `None` while this process does not get all reports.
+    pub fn conditions(&self) -> Option<BTreeMap<String, NodeCondition>> {
+        /// Fewer waiting events may just be in flight.
+        const BACKLOG_MIN: u64 = 64;
+        let (now_ms, present_ms) = (self.now_ms(), self.present_ms());
+        let shared = self.lock();
+        shared.topics.iter().all(|topic| topic.is_read && topic.problem.is_none()).then_some(())?;
+        let condition = |(node, seen): (&NodeId, &ReportedState)| {
+            let (is_online, problems) =
+                (seen.is_present(now_ms, present_ms), shared.state.problems(node, now_ms, present_ms));
+            let is_delivering = is_online
+                && problems.iter().all(|problem| problem.severity != Severity::Error)
+                && seen.lanes.iter().all(|lane| lane.events < BACKLOG_MIN);
+            let is_locked_out = shared
+                .state
+                .members
+                .get(node)
+                .is_some_and(|gateway| matches!(gateway.standing, Standing::Revoked | Standing::Reserved));
+            let last_seen_ms = i64::try_from(seen.last_seen_ms).ok().filter(|_| !is_locked_out);
+            (node.to_string(), NodeCondition { is_online, is_delivering, last_seen_ms, problems })
+        };
+        Some(shared.state.fleet.after(None).map(condition).collect())
     }
 }

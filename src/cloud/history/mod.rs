@@ -1,74 +1,116 @@
-//! Keeps the last hour of each device's values in memory, for `/v1/readings` and the console's page Devices.
+//! Keeps each device's last values, and each series at several resolutions. docs/reference/history.md describes the
+//! behavior and the limits.
 //!
 //! ```text
-//! lane writer ─► store: which events to parse ─► fields: values and their history ─► api ─► console
+//! files of a sink ─► follower ─► series ─► batch ─┬─► database ─► query
+//!                                                 └─► alerts
 //! ```
-//! docs/reference/console.md describes the behavior and the limits.
+//! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use self::store::Selection;
-use self::store::{ReadingsView, Sample, Store};
-use crate::store::observer::{ObservedEvent, Observer};
+use serde::Serialize;
+
+use self::database::Database;
+use crate::store::stored::{self, StoredFile};
 use tidegate_common::sys::clock::Clock;
+use tidegate_config::history::History as Settings;
 
-mod fields;
-pub mod store;
+pub mod batch;
+mod database;
+pub mod follower;
+pub mod query;
+pub mod series;
 #[cfg(test)]
 mod tests;
 
-/// Time after a request during which a process on standby keeps collecting values.
-const WATCHED_MS: u64 = 60_000;
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    #[error("cannot use the history's database: {0}")]
+    Database(#[from] rusqlite::Error),
+    #[error("cannot read the stored events: {0}")]
+    Files(#[from] std::io::Error),
+    #[error("the history is not available: {0}")]
+    Closed(String),
+}
 
-/// The recent values of all devices. Cheap to clone.
-#[derive(Clone)]
-pub struct Readings(Arc<Inner>);
-
-struct Inner {
-    store: Mutex<Store>,
-    requested_ms: AtomicI64,
+/// All functions block on disk I/O.
+pub struct History {
+    dir: PathBuf,
+    sink_dir: PathBuf,
+    settings: Settings,
     clock: Clock,
+    /// `None` while the follower has failed.
+    database: Mutex<Option<Database>>,
+    progress: Mutex<Progress>,
 }
 
-impl Readings {
-    pub fn new(clock: Clock) -> Self {
-        Self(Arc::new(Inner { store: Mutex::default(), requested_ms: AtomicI64::new(i64::MIN), clock }))
+#[derive(Clone, Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HistoryProgress"))]
+pub struct Progress {
+    /// Compressed size of the stored events that history has yet to read, in bytes.
+    pub behind_bytes: u64,
+    /// History has all events that were stored before this time, in Unix milliseconds.
+    pub complete_ms: Option<i64>,
+    pub problem: Option<String>,
+}
+
+/// Whole frames of a stored file.
+#[derive(Clone, Debug)]
+pub struct Part {
+    pub file: StoredFile,
+    pub start: u64,
+    pub end: u64,
+}
+
+impl History {
+    pub fn new(dir: PathBuf, sink_dir: PathBuf, settings: Settings, clock: Clock) -> Self {
+        Self { dir, sink_dir, settings, clock, database: Mutex::default(), progress: Mutex::default() }
     }
 
-    /// Returns a copy of the selected values, so that the lane writers do not wait while it is serialized.
-    pub fn view(&self, selection: &Selection<'_>) -> ReadingsView {
-        let now_ms = self.0.clock.unix_ms();
-        self.0.requested_ms.store(now_ms, Ordering::Relaxed);
-        self.store().view(selection, now_ms)
+    pub fn progress(&self) -> Progress {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn store(&self) -> MutexGuard<'_, Store> {
-        self.0.store.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the parts of the stored files that can have events from `from_ms` until before `to_ms`, oldest first.
+    pub fn parts(&self, from_ms: i64, to_ms: i64) -> Result<Vec<Part>, HistoryError> {
+        let mut parts = Vec::new();
+        for file in stored::all_files(&self.sink_dir)? {
+            let mut extents = self.with(|database| database.extents(&file.key()))?;
+            extents.retain(|extent| extent.end <= file.bytes);
+            let unread = (extents.last().map_or(0, |last| last.end), file.bytes);
+            let within = extents.iter().filter(|extent| extent.min_ms < to_ms && extent.max_ms >= from_ms);
+            let ranges =
+                within.map(|extent| (extent.start, extent.end)).chain([unread]).filter(|(start, end)| start < end);
+            parts.extend(ranges.map(|(start, end)| Part { file: file.clone(), start, end }));
+        }
+        Ok(parts)
+    }
+
+    fn set_progress(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn database(&self) -> MutexGuard<'_, Option<Database>> {
+        self.database.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Database) -> rusqlite::Result<T>) -> Result<T, HistoryError> {
+        let closed =
+            || HistoryError::Closed(self.progress().problem.unwrap_or_else(|| "it is being opened".to_owned()));
+        Ok(work(self.database().as_mut().ok_or_else(closed)?)?)
     }
 }
 
-impl Observer for Readings {
-    fn is_watched(&self) -> bool {
-        self.0.clock.unix_ms().abs_diff(self.0.requested_ms.load(Ordering::Relaxed)) < WATCHED_MS
-    }
-
-    fn needs_lines(&self) -> bool {
-        false
-    }
-
-    fn observe(&self, &ObservedEvent { stream, attributes, payload, .. }: &ObservedEvent<'_>) {
-        let device = attributes.device(payload);
-        let sample = Sample {
-            device: device.as_deref().or(attributes.source).unwrap_or_default(),
-            node: stream.and_then(|stream| stream.split('.').next()).unwrap_or_default(),
-            ty: attributes.ty.unwrap_or("value"),
-            time: attributes.time.unwrap_or_default(),
-            is_late: attributes.late,
-            content_type: attributes.content_type.unwrap_or_default(),
-            data: if payload.is_opaque() { &[] } else { &payload.data },
+impl Part {
+    /// Passes each line to `take`. A file that has been deleted meanwhile has none.
+    pub fn read(&self, mut take: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
+        let mut frames = match self.file.frames(self.start, self.end) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            frames => frames?,
         };
-        let now_ms = self.0.clock.unix_ms();
-        self.store().record(&sample, now_ms);
+        while frames.next(&mut take)? {}
+        Ok(())
     }
 }

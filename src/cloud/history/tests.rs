@@ -1,133 +1,173 @@
-//! Tests the store through the JSON that the API returns.
+//! Tests what history derives from stored files, and its limits.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
-use super::fields::{FIELDS_MAX, HISTORY_MS, POINTS_MAX};
-use super::store::{DATA_BYTES_MAX, DEVICES_MAX, Sample, Selection, Store};
+use super::batch::Batch;
+use super::follower::{self, BatchObserver};
+use super::query::Selection;
+use super::*;
 use tidegate_common::event::Timestamp;
 
-const NOW: i64 = 1_800_000_000_000;
+const MINUTE: i64 = 60_000;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
 
-fn sample<'e>(device: &'e str, data: &'e str) -> Sample<'e> {
-    Sample { device, node: "gateway", ty: "reading", data: data.as_bytes(), ..Sample::default() }
+/// A sink's directory and its history.
+struct Rig {
+    history: History,
+    clock: Arc<AtomicI64>,
+    /// A full hour that has passed.
+    start: i64,
+    dir: TempDir,
 }
 
-fn view(store: &mut Store, name: &str, now_ms: i64) -> Value {
-    json!(store.view(&Selection { name, offset: 0, with_points: true }, now_ms))
+impl BatchObserver for () {
+    fn observe(&self, _: &Batch) {}
+
+    fn save(&self) {}
 }
 
-fn device_after(sample: &Sample<'_>) -> Value {
-    let mut store = Store::default();
-    store.record(sample, NOW);
-    view(&mut store, "", NOW)["items"][0].take()
+fn event(gateway: &str, device: &str, at_ms: i64, data: Value) -> Value {
+    let time = Timestamp::from_unix_ms(at_ms).to_string();
+    json!({"node": gateway, "subject": device, "type": "reading", "time": time, "data": data})
 }
 
-/// Returns the name, text and number of each field in `data`.
-fn fields(data: &str) -> Value {
-    let device = device_after(&sample("oven", data));
-    device["fields"].as_array().unwrap().iter().map(|f| json!([f["name"], f["text"], f["number"]])).collect()
+impl Rig {
+    fn new(settings: Settings) -> Self {
+        let (dir, start) = (tempfile::tempdir().unwrap(), Clock::system().unix_ms() / HOUR * HOUR);
+        let (clock, time) = Clock::set_to(start);
+        fs::create_dir(dir.path().join("telemetry")).unwrap();
+        Self { history: History::new(dir.path().into(), dir.path().into(), settings, clock), clock: time, start, dir }
+    }
+
+    /// Stores `events` in a new file, and lets a new follower catch up.
+    fn store(&self, events: impl IntoIterator<Item = Value>) {
+        let (lane, lines) = (self.dir.path().join("telemetry"), events.into_iter().map(|event| format!("{event}\n")));
+        let name = format!("2026-01-01T00-00-00Z-{:06}.ndjson.zst", fs::read_dir(&lane).unwrap().count());
+        fs::write(lane.join(name), zstd::encode_all(lines.collect::<String>().as_bytes(), 1).unwrap()).unwrap();
+        *self.history.database() = None;
+        follower::run(&self.history, &(), &|time| time.is_zero() || self.history.progress().problem.is_some());
+        *self.history.database() = Some(Database::open(&self.history.dir, &self.history.settings).unwrap());
+    }
+
+    /// Returns the series of `device` from `ago.0` until `ago.1` before the start.
+    fn series(&self, device: &str, ago: (i64, i64)) -> Value {
+        let (from_ms, to_ms) = (Some(self.start - ago.0), Some(self.start - ago.1));
+        let chart = self.history.chart(&Selection { device: device.into(), from_ms, to_ms, ..Selection::default() });
+        json!(chart.unwrap())["series"].take()
+    }
+
+    fn devices(&self, gateway: &str) -> Value {
+        json!(self.history.devices(&Selection { node: Some(gateway.into()), ..Selection::default() }).unwrap())
+    }
 }
 
 #[test]
-fn readings_flatten_event_data_into_named_fields() {
-    assert_eq!(
-        fields(r#" {"motor": {"on": true, "rpm": 9.50 }, "phases": [1, null], "state": "7"}"#),
-        json!([
-            ["motor.on", "true", null],
-            ["motor.rpm", "9.50", 9.5],
-            ["phases[0]", "1", 1.0],
-            ["phases[1]", "null", null],
-            ["state", "7", null]
-        ])
+fn backlog_lies_at_its_own_times_and_does_not_replace_the_last_value() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start - 1, json!({"bar": 99}))]);
+    rig.store((1..=10).map(|hours| event("g", "d", rig.start - hours * HOUR, json!({"bar": hours}))));
+    let bar = &rig.series("d", (10 * HOUR, HOUR / 2))[0];
+    let expected = (1..=10).rev().map(|hours| (rig.start - hours * HOUR, hours as f64));
+    assert_eq!(bar["points"], json!(expected.map(|(at, value)| (at, value, value, value, 1)).collect::<Vec<_>>()));
+    assert_eq!(bar["text"], "99");
+}
+
+#[test]
+fn each_resolution_has_minimum_mean_maximum_and_count() {
+    let rig = Rig::new(Settings::default());
+    let reading = |minute| event("g", "d", rig.start - 40 * DAY + minute * MINUTE, json!({"bar": minute % 60}));
+    for half in 0..2 {
+        rig.store((0..40 * 1440).filter(|minute| minute % 2 == half).map(reading));
+    }
+    let first = |ago| {
+        let bar = &rig.series("d", ago)[0];
+        (bar["step_ms"].as_i64().unwrap(), bar["points"][0].clone())
+    };
+    assert_eq!(first((10 * HOUR, 0)), (MINUTE, json!([rig.start - 10 * HOUR, 0.0, 0.0, 0.0, 1])));
+    assert_eq!(first((7 * DAY, 0)), (15 * MINUTE, json!([rig.start - 7 * DAY, 0.0, 7.0, 14.0, 15])));
+    assert_eq!(first((40 * DAY, 10 * DAY)), (HOUR, json!([rig.start - 40 * DAY, 0.0, 29.5, 59.0, 60])));
+    let single_readings =
+        |rig: &Rig| rig.series("d", (39 * DAY, 39 * DAY - HOUR))[0]["points"].as_array().unwrap().len();
+    assert_eq!(single_readings(&rig), 60, "a deeper zoom reads the stored events");
+    fs::remove_file(rig.dir.path().join("telemetry/2026-01-01T00-00-00Z-000000.ndjson.zst")).unwrap();
+    assert_eq!(single_readings(&rig), 1, "half of the events are not drawn as all of them");
+}
+
+#[test]
+fn states_and_booleans_have_a_history_and_probes_are_no_devices() {
+    let rig = Rig::new(Settings::default());
+    let at = |minutes| rig.start - minutes * MINUTE;
+    let steps = [(300, "off", false), (200, "on", true), (150, "on", true), (100, "off", false)];
+    rig.store(steps.map(|(ago, state, is_open)| event("g", "d", at(ago), json!({"state": state, "open": is_open}))));
+    rig.store([json!({"node": "g", "source": "/probe", "type": "tidegate.probe", "time": "2026-01-01T00:00:00Z"})]);
+    let series = rig.series("d", (10 * HOUR, 0));
+    assert_eq!(series[0]["points"][1], json!([at(200), 1.0, 1.0, 1.0, 1]));
+    assert_eq!(series[1]["states"], json!([[at(300), "off"], [at(200), "on"], [at(100), "off"]]));
+    assert_eq!(rig.devices("g")["total"], 1);
+}
+
+#[test]
+fn reading_from_a_wrong_clock_is_drawn_at_its_arrival() {
+    let rig = Rig::new(Settings::default());
+    rig.store([("unset", 5000), ("ahead", rig.start + 400 * DAY)].map(|(d, at)| event("g", d, at, json!({"a": 1}))));
+    for device in rig.devices("g")["items"].as_array().unwrap() {
+        assert_eq!(device["series"][0]["at_ms"], device["seen_ms"]);
+        assert!(device["clock_offset_ms"].as_i64().unwrap().abs() > 399 * DAY, "{device}");
+    }
+}
+
+#[test]
+fn gateway_that_invents_devices_leaves_room_for_the_others() {
+    let rig = Rig::new(Settings { max_bytes: 4 << 20, ..Settings::default() });
+    rig.store((0..5000).map(|n| event("noisy", &format!("d{n}"), rig.start, json!({"a": 1}))));
+    rig.store((0..200).map(|n| event("quiet", &format!("d{n}"), rig.start, json!({"a": 1}))));
+    assert_eq!([&rig.devices("noisy")["total"], &rig.devices("quiet")["total"]], [512, 200]);
+    assert_eq!(rig.devices("quiet")["crowded"], json!(["noisy"]));
+}
+
+#[test]
+fn size_limit_costs_the_largest_gateway_its_oldest_values() {
+    let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
+    let reading = |gateway, device: &str, hour| event(gateway, device, rig.start - hour * HOUR, json!({"a": 0.1}));
+    rig.store((1..=700).map(|hour| reading("small", "one", hour)));
+    for device in 0..20 {
+        rig.store((1..=700).map(|hour| reading("large", &format!("d{device}"), hour)));
+    }
+    assert!(rig.history.with(|database| database.fill()).unwrap() <= 1.0);
+    let quarters = |gateway: &str| {
+        let count = "select count(*) / count(distinct series) from buckets b join series s on s.id = b.series \
+            join devices d on d.id = s.device where gateway = ? and level = 1";
+        rig.history.with(|database| database.rows::<(i64,)>(count, [gateway])).unwrap()[0].0
+    };
+    assert!(quarters("large") < 400 && quarters("small") == 700, "{} {}", quarters("large"), quarters("small"));
+}
+
+#[test]
+fn values_and_devices_expire() {
+    let rig = Rig::new(Settings { keep_for: Duration::from_secs(10 * 86_400), ..Settings::default() });
+    rig.store(
+        [("gone", 9), ("stays", 9), ("stays", 1)].map(|(d, days)| event("g", d, rig.start - days * DAY, json!(1))),
     );
-    assert_eq!(fields("21.5"), json!([["reading", "21.5", 21.5]]));
-    assert_eq!(fields("21.50"), json!([["reading", "21.50", 21.5]]));
-    assert_eq!(fields("NaN"), json!([["reading", "NaN", null]]));
-    assert_eq!(fields("\u{1}\u{2}"), json!([]));
+    rig.clock.store(rig.start + 8 * DAY, Relaxed);
+    rig.store([]);
+    assert_eq!(rig.devices("g")["total"], 1);
+    assert_eq!(rig.series("stays", (30 * DAY, 0))[0]["points"].as_array().unwrap().len(), 1);
 }
 
 #[test]
-fn malformed_field_in_device_reading_leaves_other_fields_intact() {
-    let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
-    let found = fields(&format!(r#"{{"a":1e999,"b":{deep},"c\u202e":"\n","d":[1,2,3,4,5,6,7,8,9],"e":2}}"#));
-    let expected = json!([
-        ["a", "1e999", null],
-        ["b[0][0][0]", format!("{}]]]…", "[".repeat(97)), null],
-        ["c\\u202e", "\\n", null],
-        ["d", "[1,2,3,4,5,6,7,8,9]", null],
-        ["e", "2", 2.0]
-    ]);
-    assert_eq!(found, expected);
-    let device = device_after(&sample("a\0b", &format!(r#"{{"{}":1}}"#, "n".repeat(101))));
-    assert_eq!((&device["device"], &device["node"]), (&json!("a\\u0000b"), &json!("gateway")));
-    assert_eq!((&device["fields"], &device["fields_left_out"]), (&json!([]), &json!(true)));
-    let device = device_after(&sample("oven", &"1".repeat(DATA_BYTES_MAX + 1)));
-    assert_eq!((&device["fields"], &device["events_too_large"]), (&json!([]), &json!(true)));
-}
-
-#[test]
-fn implausible_reading_time_is_replaced_by_arrival_time() {
-    let day = 24 * HISTORY_MS;
-    for (offset, is_late, drawn_at, reported) in [
-        (-600_000, false, -600_000, None),
-        (500, false, 0, None),
-        (day, true, 0, Some(day)),
-        (-NOW, false, 0, Some(-NOW)),
-        (-day, true, -day, None),
-    ] {
-        let time = Timestamp::from_unix_ms(NOW + offset).to_string();
-        let device = device_after(&Sample { time: &time, is_late, ..sample("oven", "1") });
-        assert_eq!(device["fields"][0]["at_ms"], NOW + drawn_at, "{time}");
-        assert_eq!(device["clock_offset_ms"], json!(reported), "{time}");
-    }
-}
-
-#[test]
-fn readings_history_covers_an_hour_and_keeps_peaks() {
-    let (mut store, end) = (Store::default(), NOW + 2 * HISTORY_MS);
-    for second in 0..=7200 {
-        let value = if second == 5000 { 900 } else { 9 };
-        store.record(&sample("oven", &value.to_string()), NOW + 1000 * second);
-    }
-    let points = view(&mut store, "", end)["items"][0]["fields"][0]["points"].take();
-    let points: Vec<(i64, f64)> = serde_json::from_value(points).unwrap();
-    assert!(points.len() <= POINTS_MAX && points.is_sorted_by_key(|point| point.0), "{points:?}");
-    assert!((0..=60_000).contains(&(points[0].0 - (end - HISTORY_MS))), "{points:?}");
-    assert!(points.contains(&(NOW + 5_000_000, 900.0)) && points.last().unwrap().0 == end, "{points:?}");
-    let later = view(&mut store, "", end + HISTORY_MS + 1)["items"][0]["fields"][0].take();
-    assert_eq!((&later["points"], &later["text"]), (&json!([]), &json!("9")));
-}
-
-#[test]
-fn flood_of_readings_is_sampled_and_keeps_latest_values() {
-    let mut store = Store::default();
-    for n in 0..=10_000 {
-        store.record(&sample("flood", &n.to_string()), NOW);
-    }
-    store.record(&sample("quiet", r#"{"a":1}"#), NOW);
-    store.record(&sample("quiet", r#"{"b":2}"#), NOW);
-    store.record(&sample("quiet", r#"{"c":3}"#), NOW + 1000);
-    let items = view(&mut store, "", NOW + 1000)["items"].take();
-    assert_eq!((&items[0]["fields"][0]["text"], &items[0]["sampled"]), (&json!("10000"), &json!(true)));
-    assert_eq!((items[1]["fields"].as_array().unwrap().len(), &items[1]["sampled"]), (3, &json!(false)));
-}
-
-#[test]
-fn readings_history_omits_excess_devices_and_fields_until_old_ones_expire() {
-    let mut store = Store::default();
-    for n in 0..=DEVICES_MAX {
-        store.record(&sample(&format!("d{n:03}"), "1"), NOW);
-    }
-    let all = json!(store.view(&Selection { offset: 495, ..Selection::default() }, NOW));
-    assert_eq!((&all["total"], &all["devices_left_out"]), (&json!(DEVICES_MAX), &json!(true)));
-    assert_eq!((all["items"].as_array().unwrap().len(), &all["items"][0]["device"]), (5, &json!("d495")));
-
-    let later = NOW + 600_000;
-    for n in 0..=FIELDS_MAX {
-        store.record(&sample("new", &format!(r#"{{"f{n}":1}}"#)), later);
-    }
-    let device = view(&mut store, "new", later)["items"][0].take();
-    assert_eq!((device["fields"].as_array().unwrap().len(), &device["fields_left_out"]), (FIELDS_MAX, &json!(true)));
-    store.record(&sample("new", r#"{"other":1}"#), later + HISTORY_MS);
-    assert_eq!(view(&mut store, "new", later + HISTORY_MS)["items"][0]["fields"][0]["name"], "other");
+fn damaged_database_is_derived_again() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start - HOUR, json!({"a": 1}))]);
+    let before = rig.series("d", (DAY, 0));
+    *rig.history.database() = None;
+    fs::write(rig.dir.path().join("history.db"), [7; 8192]).unwrap();
+    rig.store([]);
+    assert_eq!((rig.series("d", (DAY, 0)), before[0]["text"].as_str()), (before.clone(), Some("1")));
 }

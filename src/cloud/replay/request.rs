@@ -191,7 +191,7 @@ fn replayable_topic(name: &str) -> Result<String, String> {
 /// other namespaces hold the control state of the gateways and the cloud.
 fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
     let topic = qualify_topic(name)?;
-    let ours = [names::TELEMETRY, names::MODELS];
+    let ours = [names::TELEMETRY, names::MODELS, names::CLOUD];
     if is_control_topic(&topic)
         || ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/")))
     {

@@ -37,6 +37,8 @@ struct Inner {
     is_read: bool,
     /// Whether this process is on standby because another process is writing the lane's events to the sink.
     is_standby: bool,
+    /// Whether the broker has last served the first partition to this process, once that is known.
+    is_served: Option<bool>,
     streams: BTreeMap<Box<str>, Summary>,
     /// Gateways' reports that wait to be added to the sink's checkpoint.
     reports: ReportQueue,
@@ -308,6 +310,23 @@ impl LaneMonitor {
             }
             _ => {}
         }
+    }
+
+    pub fn set_served(&self, is_served: bool) {
+        self.lock().is_served = Some(is_served);
+    }
+
+    /// Returns whether this process stores the lane, or would if it could.
+    pub fn is_owner(&self) -> bool {
+        let inner = self.lock();
+        !inner.is_standby && inner.is_served.unwrap_or(!inner.problems.is_empty())
+    }
+
+    /// Returns the number of missing events of each gateway that has any.
+    pub fn missing_by_node(&self) -> Vec<(String, u64)> {
+        let inner = self.lock();
+        let streams = inner.streams.iter().take_while(|_| inner.missing > 0).filter(|(_, stream)| stream.missing > 0);
+        streams.map(|(name, stream)| (name.split('.').next().unwrap_or_default().to_owned(), stream.missing)).collect()
     }
 
     pub fn is_standby(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            ┌─► partition_consumer ─► lane_writer (one thread per lane) ─┬─► sinks::files
-//! Pulsar,    │      ▲                        │ deduplicates               └─► observer: live stream, history
+//! Pulsar,    │      ▲                        │ deduplicates               └─► observer: live stream
 //! per sink ──┤      └── acknowledges ◄───────┘ after committing events and checkpoint
 //!            └─► the same pipeline ─────────────────────────────────────────► sinks::postgres
 //! ```
@@ -33,6 +33,8 @@ pub(crate) mod metrics;
 pub(crate) mod ndjson;
 pub(crate) mod observer;
 pub(crate) mod partition_consumer;
+pub mod retention;
 pub mod senders;
 pub mod sinks;
 pub(crate) mod standby;
+pub(crate) mod stored;

@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 
 use pulsar::message::proto::CommandSubscribe;
 use pulsar::message::proto::command_subscribe::InitialPosition;
-use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -43,6 +42,7 @@ use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::cloud;
+use tidegate_pulsar::wire::{EntryError, Payload};
 
 /// Number of messages that the consumer prefetches per partition (Pulsar flow permits). It covers two gateway batches,
 /// so one can arrive while the other is unpacked.
@@ -269,11 +269,12 @@ impl PartitionConsumer {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
-                Ok(()) = is_active.changed() => if *is_active.borrow_and_update() {
+                Ok(()) = is_active.changed() => if self.note_served(*is_active.borrow_and_update()) {
                     stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
                 },
                 came = next => match came {
                     Err(_) => if self.is_storing() {
+                        self.note_served(*is_active.borrow());
                         consumer.redeliver().await;
                     },
                     // The connection has closed, and its driver returns the error.
@@ -291,6 +292,14 @@ impl PartitionConsumer {
                 },
             }
         }
+    }
+
+    /// Tells the monitor whether the broker serves this consumer, and returns that.
+    fn note_served(&self, is_served: bool) -> bool {
+        if self.index == 0 {
+            self.lane.monitor.set_served(is_served);
+        }
+        is_served
     }
 
     /// Returns `false` for the live stream, where gaps do not matter.

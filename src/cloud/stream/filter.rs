@@ -3,6 +3,7 @@
 //! Data conditions are evaluated directly on the event's JSON text, without building values for the rest. There may be
 //! 100,000 subscribers, mostly with different filters.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -46,12 +47,12 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Adds the condition that the data at JSON path `path` equals `value`.
-    pub fn require(&mut self, path: &str, value: &str) -> Result<(), PathError> {
+    /// Adds a condition such as `$.a=1`, `$.a>=1` or `$.a<1`, which was split at its first `=` if it has one.
+    pub fn require(&mut self, before: &str, after: &str) -> Result<(), PathError> {
         if self.data.len() == CONDITIONS_MAX {
             return Err(PathError(format!("the filter has more than {CONDITIONS_MAX} conditions on the event data")));
         }
-        self.data.push(Condition { path: parse_path(path)?, value: value.into() });
+        self.data.push(Condition::parse(before, after)?);
         Ok(())
     }
 
@@ -70,10 +71,12 @@ impl Filter {
     }
 }
 
-/// An equality condition on event data, such as `$.status = running`.
+/// A condition on event data, such as `$.status=running` or `$.temperature>=70`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     path: Vec<Step>,
+    /// The results of comparing the data with `value` for which the condition holds.
+    allowed: &'static [Ordering],
     value: Box<str>,
 }
 
@@ -113,8 +116,37 @@ fn parse_path(path: &str) -> Result<Vec<Step>, PathError> {
 }
 
 impl Condition {
+    fn parse(before: &str, after: &str) -> Result<Self, PathError> {
+        use Ordering::{Equal, Greater, Less};
+        let quoted = before.rfind("\"]").unwrap_or(0);
+        let (path, rest) =
+            before.split_at(before[quoted..].find(['<', '>', '!']).map_or(before.len(), |at| quoted + at));
+        let (allowed, value): (&[Ordering], _) = match (rest.split_at(rest.len().min(1)), after) {
+            (("", _), value) => (&[Equal], value),
+            (("!", ""), value) => (&[Less, Greater], value),
+            (("<", ""), value) => (&[Less, Equal], value.trim()),
+            ((">", ""), value) => (&[Greater, Equal], value.trim()),
+            (("<", value), "") => (&[Less], value.trim()),
+            ((">", value), "") => (&[Greater], value.trim()),
+            _ => return Err(PathError(format!("{before:?} has no valid operator; use =, !=, <, <=, > or >="))),
+        };
+        let is_ordered = allowed.contains(&Less) != allowed.contains(&Greater);
+        if is_ordered && number(value).is_none() {
+            return Err(PathError(format!("{value:?} is not a number; compare text only with = or !=")));
+        }
+        // Spaces around the operator belong to neither side.
+        let value = if path.ends_with(' ') { value.trim() } else { value };
+        Ok(Self { path: parse_path(path.trim_end())?, allowed, value: value.into() })
+    }
+
     fn holds(&self, data: &str) -> bool {
-        self.path.iter().try_fold(data, descend).is_some_and(|found| is_value(found, &self.value))
+        let Some(found) = self.path.iter().try_fold(data, descend) else { return false };
+        match self.allowed {
+            [Ordering::Equal] => is_value(found, &self.value),
+            [Ordering::Less, Ordering::Greater] => !is_value(found, &self.value),
+            // MQTT devices send numbers such as 21.50 as text.
+            allowed => compare(found.trim_matches('"'), &self.value).is_some_and(|order| allowed.contains(&order)),
+        }
     }
 }
 
@@ -123,15 +155,20 @@ fn is_value(json: &str, expected: &str) -> bool {
     match json.as_bytes().first() {
         Some(b'"') => serde_json::from_str::<String>(json).is_ok_and(|text| text == expected),
         Some(b'{' | b'[') | None => false,
-        Some(_) => {
-            let number = |text: &str| text.parse::<f64>().ok().filter(|n| n.is_finite());
-            match (json.parse::<i128>(), expected.parse::<i128>()) {
-                // Long serial numbers that differ in their last digits are the same `f64`.
-                (Ok(is), Ok(expected)) => is == expected,
-                _ => json == expected || number(json).is_some_and(|is| number(expected) == Some(is)),
-            }
-        }
+        Some(_) => json == expected || compare(json, expected) == Some(Ordering::Equal),
     }
+}
+
+fn compare(is: &str, expected: &str) -> Option<Ordering> {
+    match (is.parse::<i128>(), expected.parse::<i128>()) {
+        // Long serial numbers that differ in their last digits are the same `f64`.
+        (Ok(is), Ok(expected)) => Some(is.cmp(&expected)),
+        _ => number(is)?.partial_cmp(&number(expected)?),
+    }
+}
+
+fn number(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite())
 }
 
 /// Returns the raw JSON of the member or element that `step` selects.
@@ -252,9 +289,26 @@ mod tests {
         assert!(is_wanted("$", "21", "21"));
         assert!(!is_wanted("$.a", "NaN", r#"{"a":1}"#));
         assert!(
-            !Filter { data: vec![Condition { path: vec![], value: "1".into() }], ..Filter::default() }
+            !Filter { data: vec![Condition::parse("$", "1").unwrap()], ..Filter::default() }
                 .matches(LiveEvent { line: "{\"data_left_out\":true}".into(), ..event("1") }.filter_input())
         );
+    }
+
+    #[test]
+    fn conditions_compare_numbers() {
+        let holds = |condition: &str| {
+            let (before, after) = condition.split_once('=').unwrap_or((condition, ""));
+            is_wanted(before, after, r#"{"t":70,"text":"21.50","state":"on","a>b":1}"#)
+        };
+        for condition in ["$.t>=70", "$.t<=70", "$.t > 69.5", "$.t = 70", "$.text<22", "$.state!=off", "$[\"a>b\"]<2"] {
+            assert!(holds(condition), "{condition}");
+        }
+        for condition in ["$.t>70", "$.t<70", "$.t!=70.0", "$.state>1", "$.missing!=1"] {
+            assert!(!holds(condition), "{condition}");
+        }
+        for (before, after) in [("$.t>", "hot"), ("$.t<>1", ""), ("$.t!1", ""), ("$.t>1", "2")] {
+            assert!(Condition::parse(before, after).is_err(), "{before}");
+        }
     }
 
     #[test]

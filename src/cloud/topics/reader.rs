@@ -10,12 +10,14 @@
 //!   topic's last entry, brokers refuse to report the last message ID, or report one that never arrives. So after a
 //!   pause the reader asks for the remaining backlog.
 
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
 use pulsar::message::proto::{
     BaseCommand, CommandGetLastMessageIdResponse, CommandSubscribe, MessageIdData,
     command_ack::AckType,
     command_subscribe::{InitialPosition, SubType},
 };
-use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::entry_id::EntryId;
@@ -259,6 +261,28 @@ async fn read(
             is_reported = true;
             take(TopicEvent::Problem(entries.silent(SLOW_AFTER).to_string()));
         }
+    }
+}
+
+/// Passes the messages that are written to `topic` from now on to `take`, and skips those during an outage.
+pub async fn listen(cluster: &Cluster, topic: &str, mut take: impl FnMut(Entry) + Send) -> Infallible {
+    let mut backoff = Backoff::default();
+    loop {
+        let session = async {
+            let newest = super::newest(cluster, topic).await?;
+            let mut entries = EntryReader::open(cluster, topic, newest.into(), PERMITS).await?;
+            loop {
+                if let Some((position, Ok(payload))) = entries.next().await?
+                    && Some(position) > newest
+                {
+                    take(entry(position, payload));
+                }
+                backoff.reset();
+            }
+        };
+        let Err(error): Result<Infallible, TopicError> = session.await;
+        tracing::debug!(topic, %error, "cannot listen to a topic");
+        backoff.wait().await;
     }
 }
 

@@ -307,6 +307,13 @@ fn parent_of(path: &Path) -> PathBuf {
     }
 }
 
+/// Returns the value of an `Authorization` header from a file. A bare token becomes a bearer token (RFC 6750), and a
+/// value with a scheme stays as it is.
+pub fn authorization(path: &Path) -> Result<String, String> {
+    let secret = secret(path)?;
+    Ok(if secret.trim().contains(' ') { secret.trim().to_owned() } else { format!("Bearer {}", secret.trim()) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

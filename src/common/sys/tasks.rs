@@ -153,6 +153,18 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "panic without a message".to_owned())
 }
 
+/// Starts a thread that gets a tenth of the processor time of others that want the same core.
+pub fn background_thread<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> std::io::Result<JoinHandle<T>> {
+    thread(name, || {
+        // On Linux, this applies to the calling thread only. A sandbox may forbid it.
+        let _ = rustix::process::nice(10);
+        work()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,11 +1,14 @@
-// The cloud console: routes between pages and shows current problems.
+// The cloud console: signs in, routes between pages and shows current problems.
 //
-// A page is a function (view, parts, query) that builds the static layout and returns {look, stop}. `look` is called
-// periodically to fetch and render data; `stop` is called when the user leaves the page.
+// A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
+// called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, groups, h, moment, repeat, serverNow, show, state, tokens } from "./common.js";
-import { devices } from "./devices.js";
-import { fleet, node } from "./fleet.js";
+import { $, Freshness, ask, groups, h, moment, repeat, serverNow, show, state, token } from "./common.js";
+import { alerts } from "./alerts.js";
+import { device, devices } from "./devices.js";
+import { fleet } from "./fleet.js";
+import { gateway } from "./gateway.js";
+import { models } from "./models.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { events } from "./events.js";
 import { audit, history } from "./records.js";
@@ -14,14 +17,16 @@ const EVERY_MS = 5000;
 
 const fresh = new Freshness();
 let page = null;
-let where = null;
+/** The status with the alerts, and when it was requested. */
+let known = null;
 
-const PAGES = { fleet, devices, nodes: node, rollouts: (view, parts, query) => (parts.length ? rollout : rollouts)(view, parts, query), events, audit, history };
+const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
+const PAGES = { fleet, devices: either(devices, device), alerts, models, nodes: either(fleet, gateway), rollouts: either(rollouts, rollout), events, audit, history };
 
-/** Shows the problems of this process and its Pulsar connection on every page, grouped by cause. */
-function troubles(s) {
+/** Shows the problems of this process on every page, grouped by cause. */
+function troubles(s, error) {
   const lanes = s.lanes.flatMap(({ lane, problems }) => Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })));
-  const locked = s.problems.map((text) => ({ text, where: "Pulsar" }));
+  const locked = s.problems.map((text) => ({ text, where: "the broker" }));
   const control = s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
   const causes = groups([...lanes, ...locked, ...control], (p) => p.text);
   const found = [...causes].map(([text, all]) => {
@@ -35,49 +40,95 @@ function troubles(s) {
   if (s.control.reading && !s.control.problems.length) {
     found.push(h("li", { class: "warn" }, state("busy", "Loading"), ": this process has just started and is still loading gateways and rollouts."));
   }
-  show($("troubles"), found.length ? h("section", { "aria-label": "Problems" }, h("ul", { class: "troubles" }, found)) : null);
+  if (error) found.push(noData(error));
+  showTroubles(found);
+}
+
+const noData = (error) => h("li", {}, state("bad", "No data"), ": ", error.message);
+const showTroubles = (found) => show($("troubles"), found.length ? h("section", { "aria-label": "Problems" }, h("ul", { class: "troubles" }, found)) : null);
+
+async function status() {
+  const s = await ask("/v1/status");
+  // Alerts may come from another process, and the rest of the page does not wait for that.
+  const asked = ask("/v1/alerts").catch((error) => error);
+  s.alerts = await Promise.race([asked, new Promise((done) => setTimeout(done, 1500, known?.alerts ?? new Error("the alerts have not arrived yet")))]);
+  show($("firing"), s.alerts.firing ? String(s.alerts.firing) : "");
+  return (known = s);
 }
 
 async function look() {
   const mine = page;
+  let s = null;
   try {
-    const status = await ask("/v1/status");
-    troubles(status);
-    await mine?.look?.(status);
-    if (mine === page) fresh.good();
+    s = await status();
+    if (mine === page) await mine.look?.(s);
+    if (mine !== page) return;
+    troubles(s);
+    fresh.good();
+    mine.shown = true;
   } catch (error) {
     if (mine !== page) return;
+    if (error.status === 401) return signIn(token.get() ? "The token is no longer valid." : "", false);
     fresh.bad(error);
-    // The page has no earlier data to fall back on.
-    if (!mine.shown) show($("troubles"), h("section", {}, h("ul", { class: "troubles" }, h("li", {}, state("bad", "No data"), ": ", error.message))));
-    return;
+    // A page that has been shown has earlier data to fall back on.
+    if (s) troubles(s, !mine.shown && error);
+    else if (!mine.shown) showTroubles([noData(error)]);
   }
-  mine.shown = true;
+}
+
+function leave(next) {
+  page?.stop?.();
+  page = next;
+  $("view").replaceChildren();
+  $("token").textContent = token.get() ? "Sign out" : "Sign in";
+}
+
+/** Shows the form instead of a page. `canCancel` says that viewing needs no token. */
+function signIn(why, canCancel) {
+  token.set("");
+  leave({ isSignIn: true });
+  document.body.classList.add("signed-out");
+  document.title = "Sign in – Tidegate";
+  $("token-cancel").hidden = !canCancel;
+  show($("token-error"), why);
+  $("token-text").focus();
 }
 
 function go() {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
-  const [name, ...parts] = path.split("/").filter(Boolean).map(decodeURIComponent);
-  const is = PAGES[name] ? name : "fleet";
-  const first = where === null;
-  where = path;
-  page?.stop?.();
-  $("view").replaceChildren();
+  const [name, ...parts] = path.split("/").map(decodeURIComponent);
+  const is = Object.hasOwn(PAGES, name) ? name : "fleet";
+  const first = page === null;
+  leave(null);
+  document.body.classList.remove("signed-out");
   for (const link of $("nav").children) {
     const own = link.hash === `#/${is}` || (is === "nodes" && link.hash === "#/fleet");
     own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
   }
-  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").textContent} – Tidegate`;
+  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.data.trim()} – Tidegate`;
   page = PAGES[is]($("view"), parts, new URLSearchParams(query));
   if (!first) $("view").focus({ preventScroll: true });
   again();
 }
 
+$("token").addEventListener("click", () => (token.get() ? (token.set(""), go()) : signIn("", true)));
+$("token-cancel").addEventListener("click", go);
+$("token-form").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  token.set($("token-text").value.trim());
+  try {
+    await ask("/v1/operator");
+    $("token-text").value = "";
+    go();
+  } catch (error) {
+    token.set("");
+    show($("token-error"), error.status === 401 ? "This token is not valid here." : error.message);
+  }
+});
 addEventListener("hashchange", () => {
   if (location.hash.startsWith("#/")) go();
 });
 let again = () => {};
 go();
-again = repeat(EVERY_MS, look);
-tokens(again);
+again = repeat(() => page.everyMs ?? EVERY_MS, () => page.isSignIn || look());
 addEventListener("again", () => again());

@@ -1,157 +1,172 @@
-// Shows each device's last values, and a chart of each numeric field.
-//
-// `look` fetches the history every few seconds. In between, small requests add the newest values to it.
+// The table of devices, and the page of one device with its charts, events, commands and export.
 
-import { chart } from "./chart.js";
-import { $, ago, ask, bytes, duration, h, number, show } from "./common.js";
-
-const EVERY_MS = 500;
-
-/** The time spans of a chart, in seconds. A device gets the shortest one that holds its history. */
-const SPANS = [60, 120, 300, 600, 1200, 1800, 3600];
+import { $, ago, ask, bytes, count, duration, h, moment, number, serverNow, show, table, token } from "./common.js";
+import { again, askGateway, button, confirm, field, link, notes, onAction, showAnswer } from "./actions.js";
+import { last, plot, trend } from "./plot.js";
 
 const EXAMPLE = `curl -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events`;
+const RANGES = { "1 hour": 3600e3, "24 hours": 86400e3, "7 days": 7 * 86400e3, "30 days": 30 * 86400e3, "1 year": 365 * 86400e3 };
+
+const iso = (ms) => new Date(ms).toISOString();
+const local = (ms) => iso(ms - new Date(ms).getTimezoneOffset() * 60e3).slice(0, 19);
+const params = (values) => new URLSearchParams(Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""));
+const behind = (answer) => answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
+
+/** Renders a page of `/v1/devices`. */
+export function deviceTable({ items }, none, withGateway = true) {
+  const value = (s) => h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
+  const row = (d) => ({
+    key: JSON.stringify([d.device, d.node]),
+    cells: [
+      link("devices", d.device, { node: d.node }),
+      ...(withGateway ? [d.node ? link("nodes", d.node) : "–"] : []),
+      h("div", { class: "values" }, d.series.map(value), d.total > d.series.length && h("span", { class: "soft" }, `${number(d.total - d.series.length)} more`), !d.total && "–"),
+      ago(d.seen_ms, serverNow),
+    ],
+  });
+  return table("Devices", [["Device"], ...(withGateway ? [["Gateway"]] : []), ["Last values", "wide"], ["Last event", "num"]], items.map(row), none);
+}
+
+function pager(offset, { total, page }) {
+  return total > page && h("div", { class: "tools" }, button("back", "Previous", { disabled: !offset }), button("on", "Next", { disabled: offset + page >= total }), h("span", { class: "soft" }, `${number(offset + 1)}–${number(Math.min(total, offset + page))} of ${number(total)}`));
+}
 
 export function devices(view, _, query) {
-  const search = h("input", { type: "search", value: query.get("name") ?? "", autocomplete: "off", spellcheck: "false" });
-  const [back, next] = ["Previous", "Next"].map((word) => h("button", { type: "button", hidden: true }, word));
-  const tools = h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), h("label", {}, "Device or gateway ", search), back, next);
-  show(view, h("section", {}, tools, h("div", { id: "notes" })), h("div", { id: "devices" }));
-  let [last, layout, offset, isStandby, isStopped, hasFailed] = [null, null, 0, false, false, false];
-  let [requested, drawn, running] = [0, 0, 0];
-
-  async function load(points) {
-    const [serial, name] = [(requested += 1), search.value.trim()];
-    running += 1;
-    const answer = await ask(`/v1/readings?${new URLSearchParams({ name, offset, points })}`).finally(() => (running -= 1));
-    if (isStopped || serial < drawn) return;
-    if (offset && !answer.items.length) return turnTo(0);
-    const isComplete = points || addHistory(answer, last);
-    [last, drawn] = [answer, serial];
-    draw(answer, name);
-    if (!isComplete) await load(true);
-  }
-
-  function draw({ items, total, limits, now_ms: now, devices_left_out: isFull }, name) {
-    show($("shown"), total > limits.page ? `${offset + 1}–${offset + items.length} of ${number(total)}` : total ? `${total} in total` : "");
-    search.parentNode.hidden = !total && !name && document.activeElement !== search;
-    back.hidden = next.hidden = total <= limits.page;
-    [back.disabled, next.disabled] = [!offset, offset + limits.page >= total];
-    const standby = "Another cloud process stores the events. This one collects values only while this page is open.";
-    const full = `Some devices are not shown, because the limit is ${number(limits.devices)}. The page Events shows any device.`;
-    show($("notes"), notes(isStandby && standby, isFull && full), !total && (name ? h("p", {}, "No device matches the filter.") : firstSteps()));
-    // The charts keep their focus and pointer as long as the layout stays.
-    const wanted = JSON.stringify(items.map((d) => [key(d), charted(d).map((f) => f.name)]));
-    if (wanted !== layout) show($("devices"), items.map(frame));
-    layout = wanted;
-    items.forEach((d, at) => fill($("devices").children[at], d, limits, now));
-  }
-
-  function turnTo(first) {
-    offset = Math.max(0, first);
-    dispatchEvent(new Event("again"));
-  }
-
-  back.addEventListener("click", () => turnTo(offset - last.limits.page));
-  next.addEventListener("click", () => turnTo(offset + last.limits.page));
+  const search = field("Search devices or gateways", { id: "search", type: "search", value: query.get("name") ?? "" });
+  const section = h("section", {}, h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), search), h("div", { id: "notes" }), h("div", { id: "devices" }));
+  view.append(section);
+  let [offset, page] = [0, 0];
+  const turn = (to) => ((offset = Math.max(0, to)), again());
+  onAction(section, { back: () => turn(offset - page), on: () => turn(offset + page) });
   search.addEventListener("input", () => {
-    history.replaceState(null, "", search.value ? `#/devices?${new URLSearchParams({ name: search.value })}` : "#/devices");
-    turnTo(0);
+    history.replaceState(null, "", `#/devices?${params({ name: $("search").value })}`);
+    turn(0);
   });
-  // After a failure, only `look` tries again, because it reports errors.
-  const timer = setInterval(() => {
-    if (last && !running && !hasFailed && !document.hidden) load(false).catch(() => (hasFailed = true));
-  }, EVERY_MS);
-  return {
-    async look(status) {
-      isStandby = status.lanes.some((lane) => lane.standby && lane.sink === status.lanes[0].sink);
-      await load(true);
-      hasFailed = false;
-    },
-    stop() {
-      isStopped = true;
-      clearInterval(timer);
-    },
+  const look = async () => {
+    const [name, first] = [$("search").value.trim(), offset];
+    const answer = await ask(`/v1/devices?${params({ name, offset })}`);
+    if (!section.isConnected || name !== $("search").value.trim() || first !== offset) return;
+    page = answer.page;
+    show($("shown"), answer.total ? number(answer.total) : "");
+    const crowded = answer.crowded.length > 0 && `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
+    const start = !answer.total && !name && [h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"), h("pre", {}, h("code", {}, EXAMPLE))];
+    show($("notes"), notes(answer.problem, behind(answer), crowded), start);
+    show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
   };
+  return { look, everyMs: 2000 };
 }
 
-const key = (d) => JSON.stringify([d.device, d.node]);
-
-const charted = (d) => d.fields.filter((f) => f.number !== null || f.points.length);
-
-/** Gives each field its earlier points plus its newest value. Returns false if a field has no known history. */
-function addHistory(answer, before) {
-  let isComplete = true;
-  for (const d of answer.items) {
-    const fields = before.items.find((old) => key(old) === key(d))?.fields;
-    for (const f of d.fields) {
-      const points = fields?.find((old) => old.name === f.name)?.points;
-      isComplete &&= points !== undefined;
-      f.points = points ?? [];
-      if (f.number !== null && f.at_ms > (f.points.at(-1)?.[0] ?? 0)) f.points.push([f.at_ms, f.number]);
-    }
-  }
-  return isComplete;
-}
-
-const notes = (...all) => h("ul", { class: "troubles" }, all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)));
-
-const firstSteps = () => [
-  h("p", {}, "No device has sent anything since this process started. Try this on the gateway's machine, and a chart appears here:"),
-  h("pre", {}, h("code", {}, EXAMPLE)),
-];
-
-const frame = (d) =>
-  h("section", { class: "device", "data-key": key(d) }, h("div"), h("div", { class: "charts" }, charted(d).map(() => h("div", {}, h("h3"), h("div")))), h("div"));
-
-function fill(section, d, limits, now) {
-  const [head, charts, values] = section.children;
-  const offset = d.clock_offset_ms;
-  show(
-    head,
-    h("h2", {}, d.device || "(no name)", " ", h("small", {}, d.node && `on ${d.node}, `, "last event ", ago(d.seen_ms, now))),
-    notes(
-      offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`,
-      d.fields_left_out && `Some fields are not shown. The limit is ${limits.fields} fields, with names of up to ${limits.name_bytes} bytes.`,
-      d.events_too_large && `Events with more than ${bytes(limits.data_bytes)} of data are not shown.`,
+export function device(view, [name], query) {
+  // The range is the last `span` milliseconds, or `from` to `to`, or else the cloud's choice.
+  let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
+  let [offset, chart, layout, serial, listed] = [0, null, null, 0, 0];
+  const times = ["From", "To"].map((label) => field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }));
+  const page = h(
+    "div",
+    {},
+    h("p", {}, h("a", { href: "#/devices" }, "← Devices")),
+    h(
+      "section",
+      { class: "device" },
+      h("div", { class: "tools" }, h("h2", { id: "title" }, name), button("export", "Export…"), button("alert", "Alert…")),
+      h("div", { class: "tools" }, h("div", { id: "ranges", class: "choices", role: "group", "aria-label": "Time range" }), times, field("Series", { id: "filter", type: "search", size: 10 })),
+      h("div", { id: "notes" }),
+      h("div", { id: "charts", class: "charts" }),
+      h("div", { id: "pages" }),
     ),
+    h("section", {}, h("h2", {}, "Events ", h("small", {}, "the last ones in this time")), h("div", { id: "events" })),
+    h("section", { id: "commands-part", hidden: true }, h("div", { class: "tools" }, h("h2", {}, "Commands"), button("pending", "Show pending"), button("command", "Send…")), h("div", { id: "commands" })),
   );
-  const age = Math.max(0, ...d.fields.map((f) => (now - (f.points[0]?.[0] ?? now)) / 1000));
-  const span = SPANS.find((seconds) => seconds >= age) ?? SPANS.at(-1);
-  charted(d).forEach((f, at) => {
-    const [title, target] = charts.children[at].children;
-    const rows = f.points.map(([ms, value]) => [Math.max(0, now - ms) / 1000, value]).filter(([seconds]) => seconds <= span);
-    show(title, h("span", {}, f.name), h("b", {}, f.number === null ? "–" : short(f.number, 7)));
-    const none = "no value in the last hour";
-    chart(target, { label: f.name, span, rows, series: ["edge"], axis: axis(rows), height: 130, dot: true, legend: () => "", words: (row) => `${row[1]}`, none });
+  view.append(page);
+  const choose = (wanted) => {
+    [range, listed] = [wanted, 0];
+    history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${params({ node: query.get("node"), ...range })}`);
+    again();
+  };
+  const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
+  const turn = (to) => ((offset = Math.max(0, to)), again());
+  const pending = () => showAnswer($("commands"), () => pendingCommands(chart.node, name));
+  times.forEach((time) => time.addEventListener("change", () => zoom(...["from", "to"].map((id) => new Date($(id).value).getTime()))));
+  $("filter").addEventListener("input", () => turn(0));
+  onAction(page, {
+    range: (target) => choose({ span: RANGES[target.textContent] }),
+    back: () => turn(offset - chart.page),
+    on: () => turn(offset + chart.page),
+    export: () => chart && download(chart, $("filter").value.trim()),
+    alert: () => chart && alertHelp(chart),
+    command: () => sendCommand(chart.node, name, pending),
+    pending,
   });
-  const row = (f) => h("tr", {}, h("th", { scope: "row" }, f.name), h("td", {}, f.text), h("td", {}, ago(f.at_ms, now)));
-  const columns = ["Field", "Last value", "Updated"].map((name) => h("th", { scope: "col" }, name));
-  show(
-    values,
-    d.fields.length
-      ? h("table", { class: "values" }, h("caption", {}, "Last values"), h("thead", {}, h("tr", {}, columns)), h("tbody", {}, d.fields.map(row)))
-      : h("p", { class: "soft" }, "No values to show. This page reads JSON and text."),
-    d.sampled && h("p", { class: "soft" }, "Events arrived faster than this page reads them, so the charts show a sample. Storage is not affected."),
-  );
+
+  const look = async () => {
+    const mine = (serial += 1);
+    const when = range.span ? { from: iso(serverNow - range.span) } : range.from && range.to ? { from: iso(range.from), to: iso(range.to) } : {};
+    const of = (more) => `${new URLSearchParams(query.has("node") ? { device: name, node: query.get("node") } : { device: name })}&${params(more)}`;
+    const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
+    if (mine !== serial || !page.isConnected) return;
+    chart = answer;
+    drawHead(chart, range);
+    // The charts keep their focus and pointer as long as the layout stays.
+    const wanted = JSON.stringify(chart.series.map((s) => s.name));
+    if (wanted !== layout) $("charts").replaceChildren(...chart.series.map(() => h("div", {}, h("h3"), h("div"))));
+    layout = wanted;
+    chart.series.forEach((s, at) => {
+      const [title, target] = $("charts").children[at].children;
+      show(title, h("span", {}, s.name, " ", h("small", { class: "soft" }, serverNow - s.at_ms > 120e3 && ago(s.at_ms, serverNow))), h("b", {}, last(s)));
+      plot(target, s, chart.from_ms, chart.to_ms, zoom);
+    });
+    show($("pages"), pager(offset, chart), h("p", { class: "soft" }, chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text."));
+    if (performance.now() - listed < 10e3 && listed) return;
+    listed = performance.now();
+    const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
+    const row = (e) => [moment(e.time, serverNow), e.type, h("code", {}, JSON.stringify(e.data ?? e.data_base64 ?? null).slice(0, 300))];
+    if (page.isConnected) show($("events"), table("Events", [["Time"], ["Type"], ["Data", "wide"]], items.slice(0, 8).map(row), "No stored events were found in this time."));
+  };
+  return { look, everyMs: 2000 };
 }
 
-/** Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30 */
-function short(value, digits) {
-  const size = Math.abs(value);
-  if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
-  return value.toLocaleString("en", { maximumSignificantDigits: digits, notation: size >= 10 ** digits ? "compact" : "standard" });
+function drawHead(chart, range) {
+  const offset = chart.clock_offset_ms;
+  show($("title"), chart.device || "(no name)", " ", h("small", {}, chart.node && ["on ", link("nodes", chart.node), ", "], "last event ", ago(chart.seen_ms, serverNow)));
+  show($("ranges"), Object.entries(RANGES).map(([label, ms]) => button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) })));
+  show($("notes"), notes(chart.problem, behind(chart), offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`));
+  for (const id of ["from", "to"]) if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
+  $("commands-part").hidden = !chart.node;
 }
 
-/** Returns an axis with round numbers that fits the values. It need not include zero. */
-function axis(rows) {
-  const values = rows.length ? rows.map((row) => row[1]) : [0];
-  const [min, max] = [Math.min(...values), Math.max(...values)];
-  const half = max / 2 - min / 2 || Math.abs(max) / 50 || 1;
-  const step = 10 ** Math.floor(Math.log10(half));
-  const margin = min === max ? half : 0;
-  let [low, high] = [Math.floor((min - margin) / step) * step, Math.ceil((max + margin) / step) * step];
-  // Rounding fails for the largest and the smallest numbers.
-  if (!(Number.isFinite(low) && Number.isFinite(high) && low / 2 < high / 2)) [low, high] = [Math.min(min, -1), Math.max(max, 1)];
-  return [low, low / 2 + high / 2, high].map((value) => [value, rows.length ? short(value, 5) : ""]);
+function download(chart, filter) {
+  const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
+  const choice = h("label", {}, "Format ", h("select", { name: "format" }, Object.entries(formats).map(([value, text]) => h("option", { value }, text))));
+  const send = async ({ format, series }) => {
+    const asked = params({ format, device: chart.device, node: chart.node, series: format === "ndjson" ? "" : series, from: iso(chart.from_ms), to: iso(chart.to_ms) });
+    const answer = await fetch(`/v1/export?${asked}`, { headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {} });
+    if (!answer.ok) throw new Error((await answer.json()).detail);
+    const href = URL.createObjectURL(await answer.blob());
+    h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
+    setTimeout(() => URL.revokeObjectURL(href), 60e3);
+    return (await ask(answer.headers.get("location")).catch(() => ({}))).note;
+  };
+  const text = ["Every reading from ", moment(chart.from_ms, serverNow), " to ", moment(chart.to_ms, serverNow), ", with times in UTC."];
+  confirm({ title: `Export ${chart.device}`, text, label: "Download", fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })], send });
+}
+
+function alertHelp({ device, series: [first] }) {
+  const rule = `[[alert]]\nname = "my-alert"\ndevice = ${JSON.stringify(device)}\nseries = ${JSON.stringify(first?.name ?? "pressure")}\nabove = 3\nfor = "1min"`;
+  const text = ["Add a rule like this to cloud.toml, and restart the cloud. The page ", h("b", {}, "Alerts"), " shows how to be notified."];
+  confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, rule)] });
+}
+
+function sendCommand(node, device, done) {
+  const send = async ({ name, data }) => {
+    await ask(`/v1/nodes/${encodeURIComponent(node)}/devices/${encodeURIComponent(device)}/commands`, { name, data: data ? JSON.parse(data) : undefined });
+    done();
+  };
+  const fields = [field("Name", { name: "name", required: true }), field("Data, as JSON (optional)", { name: "data" })];
+  confirm({ title: `Send a command to ${device}`, text: "The gateway keeps it until the device responds.", label: "Send", fields, send });
+}
+
+async function pendingCommands(node, device) {
+  const all = (await askGateway(node, { commands: { device } })).split("\n").filter(Boolean).map((line) => JSON.parse(line));
+  const row = (c) => [c.name, moment(c.created, serverNow), moment(c.expires, serverNow), h("code", {}, c.id)];
+  return table(count(all.length, "pending command"), [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]], all.map(row), "No command is pending.");
 }

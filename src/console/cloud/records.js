@@ -53,7 +53,7 @@ export function audit(view) {
 
 /** Renders the change history. */
 export function history(view) {
-  show(view, h("section", { "aria-labelledby": "history-title" }, h("h2", { id: "history-title" }, "Change history ", h("small", {}, "newest first")), h("div", { id: "lines" })));
+  show(view, h("section", { "aria-labelledby": "history-title" }, h("h2", { id: "history-title" }, "Changes ", h("small", {}, "newest first")), h("div", { id: "lines" })));
   const look = async () => {
     const { lines, truncated } = await ask("/v1/history?limit=200");
     show($("lines"), changes(lines), truncated ? h("p", { class: "soft" }, "Older entries are only in the log.") : null);

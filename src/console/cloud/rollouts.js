@@ -1,6 +1,7 @@
 // The list of rollouts, and the detail page of a rollout with its waves and operator actions.
 
 import { $, ask, count, duration, facts, h, moment, number, serverNow, show, state, table } from "./common.js";
+import { confirm, field } from "./actions.js";
 
 /** Operator actions, as action: [label, description, is destructive]. */
 const ACTS = {
@@ -20,11 +21,13 @@ const stage = (r) => {
 };
 
 const brings = (r) =>
-  r.model
+  r.model?.name === "tidegate"
+    ? "upgrade"
+    : r.model
     ? `model ${r.model.name} ${r.model.version}${r.model.mode === "shadow" ? ", shadow mode" : r.model.mode === "off" ? ", off" : ""}`
     : r.document.sha256
       ? `configuration version ${r.document.version ?? "unknown"}`
-      : "return to local configuration";
+      : r.layer ? `removal of the ${r.layer} layer` : "return to local configuration";
 
 const percent = (ppm) => `${ppm / 10000} %`;
 
@@ -98,7 +101,7 @@ function progress(r) {
 /** Renders the actions that are valid in the current state, or explains why the user cannot perform any. */
 function acts(r, who) {
   if (r.stage === "completed" || r.stage?.aborted) return h("p", { class: "soft" }, "This rollout has ended. No actions are available.");
-  if (who.status === 401) return h("p", { class: "soft" }, `Changes require a token. Enter one with the “Token…” button. ${who.message}`);
+  if (who.status === 401) return h("p", { class: "soft" }, "Sign in to make changes.");
   if (who instanceof Error) return h("p", { class: "soft" }, `You cannot make changes from here: ${who.message}`);
   const paused = r.paused !== null && r.paused !== undefined;
   const fit = [r.stage === "draft" && "start", r.waits_for_approval && "approve", r.stage === "running" && (paused ? "resume" : "pause"), "abort"].filter(Boolean);
@@ -106,32 +109,11 @@ function acts(r, who) {
   return [fit.map(button), h("span", { class: "soft" }, `as ${who.name}`)];
 }
 
-/** Asks for confirmation, sends the action and shows any error. */
 function order(path, id, action, r) {
   const [label, text, danger] = ACTS[action];
-  const [dialog, give, answer] = [$("order-form"), $("order-give"), $("order-answer")];
-  $("order-title").textContent = `${label}: ${id}`;
-  $("order-text").textContent = action === "abort" ? `${text} This affects ${count(r.exposed, "gateway")}.` : text;
-  give.textContent = label;
-  give.className = danger ? "danger" : "";
-  give.disabled = false;
-  answer.textContent = "";
-  $("order-reason").value = "";
-  $("order-cancel").onclick = () => dialog.close();
-  dialog.querySelector("form").onsubmit = async (event) => {
-    event.preventDefault();
-    give.disabled = true;
-    answer.textContent = "Sending…";
-    try {
-      await ask(`${path}/${action}`, { reason: $("order-reason").value.trim() });
-      dialog.close();
-    } catch (error) {
-      answer.textContent = error.message;
-      give.disabled = false;
-    }
-    dispatchEvent(new Event("again"));
-  };
-  dialog.showModal();
+  const fields = [field("Reason (saved in the history)", { id: "order-reason", name: "reason", maxlength: 200 })];
+  const send = async (values) => void (await ask(`${path}/${action}`, values));
+  confirm({ title: `${label}: ${id}`, text: action === "abort" ? `${text} This affects ${count(r.exposed, "gateway")}.` : text, label, danger, fields, send });
 }
 
 function rest(r) {

@@ -1,7 +1,7 @@
 // The gateway's status page. Renders /v1/status, /v1/status/history and /v1/devices in order of importance:
 // problems, backlog, devices.
 
-import { $, Freshness, ago, ask, bytes, count, duration, facts, h, moment, number, rate, repeat, serverNow, show, state, table, token, tokens } from "./common.js";
+import { $, Freshness, ago, ask, bytes, count, duration, facts, h, moment, number, rate, repeat, serverNow, show, state, table, token } from "./common.js";
 import { chart } from "./chart.js";
 
 const EVERY_MS = 5000;
@@ -90,10 +90,10 @@ function numbers(s) {
   const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   show(
     $("numbers"),
-    item("Link to Pulsar", state(...LINK[worst]), [worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`, since ? [", since ", moment(since, serverNow)] : ""]),
+    item("Uplink", state(...LINK[worst]), [worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`, since ? [", since ", moment(since, serverNow)] : ""]),
     item("Waiting", number(waits), waits ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}` : "all delivered"),
     item("In", now ? `${rate(now[0])}/s` : "–", now ? `events, average over ${now[2]} s` : "not measured yet"),
-    item("Out", now ? `${rate(now[1])}/s` : "–", now ? "confirmed by Pulsar" : "not measured yet"),
+    item("Out", now ? `${rate(now[1])}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
     item("On disk", bytes(sum(s.lanes, (l) => l.disk_bytes)), "used by the outbox"),
   );
 }
@@ -128,7 +128,7 @@ function charts() {
   const none = "no data yet";
   const key = (kind) => h("i", { class: `k-${kind}` });
   chart($("backlog"), {
-    label: "Events waiting for Pulsar",
+    label: "Events waiting for the broker",
     span,
     isYoung,
     rows: points.map((p) => [p[0], p[1] - p[2], p[3]]).map(([at, events]) => [at, events]),
@@ -150,7 +150,7 @@ function charts() {
     series: ["edge", "out"],
     down,
     none,
-    legend: () => [key("in"), "events/s from devices", key("out"), "events/s to Pulsar"],
+    legend: () => [key("in"), "events/s from devices", key("out"), "events/s to the broker"],
     words: (row) => `${rate(row[1])}/s in, ${rate(row[2])}/s out`,
   });
 }
@@ -278,7 +278,7 @@ async function look() {
   }
 }
 
-const again = repeat(EVERY_MS, look);
+const again = repeat(() => EVERY_MS, look);
 tokens(again);
 $("device").addEventListener("input", again);
 addEventListener("resize", charts);
@@ -288,4 +288,27 @@ for (const button of document.querySelectorAll("[data-ring]")) {
     for (const one of document.querySelectorAll("[data-ring]")) one.setAttribute("aria-pressed", one === button);
     charts();
   });
+}
+
+/** Wires up the #token button and the #token-form dialog. Calls `changed` when the token changes. */
+function tokens(changed) {
+  const [dialog, input] = [$("token-form"), $("token-text")];
+  const label = () => ($("token").textContent = token.get() ? "Token: set" : "Token…");
+  const keep = (text) => {
+    token.set(text);
+    dialog.close();
+    label();
+    changed();
+  };
+  $("token").addEventListener("click", () => {
+    input.value = "";
+    dialog.showModal();
+  });
+  dialog.querySelector("form").addEventListener("submit", (event) => {
+    event.preventDefault();
+    keep(input.value.trim());
+  });
+  $("token-forget").addEventListener("click", () => keep(""));
+  $("token-cancel").addEventListener("click", () => dialog.close());
+  label();
 }

@@ -131,6 +131,7 @@ impl DesiredSetup {
                 namespace(names::ROLLOUTS, Retention { minutes: -1, megabytes: -1 }, true),
                 // A partly trimmed pack is useless. Packs are deleted whole when their version is retired.
                 namespace(names::MODELS, Retention { minutes: -1, megabytes: -1 }, true),
+                namespace(names::CLOUD, Retention { minutes: 1, megabytes: 64 }, true),
             ],
             topics: topics(config)?,
         })

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use crate::support::files::read_events;
 use crate::support::ports::free_ports;
 use crate::support::process::pause_since;
+use tidegate_storage::testing::Mount;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -198,6 +199,16 @@ fn standalone_broker_requires_the_printed_token() {
     fs::remove_file(workspace.path("tidegate-data/broker.secret")).unwrap();
     workspace.start("standalone");
     assert!(is_denied(stats()));
+}
+
+#[test]
+#[ignore = "needs mounts"]
+fn standalone_delivers_on_a_small_disk() {
+    let (disk, mut workspace) = (Mount::tmpfs(120 << 20), Workspace::new());
+    workspace.dir = tempfile::tempdir_in(disk.path()).unwrap();
+    workspace.start("standalone");
+    workspace.post(21);
+    workspace.wait_audited(1);
 }
 
 #[test]

@@ -18,12 +18,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Polling interval for page content.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
+/// Keys, in WebDriver's code points.
+pub const ENTER: char = '\u{E007}';
+pub const LEFT: char = '\u{E012}';
+
 /// A browser with an empty profile, closed when dropped.
 pub struct Browser {
     driver: Child,
     /// The driver's URL, with the session path appended once there is a session.
     url: String,
-    _profile: TempDir,
+    profile: TempDir,
 }
 
 impl Browser {
@@ -34,7 +38,7 @@ impl Browser {
         let driver = driver.expect("chromedriver (Debian: apt-get install chromium chromium-driver)");
         let profile = tempfile::tempdir().unwrap();
         let url = format!("http://{}", SocketAddr::from(([127, 0, 0, 1], port)));
-        let mut browser = Self { driver, url, _profile: profile };
+        let mut browser = Self { driver, url, profile };
         let begun = Instant::now();
         while ureq::get(format!("{}/status", browser.url)).call().is_err() {
             assert!(begun.elapsed() < PATIENCE, "chromedriver does not answer");
@@ -49,15 +53,17 @@ impl Browser {
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             "--disable-sync".to_owned(),
+            "--ignore-certificate-errors".to_owned(),
             "--window-size=1280,900".to_owned(),
-            format!("--user-data-dir={}", browser._profile.path().display()),
+            format!("--user-data-dir={}", browser.profile.path().display()),
             format!("--host-resolver-rules=MAP {name} 127.0.0.1"),
         ];
         if rustix::process::geteuid().is_root() {
             // Chromium does not start as root with its sandbox; other users keep it.
             arguments.push("--no-sandbox".to_owned());
         }
-        let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": { "args": arguments } });
+        let options = json!({ "args": arguments, "prefs": { "download.default_directory": browser.downloads() } });
+        let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": options });
         let session = browser.call("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
@@ -108,11 +114,38 @@ impl Browser {
         }
     }
 
+    fn element(&self, selector: &str) -> String {
+        let found = self.call("POST", "/element", &json!({ "using": "css selector", "value": selector }));
+        format!("/element/{}", found.as_object().unwrap().values().next().unwrap().as_str().unwrap())
+    }
+
     /// Clicks an element, which must be visible and not covered.
     pub fn click(&self, selector: &str) {
-        let found = self.call("POST", "/element", &json!({ "using": "css selector", "value": selector }));
-        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-        self.call("POST", &format!("/element/{id}/click"), &json!({}));
+        self.call("POST", &format!("{}/click", self.element(selector)), &json!({}));
+    }
+
+    /// Gives an element the focus, and presses keys.
+    pub fn type_in(&self, selector: &str, keys: &str) {
+        self.call("POST", &format!("{}/value", self.element(selector)), &json!({ "text": keys }));
+    }
+
+    /// Drags the mouse across an element, between two distances from its center, in pixels.
+    pub fn drag(&self, selector: &str, from: i32, to: i32) {
+        let origin = self.call("POST", "/element", &json!({ "using": "css selector", "value": selector }));
+        let at = |x| json!({ "type": "pointerMove", "origin": origin, "x": x, "y": 0 });
+        let [down, up] = ["pointerDown", "pointerUp"].map(|step| json!({ "type": step, "button": 0 }));
+        let mouse = json!({ "type": "pointer", "id": "mouse", "actions": [at(from), down, at(to), up] });
+        self.call("POST", "/actions", &json!({ "actions": [mouse] }));
+    }
+
+    /// Sets the size of the page, in pixels. A window cannot be as narrow as a phone.
+    pub fn resize(&self, width: u32, height: u32) {
+        let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call("POST", "/goog/cdp/execute", &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": size }));
+    }
+
+    pub fn downloads(&self) -> PathBuf {
+        self.profile.path().join("downloads")
     }
 
     /// Saves a screenshot in the test output directory.

@@ -4,14 +4,16 @@
 //! requests.
 
 mod browser;
+mod pages;
 mod site;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
-use crate::support::site::Site;
-use browser::Browser;
+use browser::{Browser, ENTER};
 use serde_json::json;
+
+use crate::support::site::Site;
 
 /// A device name that changes the page title if it is ever rendered as markup.
 const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
@@ -28,7 +30,6 @@ fn console_shows_live_state_and_ignores_cross_site_requests() {
     browser.wait("#notes", |text| text.contains("curl") && text.contains(r#"{"temperature":21.5}"#));
     the_gateway_is_shown(&site, &browser);
     the_fleet_is_shown(&site, &browser);
-    the_values_of_devices_are_shown(&site, &browser);
     a_rollout_obeys_its_buttons(&site, &browser);
     no_other_page_gives_orders(&site, &browser);
     what_is_gone_is_told(site, &browser);
@@ -83,37 +84,14 @@ fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     stays_text(browser);
 }
 
-fn the_values_of_devices_are_shown(site: &Site, browser: &Browser) {
-    browser.open(&format!("{}/#/devices", site.clouds[0].url()));
-    browser.wait("#devices", |text| text.contains("press-1") && text.contains(EVIL));
-    site.post_data("sensor-1", &json!({ "temperature": 21.5 }));
-    browser.wait("#devices", |text| text.contains("temperature\t21.5"));
-    site.post_data("sensor-1", &json!({ "temperature": 23, "motor": { EVIL: 1e308 } }));
-    browser.wait("#devices", |text| text.contains("temperature\t23") && text.contains(&format!("motor.{EVIL}")));
-    stays_text(browser);
-
-    // Another URL loads the page anew, so the history must come from the cloud.
-    browser.open(&format!("{}/?again#/devices?name=sensor", site.clouds[0].url()));
-    let shown = browser.wait("#devices", |text| text.contains("temperature\t23"));
-    assert!(!shown.contains("press-1"), "the filter counts: {shown}");
-    let heights = browser.run(
-        "return document.querySelector('[aria-label^=temperature] .edge').getAttribute('d').split('L')\
-         .map((point) => Number(point.split(',')[1]))",
-    );
-    let heights: Vec<f64> = serde_json::from_value(heights).unwrap();
-    assert!(matches!(heights[..], [first, second] if second < first), "the line rises: {heights:?}");
-    browser.picture("console-devices");
-}
-
 fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     site.draft("push-1");
     browser.open(&format!("{}/#/rollouts/push-1", site.clouds[0].url()));
     browser.wait("#progress", |text| text.starts_with("not started"));
     // Local access still needs the token.
-    browser.wait("#acts", |text| text.contains("local.token"));
+    browser.wait("#acts", |text| text.contains("Sign in"));
     browser.click("#token");
-    browser.run(&format!("document.querySelector('#token-text').value = '{}'", site.clouds[0].token()));
-    browser.click("#token-form [type=submit]");
+    browser.type_in("#token-text", &format!("{}{ENTER}", site.clouds[0].token()));
     browser.wait("#acts", |text| text.contains("Start"));
     let order = |action: &str, state: &str| {
         browser.click(&format!("[data-act={action}]"));
@@ -187,7 +165,7 @@ fn other_site() -> String {
 fn what_is_gone_is_told(mut site: Site, browser: &Browser) {
     site.broker.kill9();
     browser.open(&site.gateways[0].url());
-    browser.wait("#troubles", |text| text.contains("No connection to Pulsar for telemetry"));
+    browser.wait("#troubles", |text| text.contains("No connection to the broker for telemetry"));
     site.post_events("press-1", 2);
     browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
     browser.picture("console-edge-no-broker");

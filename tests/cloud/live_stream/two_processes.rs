@@ -64,19 +64,19 @@ async fn only_one_of_two_cloud_processes_with_separate_directories_stores_a_lane
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_cloud_process_serves_device_readings_through_its_api() {
+async fn standby_process_shows_all_devices_and_takes_the_history_over() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
-    let (cloud, mut gateway) = site(&broker, "standby-values", &dir.path().join("first"), "").await;
+    broker.create_namespace("standby-values/cloud");
+    broker.admin("PUT", "persistent/standby-values/cloud/history", "");
+    let (mut cloud, mut gateway) = site(&broker, "standby-values", &dir.path().join("first"), "").await;
     let (service, second) = (format!("service = \"{}\"", broker.service_url()), dir.path().join("second"));
     let mut other = Cloud::start_at(&service, "standby-values", &["telemetry"], &second, &files_in(&cloud.events));
     other.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == true);
-    // The standby skips the events that arrive before it has started reading.
-    for seq in 1.. {
-        if other.get("/v1/readings").unwrap()["items"][0]["node"] == "oven" {
-            break;
-        }
-        assert!(seq < 600, "the standby shows no device");
-        send(&mut gateway, seq..seq + 1).await;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    send(&mut gateway, 1..2).await;
+    other.wait_for("/v1/devices", |page| page["items"][0]["node"] == "oven");
+    other.wait_for("/v1/alerts", |alerts| alerts["firing"] == 0);
+    cloud.kill9();
+    send(&mut gateway, 2..3).await;
+    other.wait_for("/v1/status", |status| status["lanes"][0]["standby"] == false);
+    other.wait_for("/v1/devices", |page| page["items"][0]["node"] == "oven");
 }

@@ -21,9 +21,10 @@ fn the_center_shows_why_a_gateway_does_not_deliver() {
     assert_eq!(site.gateways[1].status()["problems"][0]["summary"], node["problems"][0]["summary"]);
 
     let listed = site.ok("nodes");
-    assert!(listed.contains("  ok\n") && listed.contains("No connection to Pulsar for telemtry"), "{listed}");
+    assert!(listed.contains("  ok\n") && listed.contains("No connection to the broker for telemtry"), "{listed}");
     assert!(
-        site.ok("nodes gw-1").contains("gw-1: error: No connection to Pulsar for telemtry: events are kept on disk")
+        site.ok("nodes gw-1")
+            .contains("gw-1: error: No connection to the broker for telemtry: events are kept on disk")
     );
     let problem = "tidegate_cloud_gateway_problem{gateway=\"gw-1\",problem=\"uplink-down\",severity=\"error\"} 1";
     assert!(site.server.metrics().contains(problem));

@@ -1,5 +1,7 @@
 //! The rows of the table, each with the ways in which an actor may try its action.
 
+use Probe::*;
+
 use super::actor::{Actor, Answer};
 use super::installation::Installation;
 use super::installation::Side::{self, Cloud, Gateway};
@@ -7,7 +9,6 @@ use super::{joining, topics};
 use crate::security::identity::harness::{publish, subscribe};
 use crate::support::fake_cloud::{document_envelope, versioned};
 use crate::support::keys::key;
-use Probe::*;
 
 /// MQTT reason codes from this one on are failures (5.0 §2.4).
 const FAILURE: u8 = 0x80;
@@ -79,7 +80,10 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
             Http(Gateway, "GET /metrics", ""),
         ],
     ),
-    ("Watch all events", &[Http(Cloud, "GET /v1/stream", ""), Http(Cloud, "GET /v1/readings", "")]),
+    (
+        "Watch all events",
+        &[Http(Cloud, "GET /v1/stream", ""), Http(Cloud, "GET /v1/devices", ""), Http(Cloud, "GET /v1/export", "")],
+    ),
     (
         "Read the fleet's state and metrics",
         &[
@@ -99,12 +103,12 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
         ],
     ),
     ("Upload a document without the artifact key", &[StoreDocument { is_signed: false }]),
-    ("Read all events", &[Consume("telemetry/telemetry-partition-0")]),
+    ("Read all events", &[Consume("telemetry/telemetry-partition-0"), Consume("cloud/history")]),
     (
         "Read the gateway's documents and commands",
         &[Consume("control/inbox-press-7"), Consume("control/commands-press-7"), Consume("rollouts/documents")],
     ),
-    ("Write to the rollout log", &[Produce("rollouts/config"), Produce("rollouts/keys")]),
+    ("Write to the rollout log", &[Produce("rollouts/config"), Produce("rollouts/keys"), Produce("cloud/history")]),
     ("Write to a lane", &[Produce("telemetry/telemetry-partition-0")]),
     ("Have events stored in the gateway's name", &[ForgeEvent]),
     ("Invent a gateway", &[InventGateway]),

@@ -16,6 +16,7 @@ use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::store::checkpoint::Checkpoint;
+use crate::store::retention;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -94,7 +95,7 @@ impl LaneFiles {
         files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
         let (state, checkpoint) = recovery::recover(&dir)?;
         let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
-        let (config, clock, state_stamp) = (config.clone(), clock.clone(), state_stamp(&dir));
+        let (config, clock, state_stamp) = (retention::with_small_files(config), clock.clone(), state_stamp(&dir));
         let out = Vec::with_capacity(OUT_BYTES);
         let mut lane = Self { dir, config, clock, state, state_stamp, open: None, encoder, in_frame: false, out };
         lane.open = lane.state.current.as_ref().map(|current| lane.reopen(current)).transpose()?;

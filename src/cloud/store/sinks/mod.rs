@@ -7,7 +7,7 @@ pub mod bucket;
 pub mod clickhouse;
 mod file_sink;
 pub mod files;
-mod http;
+pub(crate) mod http;
 pub mod postgres;
 mod recovery;
 pub mod state;
@@ -15,7 +15,6 @@ pub mod state;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{LocalBoxFuture, ready};
-use tidegate_pulsar::wire::Payload;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +26,7 @@ use super::checkpoint::{Checkpoint, Position};
 use super::ndjson::{self, Attributes, EventOrigin};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
+use tidegate_pulsar::wire::Payload;
 
 /// A deduplicated event, ready to be written to a sink.
 #[derive(Clone, Copy, Debug)]

@@ -8,6 +8,8 @@
 //! ```
 //! All numbers are little-endian. `crc32` (IEEE) covers all bytes after it.
 
+use std::io::Read;
+
 use serde::{Deserialize, Serialize};
 
 use crate::store::checkpoint::Checkpoint;
@@ -66,6 +68,15 @@ pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
     }
     let (header, snapshot) = bytes[HEAD..].split_at_checked(length as usize).ok_or(StateError::Damaged)?;
     serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)
+}
+
+/// Reads only the header of a state file, without verifying the checksum.
+pub fn peek(mut file: impl Read) -> Option<FileSinkState> {
+    let mut head = [0; HEAD];
+    file.read_exact(&mut head).ok()?;
+    let mut header = vec![0; usize::try_from(u32::from_le_bytes(*head.last_chunk()?)).ok()?.min(4096)];
+    file.read_exact(&mut header).ok()?;
+    serde_json::from_slice(&header).ok()
 }
 
 pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {

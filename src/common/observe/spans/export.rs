@@ -207,7 +207,8 @@ fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans:
     io::copy(&mut GzEncoder::new(body, Compression::fast()), &mut packed).map_err(|e| transient(e.to_string()))?;
     let mut request = agent.post(url).header("content-type", "application/x-protobuf");
     if let Some(path) = token_file {
-        request = request.header("authorization", authorization(path).map_err(transient)?);
+        let failed = |reason| transient(format!("{}: {reason}; check trace.token_file", path.display()));
+        request = request.header("authorization", files::authorization(path).map_err(failed)?);
     }
     let result = request.header("content-encoding", "gzip").send(&packed[..]);
     let mut response = result.map_err(|e| transient(e.to_string()))?;
@@ -228,15 +229,6 @@ fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans:
             Err(ExportError::Permanent(format!("the collector returned HTTP {status}{reason}"), spans))
         }
     }
-}
-
-/// Builds the `Authorization` header from the token file. A bare token is sent as a bearer token (RFC 6750); a value
-/// with a scheme is sent unchanged.
-fn authorization(token_file: &Path) -> Result<String, String> {
-    let secret = files::secret(token_file)
-        .map_err(|reason| format!("{}: {reason}; check trace.token_file", token_file.display()))?;
-    let secret = secret.trim();
-    Ok(if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") })
 }
 
 /// Returns the retry delay from the collector's `Retry-After` header, clamped to the allowed range (OTLP, "OTLP/HTTP

@@ -149,7 +149,7 @@ fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -
         }
     }
     for (why, lanes) in unlinked {
-        let summary = format!("No connection to Pulsar for {}", lanes.join(", "));
+        let summary = format!("No connection to the broker for {}", lanes.join(", "));
         found.push(Problem::error("uplink-down", summary, format!("events are kept on disk: {why}")));
     }
     match gateway.links.membership() {
@@ -202,7 +202,7 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     found.extend(link.warning.iter().map(|why| Problem::warning("lane-warning", about("needs attention"), why)));
     if lane.dead_letters > 0 {
         let detail = format!(
-            "Pulsar rejected {}; \"tidegate outbox dead-letters list\" says why",
+            "the broker rejected {}; \"tidegate outbox dead-letters list\" says why",
             count(lane.dead_letters, "event")
         );
         found.push(Problem::warning("dead-letters", about("has dead letters"), detail));

@@ -9,6 +9,7 @@
 //! lock.
 
 mod commit;
+mod queries;
 mod rows;
 mod schema;
 mod session;
@@ -29,6 +30,8 @@ use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
 use crate::audit::SnapshotError;
 use crate::store::checkpoint::Checkpoint;
 use tidegate_config::cloud::PostgresSink;
+
+pub use self::queries::{RowSelection, expire, scan};
 
 /// SQLSTATE for a lock timeout.
 const LOCK_NOT_AVAILABLE: &str = "55P03";

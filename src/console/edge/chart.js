@@ -22,15 +22,13 @@ const shown = new WeakMap();
  * Draws `rows` ([seconds ago, value, value …], oldest first) of the last `span` seconds into `target`.
  * `isYoung`: the gateway started within the span. `series`: the style of each value (area, edge, out).
  * `down`: the intervals without a link. `words`: formats a row as text.
- * `axis`: three [value, label] pairs from bottom to top; the default suits counts. `dot`: marks the newest value.
  */
-export function chart(target, { label, span, isYoung, rows, series, down = [], legend, words, none, axis = countAxis(rows), height = 190, dot }) {
+export function chart(target, { label, span, isYoung, rows, series, down = [], legend, words, none }) {
+  const [axis, height] = [countAxis(rows), 190];
   if (!shown.has(target)) listen(target);
   const width = Math.max(280, target.clientWidth);
   const x = (ago) => LEFT + (1 - ago / span) * (width - LEFT - RIGHT);
-  const [[min], , [max]] = axis;
-  // Halving keeps the difference of two huge values finite.
-  const y = (value) => TOP + ((max / 2 - value / 2) / (max / 2 - min / 2)) * (height - TOP - BOTTOM);
+  const y = (value) => TOP + (1 - value / axis[2][0]) * (height - TOP - BOTTOM);
   const before = shown.get(target) ?? {};
   shown.set(target, { ...before, x, rows, words, rest: legend });
 
@@ -38,7 +36,7 @@ export function chart(target, { label, span, isYoung, rows, series, down = [], l
     svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
     svg("text", { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, text),
   ]);
-  const times = (dot ? [1, 0] : width < 480 ? [1, 1 / 3, 0] : [1, 2 / 3, 1 / 3, 0]).map((part) => {
+  const times = (width < 480 ? [1, 1 / 3, 0] : [1, 2 / 3, 1 / 3, 0]).map((part) => {
     const anchor = part === 1 ? "start" : part ? "middle" : "end";
     const text = part ? `${part === 1 && isYoung ? "start, " : ""}${duration(part * span)} ago` : "now";
     return svg("text", { x: x(part * span), y: height - 4, "text-anchor": anchor }, text);
@@ -52,9 +50,8 @@ export function chart(target, { label, span, isYoung, rows, series, down = [], l
     const area = `M${x(rows[0][0])},${y(0)}L${points.join("L")}L${x(rows.at(-1)[0])},${y(0)}Z`;
     return [kind === "area" && svg("path", { class: "area", d: area }), svg("path", { class: kind === "area" ? "edge" : kind, d: `M${points.join("L")}` })];
   });
-  const newest = dot && rows.length > 0 && svg("circle", { cx: x(rows.at(-1)[0]), cy: y(rows.at(-1)[1]), r: 3.5 });
-  const empty = rows.length < 2 && !newest && svg("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, none);
-  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" }, bands, grid, times, lines, newest, empty, svg("line", { class: "at", y1: TOP, y2: height - BOTTOM, visibility: "hidden" }));
+  const empty = rows.length < 2 && svg("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, none);
+  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" }, bands, grid, times, lines, empty, svg("line", { class: "at", y1: TOP, y2: height - BOTTOM, visibility: "hidden" }));
   const last = rows.length ? words(rows.at(-1)) : none;
   show(target, h("figure", { tabindex: "0", role: "img", "aria-label": `${label}. Now: ${last}. Use the left and right arrow keys to move through time.` }, drawing, h("figcaption", { "aria-live": "polite" }, legend())));
   point(target);

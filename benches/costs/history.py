@@ -1,0 +1,166 @@
+"""Measures history and alerts: a month's chart beside DuckDB, the cost for the sink, and memory with many devices.
+
+    sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | memory
+
+`chart` needs the package duckdb. BEFORE is a program to compare with, which runs without alert rules. All events pass
+a real gateway and the embedded broker.
+"""
+
+import glob
+import http.client
+import itertools
+import json
+import math
+import os
+import random
+import statistics
+import sys
+import time
+
+from rig import TIDEGATE, Cloud, Gateway, Host, ports, read, sandbox, start, table, toml, write
+
+SERIES = ("temperature", "humidity", "pressure", "current", "vibration")
+HOUR = 3600
+
+
+def iso(seconds):
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def request(port, path, body=None):
+    connection = http.client.HTTPConnection("127.0.0.1", port)
+    connection.request("POST" if body else "GET", path, body, {"content-type": "application/cloudevents-batch+json"})
+    response = connection.getresponse()
+    if response.status > 202:
+        raise OSError(f"{path}: {response.status} {response.read()}")
+    return response.read()
+
+
+def wait(port, path, is_done):
+    end = time.monotonic() + 900
+    while time.monotonic() < end:
+        try:
+            if is_done(json.loads(request(port, path))):
+                return time.monotonic()
+        except OSError:
+            pass
+        time.sleep(0.05)
+    raise TimeoutError(path)
+
+
+def wait_stored(port, events):
+    return wait(port, "/v1/audit", lambda audit: audit["totals"]["delivered"] == events)
+
+
+def wait_history(port):
+    now_ms = time.time() * 1000
+    return wait(port, "/v1/devices?name=none", lambda page: (page["complete_ms"] or 0) > now_ms)
+
+
+def post(gateway, readings, dice=random.Random(1)):
+    """Posts an event with all series for each device and time. Returns their number."""
+    wait(gateway.http, "/v1/status", bool)
+    count = 0
+    while batch := list(itertools.islice(readings, 500)):
+        events = []
+        for count, (device, at) in enumerate(batch, count + 1):
+            level = 20 + 5 * math.sin(at / 14000 + device)
+            data = ",".join(f'"{name}":{level + dice.random():.2f}' for name in SERIES)
+            head = f'"specversion":"1.0","id":"{count}","source":"/plant","type":"reading"'
+            events.append(f'{{{head},"subject":"device-{device}","time":"{iso(at)}","data":{{{data}}}}}')
+        request(gateway.http, "/v1/events", f"[{','.join(events)}]")
+    return count
+
+
+def timed(work, rounds):
+    """Returns the median of the seconds that `work` takes, and its last result."""
+    times = []
+    for _ in range(rounds):
+        begun = time.perf_counter()
+        result = work()
+        times.append(time.perf_counter() - begun)
+    return statistics.median(times), result
+
+
+def chart(cloud, gateway):
+    import duckdb
+
+    end = int(time.time()) // HOUR * HOUR
+    begin = end - 720 * HOUR
+    wait_stored(cloud.http, post(gateway, ((d, at) for at in range(begin, end, 60) for d in range(100))))
+    wait_history(cloud.http)
+    path = f"/v1/series?device=device-7&from={iso(begin)}&to={iso(end)}"
+    ours, answer = timed(lambda: request(cloud.http, path), 21)
+    cloud.process.terminate()
+    cloud.process.wait()
+
+    files = glob.glob("**/telemetry/*.ndjson.zst*", recursive=True)
+    types = f"subject: 'varchar', time: 'timestamp', data: 'struct({', '.join(f'{name} double' for name in SERIES)})'"
+    figures = ", ".join(f"[{', '.join(f'{of}(data.{name})' for of in ('min', 'avg', 'max', 'count'))}]" for name in SERIES)
+    query = f"""select epoch_ms(date_trunc('hour', time)), {figures}
+        from read_ndjson({files}, compression = 'zstd', columns = {{{types}}})
+        where subject = 'device-7' group by 1 order by 1"""
+    theirs, rows = timed(lambda: duckdb.sql(query).fetchall(), 3)
+    points = {series["name"]: series["points"] for series in json.loads(answer)["series"]}
+    for column, name in enumerate(SERIES, 1):
+        assert len(points[name]) == len(rows) == 720
+        for point, row in zip(points[name], rows):
+            assert all(math.isclose(a, b, rel_tol=1e-13) for a, b in zip(point, [row[0], *row[column]])), (point, row)
+    kept, stored = (sum(map(os.path.getsize, paths)) for paths in (glob.glob("**/_history/*", recursive=True), files))
+    print(f"chart: {ours * 1000:.1f} ms, DuckDB {duckdb.__version__}: {theirs * 1000:.0f} ms, {theirs / ours:.0f} times faster")
+    print(f"history: {kept / 1e6:.1f} MB, stored files: {stored / 1e6:.1f} MB, ratio {kept / stored:.2f}")
+
+
+def consumer(program, cloud, **sections):
+    """Starts a cloud process that stores all events that the broker of `cloud` has."""
+    port = next(ports)
+    config = {
+        "pulsar": {"service": cloud.url, "subscription": f"second-{port}"},
+        "http": {"listen": f"127.0.0.1:{port}"},
+        "models": {"dir": f"{port}/models"},
+        "sink": [{"kind": "files", "dir": f"{port}/events"}],
+    }
+    return port, start(port, program, "cloud", "--config", write(f"{port}.toml", toml(config | sections)))
+
+
+def rate(cloud, gateway, before):
+    # Only recent readings are checked against the rules. Each rule watches one series of every device.
+    events = post(gateway, ((n % 100, time.time()) for n in range(2_000_000)))
+    wait_stored(cloud.http, events)
+    wait_history(cloud.http)
+    rules = [{"name": f"rule-{n}", "series": SERIES[n % 5], "above": 30 + n} for n in range(100)]
+
+    def measure(program, **sections):
+        begun = time.monotonic()
+        port, process = consumer(program, cloud, **sections)
+        stored = wait_stored(port, events)
+        behind = wait_history(port) - stored if sections else 0
+        process.terminate()
+        process.wait()
+        return events / (stored - begun), behind
+
+    rounds = [(measure(before)[0], *measure(TIDEGATE, alert=rules)) for _ in range(5)]
+    rows = [[f"{old:.0f}", f"{new:.0f}", f"{new / old:.2f}", f"{behind:.1f}"] for old, new, behind in rounds]
+    table(["Events/s before", "with history and 100 rules", "ratio", "seconds to catch up"], rows)
+
+
+def memory(cloud, gateway):
+    events, rows = 0, []
+    for devices in (1000, 10_000, 100_000, 300_000):
+        events += post(gateway, ((d, time.time() - ago) for ago in (HOUR, 0) for d in range(devices)))
+        wait_stored(cloud.http, events)
+        port, process = consumer(TIDEGATE, cloud)
+        wait_stored(port, events)
+        wait_history(port)
+        seconds, page = timed(lambda: request(port, "/v1/devices"), 5)
+        peak = int(read(f"/proc/{process.pid}/status").split("VmHWM:")[1].split()[0])
+        rows.append([devices, json.loads(page)["total"], f"{peak / 1000:.0f}", f"{seconds * 1000:.0f}"])
+        process.terminate()
+        process.wait()
+    table(["Devices", "in history", "peak resident MB", "ms for a page of devices"], rows)
+
+
+programs = list(map(os.path.abspath, sys.argv[2:]))
+with sandbox():
+    server = Cloud()
+    {"chart": chart, "rate": rate, "memory": memory}[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)

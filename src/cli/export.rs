@@ -1,0 +1,155 @@
+//! `tidegate export`: writes stored events to a file, as CSV, Parquet or NDJSON.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Read};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::shared::args::{condition, range_end, range_start};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::error::CliError;
+use crate::shared::terminal::{data_output, print_error};
+use crate::shared::text::pluralize;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub const AFTER: &str = "\
+Events are selected by their own time. CSV and Parquet have one row per value, with the columns time (in UTC), gateway,
+device, series, value, text and unit. NDJSON has the whole events.
+
+  tidegate export --device press-7 --from 24h --out press.csv
+  tidegate export --series pressure --from 2026-12-22 --to 2026-12-22 --out tuesday.csv
+  tidegate export --from 30d --where '$.temperature>=70' --out hot.parquet
+  tidegate export --from 1h --format ndjson | jq .data
+
+Dates and times without a zone are in this machine's, and --to DATE includes that day. The console's page Devices has
+the names of the series.
+
+Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable, or the export broke off.";
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ExportArgs {
+    /// Only this device
+    #[arg(long)]
+    device: Option<String>,
+    /// Only these series, such as pressure or 'motor.*'
+    #[arg(long, value_name = "NAME")]
+    series: Option<String>,
+    /// Start, such as 24h, 2026-12-22 or "2026-12-22 08:00" [default: the oldest event]
+    #[arg(long, value_name = "TIME", value_parser = range_start)]
+    from: Option<String>,
+    /// End, in the same forms [default: the newest event]
+    #[arg(long, value_name = "TIME", value_parser = range_end)]
+    to: Option<String>,
+    /// Only events from this gateway
+    #[arg(long)]
+    node: Option<String>,
+    /// Only events of this type
+    #[arg(long = "type", value_name = "TYPE")]
+    ty: Option<String>,
+    /// Only events whose data meets this, such as '$.motor.state=on' or '$.temperature>=70'; can be repeated
+    #[arg(long = "where", value_name = "CONDITION", value_parser = condition)]
+    conditions: Vec<(String, String)>,
+    /// [default: the extension of --out, otherwise csv]
+    #[arg(long, value_parser = FORMATS)]
+    format: Option<String>,
+    /// File to write, which appears once it is complete [default: standard output]
+    #[arg(short, long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+const FORMATS: [&str; 3] = ["csv", "parquet", "ndjson"];
+
+pub fn run(args: &ExportArgs) -> Result<(), CliError> {
+    let extension = args.out.as_deref().and_then(Path::extension).and_then(|end| end.to_str());
+    let format = args.format.as_deref().or(extension.filter(|end| FORMATS.contains(end))).unwrap_or("csv");
+    if format == "parquet" && args.out.is_none() && io::stdout().is_terminal() {
+        return Err(CliError::usage("Parquet is not text; pass --out FILE"));
+    }
+    let named = [
+        ("device", &args.device),
+        ("series", &args.series),
+        ("from", &args.from),
+        ("to", &args.to),
+        ("node", &args.node),
+        ("type", &args.ty),
+    ];
+    let named = named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
+    let all =
+        named.chain(args.conditions.iter().map(|(before, after)| (&**before, &**after))).chain([("format", format)]);
+    let query: Vec<String> = all.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
+    let cloud = args.at.client()?;
+    let (location, mut bytes) = cloud.download("GET", &format!("/v1/export?{}", query.join("&")), "")?;
+    let copied = std::thread::scope(|scope| {
+        let copy = scope.spawn(move || save(&mut bytes, args.out.as_deref()));
+        let mut shown = Instant::now();
+        while !copy.is_finished() {
+            std::thread::sleep(POLL_INTERVAL);
+            if shown.elapsed() > PROGRESS_INTERVAL {
+                print_progress(&progress(&cloud, &location));
+                shown = Instant::now();
+            }
+        }
+        copy.join().unwrap_or_else(|_| Err(io::Error::other("the download has failed")))
+    });
+    let end = progress(&cloud, &location);
+    match copied {
+        // The reader closed the pipe (`| head`).
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+        Err(e) => {
+            let why = end["error"].as_str().filter(|_| !is_local(&e)).map_or_else(|| e.to_string(), str::to_owned);
+            return Err(CliError::temporary(format!("the export is incomplete: {why}")));
+        }
+        Ok(()) => {}
+    }
+    end["note"].as_str().inspect(|note| print_error(&format!("tidegate: warning: {note}\n")));
+    match (end["rows"].as_u64(), &args.out) {
+        (Some(0), _) => print_error("tidegate: nothing matches; check the time range, and the names in the console\n"),
+        (Some(rows), Some(out)) => {
+            print_error(&format!("wrote {} to {}\n", pluralize(rows as usize, "row"), out.display()))
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns whether `error` is about the output file. The cloud then only sees a client that has gone.
+fn is_local(error: &io::Error) -> bool {
+    use io::ErrorKind::{IsADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), NotFound | PermissionDenied | StorageFull | ReadOnlyFilesystem | IsADirectory)
+}
+
+fn save(bytes: &mut impl Read, out: Option<&Path>) -> io::Result<()> {
+    let Some(out) = out else {
+        let mut out = data_output();
+        return io::copy(bytes, &mut out).and_then(|_| out.flush());
+    };
+    let named = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", out.display()));
+    // A rename would replace a device or a pipe, such as /dev/stdout.
+    if fs::metadata(out).is_ok_and(|found| !found.is_file()) {
+        return io::copy(bytes, &mut File::create(out).map_err(named)?).map(drop);
+    }
+    let partial = out.with_file_name(format!(".tidegate-{}.partial", tidegate_common::sys::random::hex16()));
+    let saved =
+        io::copy(bytes, &mut File::create_new(&partial).map_err(named)?).and_then(|_| fs::rename(&partial, out));
+    saved.inspect_err(|_| drop(fs::remove_file(&partial)))
+}
+
+/// Returns null if a load balancer has chosen another process.
+fn progress(cloud: &CloudClient, location: &str) -> Value {
+    cloud.find(location).ok().flatten().unwrap_or_default()
+}
+
+fn print_progress(progress: &Value) {
+    let figure = |name: &str| progress[name].as_u64().unwrap_or(0);
+    let share =
+        (100 * figure("read_bytes")).checked_div(figure("total_bytes")).map(|percent| format!("{percent}% read, "));
+    if progress.is_object() {
+        print_error(&format!("{}{}\n", share.unwrap_or_default(), pluralize(figure("rows") as usize, "row")));
+    }
+}

@@ -1,0 +1,102 @@
+//! Tests the names, units and times of readings.
+
+use super::*;
+
+/// Returns the readings of an event of the device `d` as `SERIES=TEXT UNIT`. `more` has further fields of its line.
+fn of(ty: &str, more: &str, data: &str) -> Vec<String> {
+    let line = format!(r#"{{"type":"{ty}","subject":"d","time":"2026-01-01T00:00:00Z",{more}"data":{data}}}"#);
+    let ((event, time), mut found) = (StoredEvent::parse(line.as_bytes()).unwrap(), Vec::new());
+    readings(&event, time, &mut |reading| {
+        let own_time = if reading.time == time { String::new() } else { format!(" at {}", reading.time.unix_ms()) };
+        let unit = reading.unit.map(|unit| format!(" {unit}")).unwrap_or_default();
+        found.push(format!("{}={}{unit}{own_time}", reading.series, reading.text));
+    });
+    found
+}
+
+#[test]
+fn fields_are_flattened_and_a_bad_one_costs_only_itself() {
+    let deep = format!("{}1{}", "[".repeat(500), "]".repeat(500));
+    let data = format!(r#"{{"motor":{{"rpm":9.50}},"a":1e999,"b":{deep},"p":[1,null],"wave":[1,2,3,4,5,6,7,8,9]}}"#);
+    assert_eq!(of("reading", "", &data), ["a=1e999", "motor.rpm=9.50", "p[0]=1", "p[1]=null"]);
+    assert_eq!(of("pressure", "", r#""21.50""#), ["pressure=21.50"]);
+}
+
+#[test]
+fn text_is_a_number_only_if_it_looks_like_a_measurement() {
+    use Value::{Missing, Number, State};
+    let texts = ["21.50", "-3", "0.5", "true", "007", "12e4", "1e999", "ON", "", "NaN", "-Infinity"];
+    let expected =
+        [Number(21.5), Number(-3.0), Number(0.5), Number(1.0), State, State, State, State, State, Missing, Missing];
+    assert_eq!(texts.map(|text| Value::of(text, true)), expected);
+    assert_eq!(["12e4", "1e999", "null"].map(|text| Value::of(text, false)), [Number(12e4), Missing, Missing]);
+}
+
+#[test]
+fn a_quantity_that_names_itself_is_the_same_at_any_position() {
+    assert_eq!(of("reading", "", r#"[{"n":"p","v":2,"u":"bar"},{"n":"open","vb":true}]"#), ["p=2 bar", "open=true"]);
+    assert_eq!(of("reading", "", r#"{"t":{"value":20,"unit":"°C"},"name":"oven"}"#), ["name=oven", "t=20 °C"]);
+    assert_eq!(of("thingsboard.telemetry", "", r#"[{"ts":1767268800000,"values":{"t":1}}]"#), ["t=1 at 1767268800000"]);
+}
+
+#[test]
+fn sparkplug_metrics_are_named_and_keep_their_time_and_unit() {
+    let data = r#"{"message":"DBIRTH","group":"g","node":"n","device":"oven","seq":1,"metrics":[
+        {"name":"bdSeq","value":1},{"name":"Device Control/Reboot","value":false},{"alias":9,"value":7},
+        {"name":"Heat","value":-5,"timestamp":1767268800000,"properties":{"engUnit":"°C"}},
+        {"name":"Motor","value":{"template_ref":"m","metrics":[{"name":"rpm","value":900}]}},
+        {"name":"Pressure","value":2.5}]}"#;
+    let expected = ["oven/Heat=-5 °C at 1767268800000", "oven/Motor/rpm=900", "oven/Pressure=2.5"];
+    assert_eq!(of("sparkplug.DBIRTH", "", data), expected);
+}
+
+#[test]
+fn influx_tags_tell_series_apart() {
+    let line =
+        |path| format!(r#"{{"measurement":"disk","tags":{{"host":"d","path":"{path}"}},"fields":{{"used":5}}}}"#);
+    assert_eq!(of("telegraf.disk", "", &line("/")), ["disk.used{path=/}=5 B"]);
+    assert_eq!(of("reading", "", &line("/boot")), ["disk.used{path=/boot}=5 B"]);
+}
+
+#[test]
+fn presets_name_their_quantities() {
+    let sensor = r#"{"Time":"2026-01-01T00:00:00","DS18B20":{"Id":"01","Temperature":70.1},"TempUnit":"F"}"#;
+    let uplink = r#"{"deduplicationId":"x","object":{"t":4},"rxInfo":[{"rssi":-90,"uplinkId":7}]}"#;
+    for (ty, data, expected) in [
+        ("shelly.status.switch:1", r#"{"id":1,"apower":8.5}"#, "switch:1.apower=8.5 W"),
+        (
+            "shelly.events.rpc",
+            r#"{"src":"s","params":{"ts":1.5,"switch:1":{"id":1,"apower":9}}}"#,
+            "switch:1.apower=9 W",
+        ),
+        ("shelly.relay.0.power", r#""7.20""#, "relay.0.power=7.20 W"),
+        ("tasmota.INFO1", r#"{"Info1":{"Module":"Sonoff"}}"#, ""),
+        ("tasmota.SENSOR", sensor, "DS18B20.Temperature=70.1 °F"),
+        ("tasmota.POWER", r#""ON""#, "POWER=ON"),
+        ("zigbee2mqtt.state", r#"{"state":"ON","battery":90,"last_seen":1}"#, "battery=90 %, state=ON"),
+        ("zigbee2mqtt.availability", r#"{"state":"online"}"#, "availability.state=online"),
+        ("homeassistant.state", "21.5", "state=21.5"),
+        ("chirpstack.up", uplink, "t=4, rssi=-90 dBm"),
+        ("aws.shadow.update", r#"{"state":{"reported":{"t":1},"desired":{"t":2}}}"#, "t=1"),
+        ("tidegate.probe", r#"{"generation":1}"#, ""),
+    ] {
+        assert_eq!(of(ty, "", data).join(", "), expected, "{ty}");
+    }
+}
+
+#[test]
+fn unmapped_mqtt_topics_tell_series_apart() {
+    let on = |topic: &str, data| of("mqtt.message", &format!(r#""extensions":{{"mqtttopic":"{topic}"}},"#), data);
+    assert_eq!(on("devices/d/telemetry", r#"{"t":1}"#), ["t=1"]);
+    assert_eq!(on("devices/d/pressure", "2"), ["pressure=2"]);
+    assert_eq!(on("devices/d/state", r#""on""#), ["state=on"]);
+    assert_eq!(on("d/status/switch:0", r#"{"apower":3}"#), ["status/switch:0.apower=3"]);
+}
+
+#[test]
+fn scores_and_alarms_of_models_are_series() {
+    let scored = r#""extensions":{"tgmodel":"a@3","tgscore":"0.9","tgshadowmodel":"a@4","tgshadowscore":"0.1"},"#;
+    assert_eq!(of("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
+    let alarm = r#""source":"/nodes/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
+    assert_eq!(of("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
+}

@@ -1,0 +1,75 @@
+//! Reads stored rows for an export, and deletes expired ones. Both block, on a connection of their own.
+
+use std::io;
+
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use super::session::{DbSession, SessionError};
+use tidegate_common::event::Timestamp;
+use tidegate_config::cloud::PostgresSink;
+
+/// Number of rows per request, which bounds memory and the time for which rows are locked.
+const ROWS: u64 = 2000;
+
+/// The SQL that turns a row into the JSON of the files sink.
+const LINE: &str = "(jsonb_build_object('node', nullif(node, ''), 'run', run, 'lane', lane, 'seq', seq, 'id', id, \
+    'source', source, 'type', type, 'subject', device, \
+    'time', to_char(time at time zone 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')) \
+    || coalesce(attributes, '{}') \
+    || case when bytes is not null then jsonb_build_object('data_base64', translate(encode(bytes, 'base64'), E'\\n', '')) \
+            when data is not null then jsonb_build_object('data', data) else '{}' end)::text || E'\\n'";
+
+pub struct RowSelection<'s> {
+    pub from: Timestamp,
+    /// Exclusive.
+    pub to: Timestamp,
+    pub device: Option<&'s str>,
+}
+
+/// Passes the selected rows to `take` in the order of their times, each as a line of JSON.
+pub fn scan(
+    config: &PostgresSink,
+    RowSelection { from, to, device }: RowSelection<'_>,
+    (runtime, stopping): (&Handle, &CancellationToken),
+    mut take: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let failed = |e: SessionError| io::Error::other(format!("cannot read from PostgreSQL at {}: {e}", config.url));
+    let mut session = DbSession::open(config, runtime, stopping).map_err(failed)?;
+    let declare = format!(
+        "declare stored no scroll cursor for select {LINE} from \"{}\" where time >= '{from}' and time < '{to}' \
+         and ($1::text is null or device = $1 or device is null and source = $1) order by time, seq",
+        config.table
+    );
+    let begun = session.wait(async |client| {
+        client.batch_execute("begin read only").await?;
+        client.execute(&declare, &[&device]).await
+    });
+    begun.map_err(failed)?;
+    loop {
+        let rows = session.wait(async |client| client.query(&format!("fetch {ROWS} from stored"), &[]).await);
+        let rows = rows.map_err(failed)?;
+        if rows.is_empty() {
+            return Ok(());
+        }
+        for row in rows {
+            take(row.try_get::<_, &str>(0).map_err(|e| failed(e.into()))?.as_bytes())?;
+        }
+    }
+}
+
+/// Deletes the events and the rejected events that are older than `keep_for`.
+pub fn expire(config: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<(), SessionError> {
+    let Some(seconds) = config.keep_for.map(|time| time.as_secs()) else { return Ok(()) };
+    let mut session = DbSession::open(config, runtime, stopping)?;
+    // An event with a wrong clock gets its full time too.
+    let is_old = format!("time < now() - interval '{seconds} s' and received_at < now() - interval '{seconds} s'");
+    for table in [config.table.clone(), format!("{}_rejected", config.table)] {
+        let delete = format!(
+            "delete from \"{table}\" where (node, run, lane, seq) in \
+             (select node, run, lane, seq from \"{table}\" where {is_old} limit {ROWS})"
+        );
+        while !stopping.is_cancelled() && session.wait(async |client| client.execute(&delete, &[]).await)? >= ROWS {}
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Reads the events that a files sink has committed, while the sink goes on writing.
+
+use std::borrow::Cow;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Take};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::sinks::files::{self, PARTIAL};
+use super::sinks::state;
+use tidegate_common::event::Timestamp;
+
+/// Maximum length of a line. A message of the largest size fits even if every byte is escaped.
+const LINE_BYTES_MAX: u64 = 400 << 20;
+
+/// A JSON string, which is borrowed unless it has escapes.
+#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Text<'l>(#[serde(borrow)] pub Cow<'l, str>);
+
+/// The fields of a stored line that history and exports use.
+#[derive(Debug, Deserialize)]
+#[serde(bound(deserialize = "'de: 'l"))]
+pub struct StoredEvent<'l> {
+    node: Option<Text<'l>>,
+    lane: Option<Text<'l>>,
+    source: Option<Text<'l>>,
+    subject: Option<Text<'l>>,
+    #[serde(rename = "type")]
+    ty: Option<Text<'l>>,
+    time: Text<'l>,
+    #[serde(default)]
+    pub extensions: Extensions<'l>,
+    pub data: Option<&'l RawValue>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(bound(deserialize = "'de: 'l"))]
+pub struct Extensions<'l> {
+    pub mqtttopic: Option<Text<'l>>,
+    pub tgmodel: Option<Text<'l>>,
+    pub tgscore: Option<Text<'l>>,
+    pub tgshadowmodel: Option<Text<'l>>,
+    pub tgshadowscore: Option<Text<'l>>,
+}
+
+/// Returns the text, or an empty one.
+pub fn text<'t>(text: &'t Option<Text<'_>>) -> &'t str {
+    text.as_ref().map_or("", |text| &text.0)
+}
+
+impl<'l> StoredEvent<'l> {
+    /// Returns the event and its time, or `None` if the line is not an event.
+    pub fn parse(line: &'l [u8]) -> Option<(Self, Timestamp)> {
+        let event: Self = serde_json::from_str(std::str::from_utf8(line).ok()?).ok()?;
+        let time = Timestamp::parse(&event.time.0).ok()?;
+        Some((event, time))
+    }
+
+    /// Returns the gateway, which is empty for an event of another producer.
+    pub fn node(&self) -> &str {
+        text(&self.node)
+    }
+
+    pub fn lane(&self) -> &str {
+        text(&self.lane)
+    }
+
+    pub fn source(&self) -> &str {
+        text(&self.source)
+    }
+
+    /// Returns the subject, or the source if there is none.
+    pub fn device(&self) -> &str {
+        self.subject.as_ref().map_or(self.source(), |subject| &subject.0)
+    }
+
+    pub fn ty(&self) -> &str {
+        text(&self.ty)
+    }
+}
+
+/// A completed file, or the committed part of an open one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredFile {
+    /// The name that it has once it is completed. Names sort by the time at which their files were begun.
+    pub name: String,
+    /// The lane's directory.
+    pub dir: PathBuf,
+    pub bytes: u64,
+    /// When it was last written, in Unix milliseconds.
+    pub written_ms: i64,
+    pub is_open: bool,
+}
+
+impl StoredFile {
+    /// Returns `LANE/NAME`, which identifies the file within its sink.
+    pub fn key(&self) -> String {
+        format!("{}/{}", self.dir.file_name().unwrap_or_default().to_string_lossy(), self.name)
+    }
+
+    /// Returns `false` if the file has other bytes at `offset` than those that begin a frame (RFC 8878, 3.1.1).
+    pub fn has_frame_at(&self, offset: u64) -> bool {
+        let mut magic = [0; 4];
+        let read =
+            by_either_name(&self.dir, &self.name, File::open).and_then(|file| file.read_exact_at(&mut magic, offset));
+        read.is_err() || magic == 0xFD2F_B528_u32.to_le_bytes()
+    }
+
+    /// Opens the bytes from `start` to `end`, which must be ends of frames.
+    pub fn frames(&self, start: u64, end: u64) -> io::Result<Frames> {
+        let mut file = by_either_name(&self.dir, &self.name, File::open)?;
+        file.seek(SeekFrom::Start(start))?;
+        let reader = BufReader::with_capacity(128 << 10, file.take(end.saturating_sub(start)));
+        Ok(Frames { reader, end, context: zstd::zstd_safe::DCtx::create(), line: Vec::new() })
+    }
+}
+
+/// Tries the partial name first, because a file is renamed only in the other direction.
+fn by_either_name<T>(dir: &Path, name: &str, open: impl Fn(PathBuf) -> io::Result<T>) -> io::Result<T> {
+    open(dir.join(format!("{name}{PARTIAL}"))).or_else(|_| open(dir.join(name)))
+}
+
+/// Reads a file frame by frame. Each frame is one commit.
+pub struct Frames {
+    reader: BufReader<Take<File>>,
+    end: u64,
+    context: zstd::zstd_safe::DCtx<'static>,
+    line: Vec<u8>,
+}
+
+impl Frames {
+    /// Returns the offset of the next frame in the file.
+    pub fn position(&self) -> u64 {
+        self.end - self.reader.get_ref().limit() - self.reader.buffer().len() as u64
+    }
+
+    /// Passes each line of the next frame to `take`. Returns `false` if no frame was left.
+    pub fn next<E: From<io::Error>>(&mut self, mut take: impl FnMut(&[u8]) -> Result<(), E>) -> Result<bool, E> {
+        if self.reader.fill_buf()?.is_empty() {
+            return Ok(false);
+        }
+        let mut lines = BufReader::new(zstd::Decoder::with_context(&mut self.reader, &mut self.context).single_frame());
+        loop {
+            self.line.clear();
+            if lines.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line)? == 0 {
+                return Ok(true);
+            }
+            take(&self.line)?;
+        }
+    }
+}
+
+fn lanes(sink: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(sink)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    Ok(entries.into_iter().filter(|dir| dir.is_dir() && !dir.ends_with("lost+found")).collect())
+}
+
+/// Returns the file that each lane of the sink in `sink` has last committed to.
+pub fn open_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
+    let of_lane = |dir: PathBuf| {
+        let current = state::peek(File::open(dir.join(state::FILE)).ok()?)?.current?;
+        let written_ms = written_ms(&by_either_name(&dir, &current.name, fs::metadata).ok()?);
+        let is_open = !dir.join(&current.name).exists();
+        Some(StoredFile { name: current.name, dir, bytes: current.committed, written_ms, is_open })
+    };
+    let mut found: Vec<_> = lanes(sink)?.into_iter().filter_map(of_lane).collect();
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// Returns all files of the sink in `sink`, oldest first.
+pub fn all_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
+    // A listing can miss a file that is being renamed, so the open ones are looked up first.
+    let mut found = open_files(sink)?;
+    for dir in lanes(sink)? {
+        for name in files::completed(&dir)? {
+            let Ok(file) = fs::metadata(dir.join(&name)) else { continue };
+            let (dir, written_ms) = (dir.clone(), written_ms(&file));
+            found.push(StoredFile { name, dir, bytes: file.len(), written_ms, is_open: false });
+        }
+    }
+    found.sort_unstable_by(|a, b| (&a.name, &a.dir, b.bytes).cmp(&(&b.name, &b.dir, a.bytes)));
+    found.dedup_by(|a, b| (&a.name, &a.dir) == (&b.name, &b.dir));
+    Ok(found)
+}
+
+fn written_ms(file: &fs::Metadata) -> i64 {
+    file.mtime().saturating_mul(1000).saturating_add(file.mtime_nsec() / 1_000_000)
+}

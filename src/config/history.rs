@@ -1,0 +1,255 @@
+//! Defines the keys of `cloud.toml` for history and alerts, and the rules between them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::cloud::{CloudConfig, FilesSink, Sink};
+use super::cloud_rules::readable;
+use super::inference::Float;
+use super::names::LANE_NAME;
+use super::reader::{ConfigReader, KeyPath};
+use super::rules::check_unique_names;
+use super::table::{key, section};
+use super::units::{GIB, MIB, TIB};
+use super::urls::WebhookUrl;
+use super::value_types::{FilePath, Flag, OneOf, Optional, Size, Text, Time, TokenFile};
+use crate::secret::Secret;
+
+const MINUTE: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Name of the sink that history adds for itself if no other one keeps all events in local files.
+pub const COPY: &str = "history";
+/// Time for which that sink keeps events.
+const COPY_KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
+
+section! {
+    /// `[history]`: the last values and the charts of devices, derived from the stored events. See
+    /// docs/reference/history.md.
+    "history" => History {
+        /// Whether this process keeps history and sends alerts.
+        enabled: bool = true, key(Flag);
+        /// Directory for the history and the state of alerts.
+        dir: Option<PathBuf> = None, key(Optional(FilePath))
+            .default_note("`_history` in the directory of the files sink").example("\"/var/lib/tidegate-cloud/history\"");
+        /// How long the hourly values are kept. Quarter hours are kept for 31 days, and minutes for two.
+        keep_for: Duration = 1830 * DAY, key(Time(DAY, 7300 * DAY));
+        /// Maximum size of the history. At this size, or at a quarter of the free disk space, the gateways with the
+        /// most series lose their oldest values.
+        max_bytes: u64 = 2 * GIB, key(Size(MIB, TIB));
+    }
+}
+
+/// What an `[[alert]]` watches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum When {
+    Value,
+    Silent,
+    Alarm,
+    Offline,
+    Unhealthy,
+    Gap,
+    DiskFull,
+    NotStoring,
+}
+
+const CONDITIONS: OneOf<When> = OneOf(&[
+    ("value", When::Value),
+    ("silent", When::Silent),
+    ("alarm", When::Alarm),
+    ("offline", When::Offline),
+    ("unhealthy", When::Unhealthy),
+    ("gap", When::Gap),
+    ("disk-full", When::DiskFull),
+    ("not-storing", When::NotStoring),
+]);
+
+/// The rules that apply unless an `[[alert]]` has their name.
+const DEFAULT_RULES: [(&str, When, &str); 5] = [
+    ("gateway-offline", When::Offline, "critical"),
+    ("gateway-unhealthy", When::Unhealthy, "warning"),
+    ("audit-gap", When::Gap, "critical"),
+    ("disk-full", When::DiskFull, "warning"),
+    ("not-storing", When::NotStoring, "critical"),
+];
+
+section! {
+    /// `[[alert]]`: a rule that raises alerts. The rules gateway-offline, gateway-unhealthy, audit-gap, disk-full and
+    /// not-storing exist by default, and a table with their name replaces them. See docs/reference/alerts.md.
+    "alert" => AlertRule {
+        /// Unique name of the rule.
+        name: String = String::new(), key(LANE_NAME).required().example("\"high-pressure\"");
+        /// What the rule watches: a series' value, a silent device, a model's alarm, an offline or unhealthy gateway,
+        /// a gap in the audit, the cloud's disk, or its sinks.
+        when: Option<When> = None, key(Optional(CONDITIONS))
+            .default_note("that of the default rule with this name, otherwise \"value\"").example("\"value\"");
+        /// The gateways to watch. `*` matches any characters, here and in `device` and `series`.
+        gateway: String = "*".into(), key(Text(256));
+        /// The devices to watch.
+        device: String = "*".into(), key(Text(256));
+        /// The series to watch, as the console names them.
+        series: Option<String> = None, key(Optional(Text(256))).example("\"pressure\"");
+        /// The alert fires for a value above this.
+        above: Option<f64> = None, key(Optional(Float)).example("3.0");
+        /// The alert fires for a value below this.
+        below: Option<f64> = None, key(Optional(Float)).example("0.5");
+        /// The alert fires for this state, such as "true" or "OFF".
+        equals: Option<String> = None, key(Optional(Text(64))).example("\"jammed\"");
+        /// How long the condition must hold. An "alarm" fires at once, and ends after this time without another.
+        r#for: Option<Duration> = None, key(Optional(Time(Duration::ZERO, 30 * DAY)))
+            .default_note("\"0s\" for a value, \"1h\" for a silent device, otherwise \"5min\"").example("\"2min\"");
+        /// The label `severity` of its alerts.
+        severity: &'static str = "warning",
+            key(OneOf(&[("info", "info"), ("warning", "warning"), ("critical", "critical")]));
+        /// Whether the rule applies. `false` also turns a default rule off.
+        enabled: bool = true, key(Flag);
+    }
+}
+
+impl AlertRule {
+    pub fn condition(&self) -> When {
+        let default = DEFAULT_RULES.iter().find(|(name, ..)| *name == self.name);
+        self.when.or(default.map(|(_, when, _)| *when)).unwrap_or(When::Value)
+    }
+
+    pub fn duration(&self) -> Duration {
+        self.r#for.unwrap_or(match self.condition() {
+            When::Value => Duration::ZERO,
+            When::Silent => 60 * MINUTE,
+            _ => 5 * MINUTE,
+        })
+    }
+
+    /// Describes the condition, as in "pressure above 3 for 2min on press-*".
+    pub fn describe(&self) -> String {
+        let limits = [("above", self.above), ("below", self.below)];
+        let limits = limits.into_iter().filter_map(|(side, limit)| Some(format!("{side} {}", limit?)));
+        let limits: Vec<_> = limits.chain(self.equals.iter().map(|state| format!("is {state}"))).collect();
+        let mut text = match self.condition() {
+            When::Value => format!("{} {}", self.series.as_deref().unwrap_or_default(), limits.join(" or ")),
+            When::Silent => "a device is silent".to_owned(),
+            When::Alarm => "a model raises an alarm".to_owned(),
+            When::Offline => "a gateway is offline".to_owned(),
+            When::Unhealthy => "a gateway reports a problem".to_owned(),
+            When::Gap => "events are missing".to_owned(),
+            When::DiskFull => "the disk will be full within two weeks".to_owned(),
+            When::NotStoring => "events are not being stored".to_owned(),
+        };
+        if !self.duration().is_zero() && !matches!(self.condition(), When::Alarm | When::DiskFull) {
+            text += &format!(" for {}", super::units::format_duration(self.duration()));
+        }
+        for (what, pattern) in [("device", &self.device), ("gateway", &self.gateway)] {
+            if pattern != "*" {
+                text += &format!(", {what} {pattern}");
+            }
+        }
+        text
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotifyFormat {
+    Webhook,
+    Alertmanager,
+    Text,
+    Chat,
+}
+
+section! {
+    /// `[[notify]]`: a receiver of alerts. Each one gets all alerts, and `tidegate alerts test` sends a sample.
+    "notify" => Receiver {
+        /// Unique name of the receiver.
+        name: String = String::new(), key(LANE_NAME).required().example("\"phone\"");
+        /// URL to which alerts are posted. Its path counts as a secret.
+        url: Secret = Secret::new(""), key(WebhookUrl).required().example("\"https://ntfy.example/plant-7\"");
+        /// "webhook" is the JSON that Alertmanager posts to its webhooks. "alertmanager" is for an Alertmanager's
+        /// /api/v2/alerts. "text" is one line per alert, for ntfy. "chat" is that text in JSON, for Slack or Mattermost.
+        format: NotifyFormat = NotifyFormat::Webhook, key(OneOf(&[
+            ("webhook", NotifyFormat::Webhook),
+            ("alertmanager", NotifyFormat::Alertmanager),
+            ("text", NotifyFormat::Text),
+            ("chat", NotifyFormat::Chat),
+        ]));
+        /// File that contains a bearer token, or a complete `Authorization` value such as `Basic …`.
+        token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/ntfy-token\"");
+        /// PEM file with the CA certificates used to verify the receiver. If not set, the system's CAs are trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+    }
+}
+
+impl CloudConfig {
+    /// Returns the first sink that keeps all its events in local files. History reads that one.
+    pub fn local_files(&self) -> Option<&FilesSink> {
+        self.sinks.iter().find_map(|sink| match sink {
+            Sink::Files(files) if files.bucket.is_none() && !files.separate_dirs => Some(files),
+            _ => None,
+        })
+    }
+
+    /// Returns the directory of history and alerts, if they are on.
+    pub fn history_dir(&self) -> Option<PathBuf> {
+        let files = self.local_files().filter(|_| self.history.enabled)?;
+        Some(self.history.dir.clone().unwrap_or_else(|| files.dir.join("_history")))
+    }
+
+    /// Returns the rules that apply, with the default ones.
+    pub fn alert_rules(&self) -> Vec<AlertRule> {
+        let defaults = DEFAULT_RULES.iter().filter(|(name, ..)| self.alerts.iter().all(|own| own.name != *name));
+        let defaults =
+            defaults.map(|(name, _, severity)| AlertRule { name: (*name).into(), severity, ..AlertRule::default() });
+        self.alerts.iter().filter(|rule| rule.enabled).cloned().chain(defaults).collect()
+    }
+}
+
+/// Adds the sink [`COPY`] if history needs it.
+pub(super) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
+    if !config.history.enabled || config.local_files().is_some() {
+        return;
+    }
+    if let Some(index) = config.sinks.iter().position(|sink| sink.name() == COPY) {
+        let text = "is the name of the copy that history keeps; choose another";
+        return reader.error(KeyPath::in_table::<FilesSink>(index, "name"), text);
+    }
+    config.sinks.push(Sink::Files(FilesSink {
+        name: COPY.into(),
+        dir: config.history.dir.clone().unwrap_or_else(|| config.models.dir.join(COPY)).join("events"),
+        keep_for: Some(COPY_KEPT_FOR),
+        max_bytes: Some(config.history.max_bytes),
+        ..FilesSink::default()
+    }));
+}
+
+pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
+    check_unique_names::<AlertRule>(config.alerts.iter().map(|rule| rule.name.as_str()), reader);
+    check_unique_names::<Receiver>(config.receivers.iter().map(|receiver| receiver.name.as_str()), reader);
+    for (index, receiver) in config.receivers.iter().enumerate() {
+        readable::<Receiver>(Some(index), "token_file", receiver.token_file.as_deref(), reader);
+        readable::<Receiver>(Some(index), "ca_file", receiver.ca_file.as_deref(), reader);
+    }
+    if !config.history.enabled && config.alerts.len() + config.receivers.len() > 0 {
+        reader.warn(KeyPath::of::<History>("enabled"), "is false, so no alert is sent; remove the key");
+    }
+    if reader.has_error_in::<AlertRule>() {
+        return;
+    }
+    for (index, rule) in config.alerts.iter().enumerate() {
+        let mut error = |key, text: &str| reader.error(KeyPath::in_table::<AlertRule>(index, key), text);
+        let has_limit = rule.above.is_some() || rule.below.is_some() || rule.equals.is_some();
+        match rule.condition() {
+            When::Value if rule.series.is_none() || !has_limit => {
+                error("name", "lacks a condition; set series and one of above, below and equals, or set when");
+            }
+            When::Value if rule.above.zip(rule.below).is_some_and(|(above, below)| above < below) => {
+                error("above", "is less than below, so every value would fire; swap them");
+            }
+            When::Value => {}
+            _ if has_limit || rule.series.is_some() => {
+                error("when", "takes no series, above, below or equals; remove them");
+            }
+            When::Silent | When::Alarm if rule.duration().is_zero() => error("for", "is 0s; write a longer time"),
+            When::Silent | When::Alarm => {}
+            _ if rule.device != "*" => error("device", "does not apply to this condition; remove it"),
+            _ => {}
+        }
+    }
+}

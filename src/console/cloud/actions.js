@@ -1,0 +1,67 @@
+// What the pages share to make changes: a dialog that asks first, and requests to a gateway.
+
+import { $, ask, h, show } from "./common.js";
+
+export const again = () => dispatchEvent(new Event("again"));
+
+export const link = (page, name, query) => h("a", { href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` }, name || "(no name)");
+
+export const button = (action, label, more) => h("button", { type: "button", "data-key": action, "data-act": action, ...more }, label);
+
+export const field = (label, attributes) => h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
+
+export const notes = (...all) => h("ul", { class: "troubles" }, all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)));
+
+/** Calls `handlers[action](button)` for a click on a `button` inside `root`. */
+export const onAction = (root, handlers) => root.addEventListener("click", (event) => handlers[event.target.dataset?.act]?.(event.target));
+
+export const explain = (error) => (error.status === 401 ? "Sign in to do this. The button is at the top of the page." : error.message);
+
+/** Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that returns. */
+export function confirm({ title, text, label, danger, fields = [], send }) {
+  const [dialog, give, answer] = [$("order-form"), $("order-give"), $("order-answer")];
+  const form = dialog.querySelector("form");
+  show($("order-title"), title);
+  show($("order-text"), text);
+  $("order-fields").replaceChildren(...fields);
+  answer.replaceChildren();
+  Object.assign(give, { textContent: label, className: danger ? "danger" : "", disabled: false, hidden: !send });
+  Object.assign($("order-cancel"), { textContent: send ? "Cancel" : "Close", onclick: () => dialog.close() });
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    give.disabled = true;
+    show(answer, "Sending…");
+    try {
+      const result = await send(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()])));
+      if (!result) dialog.close();
+      show(answer, result);
+      [give.hidden, $("order-cancel").textContent] = [true, "Close"];
+    } catch (error) {
+      show(answer, explain(error));
+      give.disabled = false;
+    }
+    again();
+  };
+  dialog.showModal();
+}
+
+/** Sends a request to a gateway, and returns its answer as text. */
+export async function askGateway(node, action) {
+  const path = `/v1/nodes/${encodeURIComponent(node)}/requests`;
+  const { id } = await ask(path, { action, expires_in: "1min" });
+  for (let turn = 0; turn < 120; turn += 1) {
+    await new Promise((done) => setTimeout(done, 500));
+    const { text, error } = await ask(`${path}/${id}/text`);
+    if (error) throw new Error(error);
+    if (text !== null) return text;
+  }
+  throw new Error(`${node} has not answered within a minute. Is it online?`);
+}
+
+/** Shows in `target` what `work` returns, or why it failed. Only the newest work counts. */
+export async function showAnswer(target, work) {
+  const turn = (target.turn = Symbol());
+  show(target, h("p", { class: "soft" }, "Asking the gateway…"));
+  const result = await work().catch((error) => notes(explain(error)));
+  if (target.turn === turn) show(target, result);
+}

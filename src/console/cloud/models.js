@@ -1,0 +1,26 @@
+// The published models, and the versions of one model.
+
+import { $, ask, bytes, h, moment, number, serverNow, show, state, table } from "./common.js";
+import { link } from "./actions.js";
+
+/** Releases of Tidegate travel as models with such names. */
+const isRelease = (name) => name === "tidegate" || name.startsWith("tidegate-");
+
+export function models(view, [name]) {
+  show(view, name && h("p", {}, h("a", { href: "#/models" }, "← Models")), h("section", {}, h("h2", {}, name ?? "Models"), h("div", { id: "models" })));
+  const facts = (m) => [m.format, bytes(m.size), moment(m.at, serverNow), m.revoked ? [m.by, " ", state("bad", "its key is revoked")] : m.by];
+  const columns = [["Format"], ["Size", "num"], ["Published"], ["By", "wide"]];
+  const all = async () => {
+    const { items } = await ask("/v1/models?limit=1000");
+    const rows = items.filter((m) => !isRelease(m.name)).map((m) => [link("models", m.name), number(m.version), ...facts(m)]);
+    show($("models"), table("Models", [["Model"], ["Newest version"], ...columns], rows, "No models yet. Publish one with “tidegate model publish”."));
+  };
+  const one = async () => {
+    const [{ versions }, nodes] = await Promise.all([ask(`/v1/models/${encodeURIComponent(name)}`), ask("/v1/nodes?limit=1000")]);
+    const running = (version) => nodes.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
+    const gateways = (found) => (found.length ? [found.slice(0, 5).map((n, at) => [at ? ", " : "", link("nodes", n.node)]), found.length > 5 && ` and ${number(found.length - 5)} more`] : "–");
+    const rows = versions.map((m) => [`version ${m.version}`, gateways(running(m.version)), ...facts(m)]);
+    show($("models"), table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."), nodes.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."));
+  };
+  return { look: name ? one : all };
+}

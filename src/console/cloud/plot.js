@@ -1,0 +1,158 @@
+// Draws a series over a range of time: numbers as a line within their band, states as a strip.
+// A pointer or the arrow keys show values. Dragging, or the key +, zooms.
+
+import { count, h, show, svg } from "./common.js";
+
+const [LEFT, RIGHT, TOP, BOTTOM, HEIGHT] = [52, 8, 8, 22, 150];
+const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
+const TICKS = [1e3, 5e3, 15e3, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY, 7 * DAY, 30 * DAY, 91 * DAY, 365 * DAY];
+
+const format = (options) => new Intl.DateTimeFormat("en-GB", options).format;
+const [seconds, minutes] = [format({ timeStyle: "medium" }), format({ timeStyle: "short" })];
+const [days, months] = [format({ weekday: "short", day: "numeric", month: "short" }), format({ dateStyle: "medium" })];
+
+/** Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30 */
+export function short(value, digits = 7) {
+  const size = Math.abs(value);
+  if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
+  return value.toLocaleString("en", { maximumSignificantDigits: digits, notation: size >= 10 ** digits ? "compact" : "standard" });
+}
+
+const isBoolean = (s) => s.text === "true" || s.text === "false";
+const withUnit = (s, text) => (s.unit ? `${text} ${s.unit}` : text);
+
+/** Formats a series' last value. */
+export const last = (s) => (s.text === "null" ? "–" : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number)));
+
+/** Returns three round values that span the points. They need not include zero. */
+function axis(points) {
+  const [min, max] = [Math.min(...points.map((p) => p[1])), Math.max(...points.map((p) => p[3]))];
+  const half = max / 2 - min / 2 || Math.abs(max) / 50 || 1;
+  const step = 10 ** Math.floor(Math.log10(half));
+  const margin = min === max ? half : 0;
+  let [low, high] = [Math.floor((min - margin) / step) * step, Math.ceil((max + margin) / step) * step];
+  // Rounding fails for the largest and the smallest numbers.
+  if (!(Number.isFinite(low) && Number.isFinite(high) && low / 2 < high / 2)) [low, high] = [Math.min(min, -1), Math.max(max, 1)];
+  return [low, low / 2 + high / 2, high];
+}
+
+/** Halving keeps the difference of two huge values finite. */
+const scale = (low, high, top, size) => (value) => top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
+
+/** Splits the points where the device was silent for much longer than usual. */
+function runs(points) {
+  const gaps = points.slice(1).map((p, at) => p[0] - points[at][0]);
+  const longest = Math.max(MINUTE, 5 * [...gaps].sort((a, b) => a - b)[gaps.length >> 1]);
+  const all = [];
+  points.forEach((p, at) => (at && gaps[at - 1] <= longest ? all.at(-1).push(p) : all.push([p])));
+  return all;
+}
+
+/** Draws a small line without axes. */
+export function trend({ points }) {
+  if (points.length < 2) return null;
+  const means = points.map((p) => p[2]);
+  const y = scale(Math.min(...means), Math.max(...means), 2, 14);
+  const d = points.map((p) => `${(((p[0] - points[0][0]) / (points.at(-1)[0] - points[0][0])) * 56).toFixed(1)},${y(p[2]).toFixed(1)}`);
+  return svg("svg", { class: "chart trend", viewBox: "0 0 56 18", "aria-hidden": "true" }, svg("path", { class: "edge", d: `M${d.join("L")}` }));
+}
+
+function ticks(from, to, x, width) {
+  const step = TICKS.find((ms) => (to - from) / ms <= (width - LEFT) / 85) ?? (to - from) / 2;
+  const zone = new Date(to).getTimezoneOffset() * MINUTE;
+  const all = [];
+  for (let at = Math.ceil((from - zone) / step) * step + zone; at <= to; at += step) {
+    const text = step < MINUTE ? seconds : step >= 30 * DAY ? months : (at - zone) % DAY ? minutes : days;
+    if (x(at) < width - 28) all.push(svg("text", { x: x(at), y: HEIGHT - 4, "text-anchor": "middle" }, text(at)));
+  }
+  return all;
+}
+
+function numbers(s, x, width) {
+  const values = isBoolean(s) ? [0, 1] : axis(s.points);
+  const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
+  const grid = values.map((value) => [
+    svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
+    svg("text", { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, isBoolean(s) ? String(value === 1) : short(value, 5)),
+  ]);
+  const path = (run, column) => run.map((p, at) => (isBoolean(s) && at ? `H${x(p[0]).toFixed(1)}V${y(p[column]).toFixed(1)}` : `${at ? "L" : ""}${x(p[0]).toFixed(1)},${y(p[column]).toFixed(1)}`)).join("");
+  const parts = isBoolean(s) ? [s.points] : runs(s.points);
+  const lines = parts.filter((run) => run.length > 1);
+  const dots = parts.filter((run) => run.length === 1 || run === parts.at(-1)).map((run) => svg("circle", { cx: x(run.at(-1)[0]), cy: y(run.at(-1)[2]), r: 2.5 }));
+  const band = !isBoolean(s) && svg("path", { class: "area", d: lines.map((run) => `M${path(run, 3)}L${path([...run].reverse(), 1)}Z`).join("") });
+  const peaks = svg("path", { class: "peaks", d: parts.filter((run) => run.length === 1 || isBoolean(s)).flat().map((p) => `M${x(p[0])},${y(p[1])}V${y(p[3])}`).join("") });
+  return [grid, band, peaks, svg("path", { class: "edge", d: lines.map((run) => `M${path(run, 2)}`).join("") }), dots];
+}
+
+function states(s, x, to) {
+  const names = [...new Set(s.states.map(([, name]) => name))].sort();
+  return s.states.map(([at, name], n) => {
+    const [left, right] = [x(at), x(s.states[n + 1]?.[0] ?? to)];
+    const label = right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
+    return [svg("rect", { class: `strip s${names.indexOf(name) % 4}`, x: left, width: Math.max(1, right - left), y: HEIGHT / 2 - 26, height: 38 }), label];
+  });
+}
+
+function words(s, p) {
+  const time = `${days(p[0])}, ${(s.step_ms < MINUTE ? seconds : minutes)(p[0])}`;
+  if (p.length === 2) return `${time}: ${p[1]}`;
+  if (isBoolean(s)) return `${time}: ${p[1] === p[3] ? p[1] === 1 : `true in ${Math.round(100 * p[2])}% of the readings`}`;
+  return `${time}: ${withUnit(s, short(p[2], p[4] > 1 ? 5 : 15))}${p[4] > 1 ? ` (${short(p[1])} to ${short(p[3])}, ${count(p[4], "reading")})` : ""}`;
+}
+
+/** What each chart shows, by its container. */
+const shown = new WeakMap();
+
+/** Draws the series `s` between `from` and `to`, in milliseconds. Calls `zoom` with another range. */
+export function plot(target, s, from, to, zoom) {
+  if (!shown.has(target)) listen(target);
+  const width = Math.max(240, target.clientWidth);
+  const x = (at) => LEFT + (Math.max(0, at - from) / (to - from)) * (width - LEFT - RIGHT);
+  const time = (left) => from + ((left - LEFT) / (width - LEFT - RIGHT)) * (to - from);
+  const rows = s.points.length ? s.points : s.states;
+  shown.set(target, { ...shown.get(target), s, rows, x, time, from, to, zoom });
+  const body = s.points.length ? numbers(s, x, width) : rows.length ? states(s, x, to) : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
+  const marks = [svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }), svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM })];
+  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" }, body, ticks(from, to, x, width), marks);
+  const label = `${s.name}. Now: ${last(s)}. The arrow keys move through time, and + and - zoom.`;
+  show(target, h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing), h("p", { class: "caption", "aria-live": "polite" }));
+  mark(target);
+}
+
+function listen(target) {
+  const set = (change) => {
+    Object.assign(shown.get(target), change);
+    mark(target);
+  };
+  const under = (event) => shown.get(target).time(event.clientX - target.getBoundingClientRect().left);
+  target.addEventListener("pointerdown", (event) => set({ at: under(event), start: under(event) }));
+  target.addEventListener("pointermove", (event) => set({ at: under(event) }));
+  target.addEventListener("pointerup", () => {
+    const { start, at, x, zoom } = shown.get(target);
+    set({ start: undefined });
+    if (Math.abs(x(at) - x(start)) > 10) zoom(Math.min(start, at), Math.max(start, at));
+  });
+  // A finger leaves when it is lifted, and the value must stay readable.
+  target.addEventListener("pointerleave", (event) => set(event.pointerType === "mouse" ? { at: undefined, start: undefined } : { start: undefined }));
+  target.addEventListener("focusout", () => set({ at: undefined }));
+  target.addEventListener("keydown", (event) => {
+    const { rows, at, from, to, zoom } = shown.get(target);
+    const [step, factor] = [{ ArrowLeft: -1, ArrowRight: 1 }[event.key], { "+": 0.25, "-": 1 }[event.key]];
+    if ((!step && !factor) || event.ctrlKey || event.metaKey) return;
+    event.preventDefault();
+    if (factor) zoom(...[-1, 1].map((side) => (at ?? (from + to) / 2) + side * factor * (to - from)));
+    else if (rows.length) set({ at: rows[at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))][0] });
+  });
+}
+
+/** Returns the index of the point that is closest to `at`, or of the state that holds then. */
+const nearest = (rows, at) => rows.reduce((best, row, n) => ((row.length === 2 ? row[0] <= at : Math.abs(row[0] - at) < Math.abs(rows[best][0] - at)) ? n : best), 0);
+
+function mark(target) {
+  const { s, rows, x, at, start } = shown.get(target);
+  const row = at === undefined ? undefined : rows[nearest(rows, at)];
+  const assign = (selector, attributes) => Object.entries(attributes).forEach(([name, value]) => target.querySelector(selector).setAttribute(name, value));
+  assign(".at", row ? { x1: x(row[0]), x2: x(row[0]), visibility: "visible" } : { visibility: "hidden" });
+  assign(".picked", start === undefined || at === undefined ? { width: 0 } : { x: x(Math.min(start, at)), width: Math.abs(x(at) - x(start)) });
+  show(target.querySelector(".caption"), row ? words(s, row) : "");
+}
