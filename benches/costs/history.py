@@ -17,7 +17,7 @@ import statistics
 import sys
 import time
 
-from rig import TIDEGATE, Cloud, Gateway, Host, ports, read, sandbox, start, table, toml, write
+from rig import TIDEGATE, Cloud, Gateway, Host, children, ports, read, sandbox, start, table, toml, write
 
 SERIES = ("temperature", "humidity", "pressure", "current", "vibration")
 HOUR = 3600
@@ -43,7 +43,7 @@ def wait(port, path, is_done):
             if is_done(json.loads(request(port, path))):
                 return time.monotonic()
         except OSError:
-            pass
+            assert all(child.poll() in (None, 0) for child in children), "a process has failed"
         time.sleep(0.05)
     raise TimeoutError(path)
 
@@ -125,7 +125,7 @@ def consumer(program, cloud, **sections):
 
 def rate(cloud, gateway, before):
     # Only recent readings are checked against the rules. Each rule watches one series of every device.
-    events = post(gateway, ((n % 100, time.time()) for n in range(2_000_000)))
+    events = post(gateway, ((n % 100, time.time()) for n in range(int(os.environ.get("EVENTS", 2_000_000)))))
     wait_stored(cloud.http, events)
     wait_history(cloud.http)
     rules = [{"name": f"rule-{n}", "series": SERIES[n % 5], "above": 30 + n} for n in range(100)]

@@ -66,8 +66,7 @@ pub struct ExportArgs {
 const FORMATS: [&str; 3] = ["csv", "parquet", "ndjson"];
 
 pub fn run(args: &ExportArgs) -> Result<(), CliError> {
-    let extension = args.out.as_deref().and_then(Path::extension).and_then(|end| end.to_str());
-    let format = args.format.as_deref().or(extension.filter(|end| FORMATS.contains(end))).unwrap_or("csv");
+    let format = args.format.as_deref().map_or_else(|| format_of(args.out.as_deref()), Ok)?;
     if format == "parquet" && args.out.is_none() && io::stdout().is_terminal() {
         return Err(CliError::usage("Parquet is not text; pass --out FILE"));
     }
@@ -101,21 +100,36 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     match copied {
         // The reader closed the pipe (`| head`).
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+        Err(e) if is_local(&e) => return Err(CliError::usage(e)),
         Err(e) => {
-            let why = end["error"].as_str().filter(|_| !is_local(&e)).map_or_else(|| e.to_string(), str::to_owned);
+            let why = end["error"].as_str().map_or_else(|| e.to_string(), str::to_owned);
             return Err(CliError::temporary(format!("the export is incomplete: {why}")));
         }
         Ok(()) => {}
     }
     end["note"].as_str().inspect(|note| print_error(&format!("tidegate: warning: {note}\n")));
     match (end["rows"].as_u64(), &args.out) {
-        (Some(0), _) => print_error("tidegate: nothing matches; check the time range, and the names in the console\n"),
+        (Some(0), _) => print_error(
+            "tidegate: nothing matches; check the time range, the names in the console, the paths in its events, and \
+             whether a limit of the sink has deleted them\n",
+        ),
         (Some(rows), Some(out)) => {
             print_error(&format!("wrote {} to {}\n", pluralize(rows as usize, "row"), out.display()))
         }
         _ => {}
     }
     Ok(())
+}
+
+fn format_of(out: Option<&Path>) -> Result<&'static str, CliError> {
+    match out.and_then(Path::extension).map(|end| end.to_string_lossy().to_lowercase()).as_deref() {
+        None | Some("csv") => Ok("csv"),
+        Some("parquet") => Ok("parquet"),
+        Some("ndjson" | "jsonl") => Ok("ndjson"),
+        Some(other) => Err(CliError::usage(format!(
+            "cannot write .{other} files; use .csv, which spreadsheets open, .parquet or .ndjson, or pass --format"
+        ))),
+    }
 }
 
 /// Returns whether `error` is about the output file. The cloud then only sees a client that has gone.

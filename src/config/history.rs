@@ -236,9 +236,10 @@ pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
         let mut error = |key, text: &str| reader.error(KeyPath::in_table::<AlertRule>(index, key), text);
         let has_limit = rule.above.is_some() || rule.below.is_some() || rule.equals.is_some();
         match rule.condition() {
-            When::Value if rule.series.is_none() || !has_limit => {
-                error("name", "lacks a condition; set series and one of above, below and equals, or set when");
+            When::Value if rule.series.is_none() => {
+                error("series", "is missing; name the series to watch, or set when")
             }
+            When::Value if !has_limit => error("series", "has no limit; set above, below or equals"),
             When::Value if rule.above.zip(rule.below).is_some_and(|(above, below)| above < below) => {
                 error("above", "is less than below, so every value would fire; swap them");
             }

@@ -1,5 +1,6 @@
 //! The device list of a gateway or group, which the cloud stores and this machine signs.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -74,6 +75,21 @@ impl CentralList {
             nodes.iter().flat_map(|node| node["groups"].as_array().into_iter().flatten()).filter_map(Value::as_str);
         let owners = groups.map(|group| ListOwner::Group(group.to_owned())).chain([self.owner.clone()]);
         Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
+    }
+
+    /// Returns all lists that this list's gateways have.
+    pub fn related(&self) -> Result<Vec<Self>, CliError> {
+        let nodes = self.gateways()?;
+        let of_node = |node: &Value| {
+            node["health"]["device_lists"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(owner, _)| owner.clone())
+                .collect::<Vec<_>>()
+        };
+        let owners: BTreeSet<String> = nodes.iter().flat_map(of_node).collect();
+        Ok(owners.into_iter().flat_map(ListOwner::try_from).map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
     /// Returns the devices without verifying who has signed them.

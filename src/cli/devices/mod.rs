@@ -182,7 +182,7 @@ fn change(command: &DevicesCommand) -> Result<(), CliError> {
             ));
             print_note(&format!(
                 "to restore access, run `tidegate devices enable {name}`, or `tidegate devices add {name}` for a new \
-                 credential"
+                 credential, with the same options"
             ));
             Ok(())
         }
@@ -236,6 +236,11 @@ fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
         false => Ok(text.set(&args.name, "disabled", None)?),
     })?;
     print_note(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
+    if !disabled {
+        for other in file.others_with(&args.name, |device| device.disabled)? {
+            print_note(&format!("{other} still disables it for its gateways; enable it there too"));
+        }
+    }
     Ok(())
 }
 
@@ -318,7 +323,11 @@ fn describe_credentials(device: &Device) -> String {
     let certificate = format!("certificate {}", device.certificate_name());
     let certificate = device.certificate.as_ref().map(|_| certificate.clone());
     let all: Vec<String> = [tokens, password, certificate].into_iter().flatten().collect();
-    if all.is_empty() { format!("certificate {} or JWT", device.name) } else { all.join(", ") }
+    match all.is_empty() {
+        true if device.disabled => "-".to_owned(),
+        true => format!("certificate {} or JWT", device.name),
+        false => all.join(", "),
+    }
 }
 
 fn read_password() -> Result<String, CliError> {
@@ -393,10 +402,22 @@ impl DeviceStore {
         if matches!(self, Self::File(_)) || text.device(name).is_ok() {
             return Ok(change(text)?);
         }
-        print_note(&format!(
-            "{name} was not in {self}; check the spelling, unless it is in another list or a gateway's file"
-        ));
+        if self.others_with(name, |_| true)?.is_empty() {
+            print_note(&format!(
+                "{name} is in no list of these gateways; check the spelling, unless their files have it"
+            ));
+        }
         Ok(change(&DevicesText::new(&self.to_string(), &text.add(name, &[])?)?)?)
+    }
+
+    /// Returns the other lists of the same gateways in which the device `name` satisfies `is_wanted`.
+    fn others_with(&self, name: &str, is_wanted: impl Fn(&Device) -> bool) -> Result<Vec<String>, CliError> {
+        let (Self::Central(own), mut found) = (self, Vec::new()) else { return Ok(Vec::new()) };
+        for other in own.related()?.into_iter().filter(|other| other.to_string() != own.to_string()) {
+            let (label, text) = (other.to_string(), other.read()?);
+            found.extend(DevicesText::new(&label, &text)?.device(name).is_ok_and(&is_wanted).then(|| label.clone()));
+        }
+        Ok(found)
     }
 
     fn print_config_hint(&self) {

@@ -7,11 +7,13 @@
 //! A resolved alert stays for a while. It makes the engine ignore the readings before its end, which history passes
 //! again after a crash.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::batch::{Batch, Sample};
+use crate::history::batch::{Batch, Sample, SeriesBatch};
+use crate::history::follower::NewestMs;
 use crate::history::series::ALARM;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::text::escape;
@@ -90,6 +92,9 @@ pub struct Engine {
     /// Whether there are changes that no replay of readings would restore.
     #[serde(skip)]
     pub needs_saving: bool,
+    /// The rules whose patterns have matched a reading, which shows that they have no typo.
+    #[serde(skip)]
+    pub matched: BTreeSet<String>,
 }
 
 mod as_list {
@@ -142,7 +147,7 @@ impl Engine {
     }
 
     /// Applies the rules for values and alarms to new readings.
-    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch, now_ms: i64) {
+    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch, newest_ms: NewestMs<'_>, now_ms: i64) {
         for (gateway, device, readings) in batch.devices() {
             for rule in rules.iter().filter(|rule| watches(rule, gateway, device)) {
                 let is_watched = |series: &str| match rule.condition() {
@@ -150,24 +155,31 @@ impl Engine {
                     when => when == When::Alarm && series.starts_with(ALARM),
                 };
                 for (series, own) in readings.series.iter().filter(|(series, _)| is_watched(series)) {
-                    let key = Key {
-                        rule: rule.name.clone(),
-                        gateway: gateway.into(),
-                        device: device.into(),
-                        series: series.clone(),
-                    };
-                    let mut is_open = self.alerts.get(&key).is_some_and(|alert| alert.state != State::Resolved);
-                    for sample in own.samples.iter().filter(|sample| now_ms - sample.at_ms <= LIVE_MS) {
-                        match violation(rule, sample) {
-                            Some(true) => {
-                                self.raise(rule, &key, describe(rule, &key, sample, own.unit.as_deref()), sample.at_ms)
-                            }
-                            Some(false) if is_open => self.clear(rule, &key, sample.at_ms),
-                            _ => continue,
-                        }
-                        is_open = self.alerts.get(&key).is_some_and(|alert| alert.state != State::Resolved);
-                    }
+                    let [name, gateway, device, series] = [&*rule.name, gateway, device, series].map(String::from);
+                    self.judge(rule, &Key { rule: name, gateway, device, series }, own, newest_ms, now_ms);
                 }
+            }
+        }
+    }
+
+    /// Applies `rule` to the live readings of one series, except those that a later one has overtaken.
+    fn judge(&mut self, rule: &AlertRule, key: &Key, series: &SeriesBatch, newest_ms: NewestMs<'_>, now_ms: i64) {
+        if !self.matched.contains(&rule.name) {
+            self.matched.insert(rule.name.clone());
+        }
+        let is_open = |engine: &Self| engine.alerts.get(key).is_some_and(|alert| alert.state != State::Resolved);
+        let stored_ms = LazyCell::new(|| newest_ms([&key.gateway, &key.device, &key.series]));
+        let (mut was_open, mut latest_ms) = (is_open(self), now_ms - LIVE_MS);
+        for sample in &series.samples {
+            latest_ms = latest_ms.max(sample.at_ms);
+            let Some(is_violated) = violation(rule, sample).filter(|is| *is || was_open) else { continue };
+            if sample.at_ms == latest_ms && Some(sample.at_ms) >= *stored_ms {
+                let summary = describe(rule, key, sample, series.unit.as_deref());
+                match is_violated {
+                    true => self.raise(rule, key, summary, sample.at_ms),
+                    false => self.clear(rule, key, summary, sample.at_ms),
+                }
+                was_open = is_open(self);
             }
         }
     }
@@ -258,10 +270,13 @@ impl Engine {
     }
 
     /// Ends the alert of a value that is within its limits again.
-    fn clear(&mut self, rule: &AlertRule, key: &Key, at_ms: i64) {
+    fn clear(&mut self, rule: &AlertRule, key: &Key, summary: String, at_ms: i64) {
         let Some(alert) = self.alerts.get(key).filter(|alert| at_ms >= alert.last_ms) else { return };
         if at_ms - alert.since_ms > pending_ms(rule) {
             self.fire(key);
+        }
+        if let Some(alert) = self.alerts.get_mut(key) {
+            alert.summary = summary;
         }
         self.resolve(key, at_ms);
     }

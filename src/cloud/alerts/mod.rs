@@ -20,12 +20,12 @@ pub use self::engine::Silence;
 use self::engine::{Alert, Engine, Key, State};
 use crate::history::History;
 use crate::history::batch::Batch;
-use crate::history::follower::BatchObserver;
+use crate::history::follower::{BatchObserver, NewestMs};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
-use tidegate_config::history::{AlertRule, NotifyFormat, Receiver};
+use tidegate_config::history::{AlertRule, NotifyFormat, Receiver, When};
 
 mod conditions;
 mod engine;
@@ -207,7 +207,10 @@ impl Alerts {
         let in_state = |state| engine.open().filter(move |alert| alert.state == state);
         let rule = |rule: &AlertRule| RuleView {
             name: rule.name.clone(),
-            condition: rule.describe(),
+            condition: match rule.condition() == When::Value && !engine.matched.contains(&rule.name) {
+                true => format!("{} (no reading has matched it since the start)", rule.describe()),
+                false => rule.describe(),
+            },
             severity: rule.severity,
         };
         let receiver = |Receiver { name, .. }: &Receiver| ReceiverView {
@@ -245,8 +248,8 @@ impl Alerts {
 }
 
 impl BatchObserver for Alerts {
-    fn observe(&self, batch: &Batch) {
-        lock(&self.engine).observe(&self.rules, batch, self.clock.unix_ms());
+    fn observe(&self, batch: &Batch, newest_ms: NewestMs<'_>) {
+        lock(&self.engine).observe(&self.rules, batch, newest_ms, self.clock.unix_ms());
     }
 
     fn save(&self) {

@@ -26,7 +26,7 @@ pub struct PostError {
 
 /// Returns the number of alerts in one request. ntfy takes 4,096 bytes of text.
 pub fn batch_size(receiver: &Receiver) -> usize {
-    if matches!(receiver.format, NotifyFormat::Text | NotifyFormat::Chat) { 7 } else { 200 }
+    if matches!(receiver.format, NotifyFormat::Text | NotifyFormat::Chat) { 6 } else { 200 }
 }
 
 /// Blocks until the receiver has answered. The error never has the URL's path, which may be a secret.
@@ -66,8 +66,11 @@ fn body(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> (&'static str, St
 }
 
 fn line(alert: &Alert) -> String {
-    let state = if alert.state == State::Resolved { "RESOLVED".to_owned() } else { alert.severity.to_uppercase() };
-    format!("{state} {}: {}", alert.key.rule, alert.summary)
+    let (state, at_ms) = match alert.state {
+        State::Resolved => ("RESOLVED".to_owned(), alert.last_ms),
+        _ => (alert.severity.to_uppercase(), alert.since_ms),
+    };
+    format!("{state} {}: {} (at {})", alert.key.rule, alert.summary, time(at_ms - at_ms.rem_euclid(1000)))
 }
 
 fn time(ms: i64) -> String {

@@ -5,17 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Result, params};
 
-use super::batch::{Batch, DeviceBatch, SeriesBatch};
+use super::batch::{Batch, Bucket, DeviceBatch, SeriesBatch};
+use super::block::{self, SLOTS};
 use tidegate_common::sys::files;
 use tidegate_config::history::History as Settings;
 
 const FILE: &str = "history.db";
 /// A database with another version is derived again.
-const VERSION: i64 = 1;
+const VERSION: i64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
 /// The step of each resolution and how long it is kept at most, in milliseconds.
@@ -38,17 +40,10 @@ create table devices (id integer primary key, name text not null, gateway text n
 create index devices_of_gateway on devices (gateway, name);
 create table series (id integer primary key, device integer not null, name text not null, unit text,
   first_ms integer not null, at_ms integer not null, text text not null, number real, unique (device, name));
-create table buckets (series integer, level integer, slot integer, count integer not null, sum real, min real, max real,
-  state text, state_ms integer, primary key (series, level, slot)) without rowid;
+create table blocks (series integer, level integer, number integer, buckets blob not null,
+  primary key (series, level, number)) without rowid;
 create table extents (file text, start integer, end integer not null, min_ms integer not null, max_ms integer not null,
   primary key (file, start)) without rowid;";
-
-const ADD_BUCKET: &str = "
-insert into buckets values (?, ?, ?, ?, ?, ?, ?, ?, ?) on conflict do update set
-  count = count + excluded.count, sum = coalesce(sum + excluded.sum, sum, excluded.sum),
-  min = coalesce(min(min, excluded.min), min, excluded.min), max = coalesce(max(max, excluded.max), max, excluded.max),
-  state = iif(excluded.state_ms >= coalesce(state_ms, 0), excluded.state, state),
-  state_ms = iif(excluded.state_ms >= coalesce(state_ms, 0), excluded.state_ms, state_ms)";
 
 /// Whole frames of a stored file that history has read, and the range of their events' times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,18 +190,47 @@ impl Database {
     }
 
     fn add_buckets(&self, id: i64, series: &SeriesBatch, halvings: i64, now_ms: i64) -> Result<()> {
-        let mut add = self.sql.prepare_cached(ADD_BUCKET)?;
+        let mut save = self.sql.prepare_cached("insert or replace into blocks values (?, ?, ?, ?)")?;
         for (level, (step_ms, _)) in (0..).zip(LEVELS) {
-            let mut buckets = BTreeMap::new();
-            series.summarize(step_ms, self.first_slot(level, halvings, now_ms) * step_ms, &mut buckets);
-            for (slot, bucket) in buckets {
-                let [sum, min, max] =
-                    [bucket.sum, bucket.min, bucket.max].map(|figure| (bucket.count > 0).then_some(figure));
-                let (state_ms, state) = bucket.state.unzip();
-                add.execute(params![id, level, slot, bucket.count, sum, min, max, state, state_ms])?;
+            let mut added = BTreeMap::new();
+            series.summarize(step_ms, self.first_slot(level, halvings, now_ms) * step_ms, &mut added);
+            while let Some(number) = added.keys().next_back().map(|slot| slot.div_euclid(SLOTS)) {
+                let mut all = self.buckets(id, level, number * SLOTS..(number + 1) * SLOTS, 1)?;
+                for (slot, bucket) in added.split_off(&(number * SLOTS)) {
+                    all.entry(slot).or_default().merge(bucket);
+                }
+                save.execute(params![id, level, number, block::encode(&all)])?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the buckets in `slots`, with each `group` of them merged.
+    pub fn buckets(&self, series: i64, level: u8, slots: Range<i64>, group: i64) -> Result<BTreeMap<i64, Bucket>> {
+        let query = "select number, buckets from blocks where series = ? and level = ? and number between ? and ?";
+        let [first, last] = [slots.start, slots.end - 1].map(|slot| slot.div_euclid(SLOTS));
+        let mut merged = BTreeMap::<i64, Bucket>::new();
+        for (number, bytes) in self.rows::<(i64, Vec<u8>)>(query, params![series, level, first, last])? {
+            for (slot, bucket) in block::decode(number, &bytes).filter(|(slot, _)| slots.contains(slot)) {
+                merged.entry(slot.div_euclid(group)).or_default().merge(bucket);
+            }
+        }
+        Ok(merged)
+    }
+
+    /// Returns the start of the oldest bucket, in Unix milliseconds.
+    pub fn oldest_ms(&self, series: i64, level: u8) -> Result<Option<i64>> {
+        let query = "select number, buckets from blocks where series = ? and level = ? order by number limit 1";
+        let first = self.rows::<(i64, Vec<u8>)>(query, params![series, level])?.pop();
+        Ok(first
+            .and_then(|(number, bytes)| Some(block::decode(number, &bytes).next()?.0 * LEVELS[usize::from(level)].0)))
+    }
+
+    /// Returns the time of a series' last value.
+    pub fn newest_ms(&self, [gateway, device, series]: [&str; 3]) -> Option<i64> {
+        let query = "select at_ms from series s join devices d on d.id = s.device \
+            where d.gateway = ? and d.name = ? and s.name = ?";
+        self.id(query, [gateway, device, series]).ok()?
     }
 
     /// Returns the oldest bucket of `level` that is kept.
@@ -231,8 +255,8 @@ impl Database {
             for level in 0..LEVELS.len() as u8 {
                 let first = if is_over { i64::MAX } else { self.first_slot(level, *halvings, now_ms) };
                 self.sql
-                    .prepare_cached("delete from buckets where series = ? and level = ? and slot < ?")?
-                    .execute(params![id, level, first])?;
+                    .prepare_cached("delete from blocks where series = ? and level = ? and number < ?")?
+                    .execute(params![id, level, first.div_euclid(SLOTS)])?;
             }
             if is_over {
                 self.sql.execute("delete from series where id = ?", [id])?;

@@ -15,16 +15,19 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 /// A commit follows after this time or this many changed rows.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
-const COMMIT_ROWS: u64 = 500_000;
+const COMMIT_ROWS: u64 = 200_000;
 /// Compressed size from which an extent grows no further. A deep zoom reads whole extents.
 const EXTENT_BYTES: u64 = 256 << 10;
 /// Share of its limit below which history may again keep values for longer.
 const ROOMY: f64 = 0.3;
 
+/// Takes the names of gateway, device and series.
+pub type NewestMs<'n> = &'n dyn Fn([&str; 3]) -> Option<i64>;
+
 /// Gets the readings as history does.
 pub trait BatchObserver {
-    /// May get a batch again after a crash.
-    fn observe(&self, batch: &Batch);
+    /// May get a batch again after a crash. `newest_ms` returns the time of a series' last value before the batch.
+    fn observe(&self, batch: &Batch, newest_ms: NewestMs<'_>);
 
     /// Saves what it has observed, because history is about to pass it for good.
     fn save(&self);
@@ -167,8 +170,10 @@ impl Follower<'_> {
     }
 
     fn add(&self, batch: &Batch) -> Result<(), HistoryError> {
-        self.observer.observe(batch);
-        self.history.with(|database| database.add(batch, self.history.clock.unix_ms()))
+        self.history.with(|database| {
+            self.observer.observe(batch, &|names| database.newest_ms(names));
+            database.add(batch, self.history.clock.unix_ms())
+        })
     }
 
     /// Enforces the size limit, and commits if that is due.

@@ -18,6 +18,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::history::History as Settings;
 
 pub mod batch;
+mod block;
 mod database;
 pub mod follower;
 pub mod query;

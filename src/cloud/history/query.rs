@@ -125,7 +125,7 @@ impl History {
                 for series in &mut device.series {
                     let step_ms = LEVELS[0].0;
                     let end = series.at_ms.div_euclid(step_ms) + 1;
-                    series.draw(step_ms, database.buckets(series.id, 0, (end - TREND_POINTS * 2, end), 2)?, 2);
+                    series.draw(step_ms, database.buckets(series.id, 0, end - TREND_POINTS * 2..end, 2)?, 2);
                 }
                 items.push(device);
             }
@@ -309,7 +309,7 @@ impl Database {
             let level = self.level(series.id, from_ms, wanted_ms)?;
             let step_ms = LEVELS[usize::from(level)].0;
             let (slots, group) = (
-                (from_ms.div_euclid(step_ms), (to_ms - 1).div_euclid(step_ms) + 1),
+                from_ms.div_euclid(step_ms)..(to_ms - 1).div_euclid(step_ms) + 1,
                 ((wanted_ms + step_ms - 1) / step_ms).max(1),
             );
             series.draw(step_ms, self.buckets(series.id, level, slots, group)?, group);
@@ -319,13 +319,7 @@ impl Database {
 
     /// Returns the coarsest level with steps of about `wanted_ms` or less, or the finest that reaches back to `from_ms`.
     fn level(&self, series: i64, from_ms: i64, wanted_ms: i64) -> rusqlite::Result<u8> {
-        let oldest_ms = |level: u8| {
-            let slot = self.rows::<(Option<i64>,)>(
-                "select min(slot) from buckets where series = ? and level = ?",
-                params![series, level],
-            )?;
-            Ok::<_, rusqlite::Error>(slot.first().and_then(|(slot,)| Some((*slot)? * LEVELS[usize::from(level)].0)))
-        };
+        let oldest_ms = |level| self.oldest_ms(series, level);
         let needed_ms = oldest_ms(2)?.map_or(from_ms, |oldest_ms| from_ms.max(oldest_ms + LEVELS[2].0 - 1));
         for level in 0..2 {
             if 2 * wanted_ms < LEVELS[usize::from(level) + 1].0
@@ -335,31 +329,6 @@ impl Database {
             }
         }
         Ok(2)
-    }
-
-    /// Returns the buckets from the first of `slots` until before the second, with each `group` of them merged.
-    fn buckets(
-        &self,
-        series: i64,
-        level: u8,
-        slots: (i64, i64),
-        group: i64,
-    ) -> rusqlite::Result<BTreeMap<i64, Bucket>> {
-        let query = "select slot, count, coalesce(sum, 0.0), coalesce(min, 0.0), coalesce(max, 0.0), state_ms, state from buckets \
-            where series = ? and level = ? and slot >= ? and slot < ?";
-        let mut merged = BTreeMap::<i64, Bucket>::new();
-        for (slot, count, sum, min, max, state_ms, state) in
-            self.rows::<(i64, _, _, _, _, Option<_>, _)>(query, params![series, level, slots.0, slots.1])?
-        {
-            merged.entry(slot.div_euclid(group)).or_default().merge(Bucket {
-                count,
-                sum,
-                min,
-                max,
-                state: state_ms.zip(state),
-            });
-        }
-        Ok(merged)
     }
 }
 

@@ -78,8 +78,16 @@ fn start_of_names(event: &StoredEvent<'_>, rule: Option<&SeriesRule>, is_single:
     let start = match rule {
         Some(rule) if is_single || rule.named_by_type => ty.strip_prefix(&rule.type_prefix).unwrap_or(ty).to_owned(),
         None if ty == "mqtt.message" => {
-            let is_telling = |level: &&str| *level != event.device() && !PLAIN_LEVELS.contains(level);
-            topic.split('/').filter(is_telling).collect::<Vec<_>>().join("/")
+            let is_telling =
+                |level: &&str| !level.is_empty() && *level != event.device() && !PLAIN_LEVELS.contains(level);
+            topic
+                .strip_prefix(event.device())
+                .filter(|rest| !rest.starts_with(|c| c != '/'))
+                .unwrap_or(topic)
+                .split('/')
+                .filter(is_telling)
+                .collect::<Vec<_>>()
+                .join("/")
         }
         None if is_single => ty.to_owned(),
         _ => String::new(),
@@ -110,11 +118,11 @@ fn unix_ms(json: &str) -> Option<Timestamp> {
 impl Value {
     /// Devices also send numbers as text. Serial numbers such as `007`, and hexadecimal ones, stay states.
     fn of(text: &str, is_string: bool) -> Self {
-        let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
+        let digits = text.strip_prefix(['-', '+']).unwrap_or(text).as_bytes();
         let is_decimal = || {
             digits.len() <= 20
                 && digits.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.')
-                && !matches!(digits, [b'0', b'0'..=b'9', ..])
+                && (!matches!(digits, [b'0', b'0'..=b'9', ..]) || text.contains('.'))
         };
         match (text, text.parse::<f64>()) {
             ("true", _) => Self::Number(1.0),

@@ -28,7 +28,7 @@ struct Rig {
 }
 
 impl BatchObserver for () {
-    fn observe(&self, _: &Batch) {}
+    fn observe(&self, _: &Batch, _: follower::NewestMs<'_>) {}
 
     fn save(&self) {}
 }
@@ -135,16 +135,19 @@ fn gateway_that_invents_devices_leaves_room_for_the_others() {
 #[test]
 fn size_limit_costs_the_largest_gateway_its_oldest_values() {
     let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
-    let reading = |gateway, device: &str, hour| event(gateway, device, rig.start - hour * HOUR, json!({"a": 0.1}));
+    let reading =
+        |gateway, device: &str, hour| event(gateway, device, rig.start - hour * HOUR, json!({"a": 1.0 / 3.0}));
     rig.store((1..=700).map(|hour| reading("small", "one", hour)));
-    for device in 0..20 {
+    for device in 0..60 {
         rig.store((1..=700).map(|hour| reading("large", &format!("d{device}"), hour)));
     }
     assert!(rig.history.with(|database| database.fill()).unwrap() <= 1.0);
     let quarters = |gateway: &str| {
-        let count = "select count(*) / count(distinct series) from buckets b join series s on s.id = b.series \
-            join devices d on d.id = s.device where gateway = ? and level = 1";
-        rig.history.with(|database| database.rows::<(i64,)>(count, [gateway])).unwrap()[0].0
+        let first = "select min(s.id) from series s join devices d on d.id = s.device where gateway = ?";
+        let all = |database: &mut Database| {
+            database.buckets(database.rows::<(i64,)>(first, [gateway])?[0].0, 1, 0..i64::MAX, 1)
+        };
+        rig.history.with(all).unwrap().len()
     };
     assert!(quarters("large") < 400 && quarters("small") == 700, "{} {}", quarters("large"), quarters("small"));
 }

@@ -79,6 +79,7 @@ async function look() {
 function leave(next) {
   page?.stop?.();
   page = next;
+  $("order-form").close();
   $("view").replaceChildren();
   $("token").textContent = token.get() ? "Sign out" : "Sign in";
 }

@@ -146,7 +146,7 @@ function download(chart, filter) {
     setTimeout(() => URL.revokeObjectURL(href), 60e3);
     return (await ask(answer.headers.get("location")).catch(() => ({}))).note;
   };
-  const text = ["Every reading from ", moment(chart.from_ms, serverNow), " to ", moment(chart.to_ms, serverNow), ", with times in UTC."];
+  const text = `Every reading from ${[chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " ")).join(" to ")}, your time. The file has its times in UTC.`;
   confirm({ title: `Export ${chart.device}`, text, label: "Download", fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })], send });
 }
 

@@ -22,7 +22,7 @@ const isBoolean = (s) => s.text === "true" || s.text === "false";
 const withUnit = (s, text) => (s.unit ? `${text} ${s.unit}` : text);
 
 /** Formats a series' last value. */
-export const last = (s) => (s.text === "null" ? "–" : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number)));
+export const last = (s) => (s.text === "null" ? "–" : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number, Math.abs(s.number) >= 1e7 ? 15 : 7)));
 
 /** Returns three round values that span the points. They need not include zero. */
 function axis(points) {

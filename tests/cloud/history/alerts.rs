@@ -69,7 +69,9 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
     const ROUNDS: usize = 12;
     const BACKLOG: usize = 600;
     let (receiver, mut random, start_ms) = (Receiver::start(), Random::from_environment(), now_ms());
-    let sections = format!("rotate_bytes = \"64KiB\"\n{HIGH_PRESSURE}{}", receiver.section("webhook"));
+    let others: String =
+        (0..99).map(|n| format!("[[alert]]\nname = \"r{n}\"\nseries = \"bar\"\nabove = 99\n")).collect();
+    let sections = format!("rotate_bytes = \"64KiB\"\n{HIGH_PRESSURE}{others}{}", receiver.section("webhook"));
     let mut site = start_site("history-kills", &sections);
     for round in 0..ROUNDS {
         // Quarters add up exactly, in whatever order.

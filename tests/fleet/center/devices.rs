@@ -29,6 +29,7 @@ fn devices_are_added_and_blocked_from_the_center() {
     let listed = site.ok("devices list --node gw-1");
     assert!(listed.contains("enabled") && listed.contains("disabled"), "{listed}");
 
+    site.fails("devices enable pump --group plant", 0, "the list of node:gw-1 still disables it");
     site.ok("devices remove pump --group plant --wait");
     site.server.stop();
     site.gateways[0].kill_and_restart();

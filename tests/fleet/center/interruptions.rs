@@ -118,6 +118,8 @@ fn power_cuts_during_upgrades_strand_no_gateway_and_lose_no_event() {
         card.run(CUT);
         kill(gateway);
         // A process has no name any more while its last threads still hold files.
-        card.run("for _ in $(seq 600); do ! umount data || break; sleep 0.1; done; mount -o loop image data");
+        card.run("for _ in $(seq 600); do ! umount data || break; sleep 0.1; done");
+        // Another test's mount namespace may still hold the dead file system of this image.
+        card.run("cp --sparse=always image copy; mv copy image; mount -o loop image data");
     });
 }

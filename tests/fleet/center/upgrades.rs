@@ -79,6 +79,22 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
 }
 
 #[test]
+fn aborted_rollback_does_not_bring_the_newer_release_back() {
+    let mut site = Site::start(2, SHORT_TRIAL);
+    site.publish("9.0.1", script("9.0.1", ""), "");
+    site.ok("upgrade 9.0.1 --all --wait --waves 100 --soak 0s");
+    site.gateways[1].kill9();
+    site.ok(&format!("upgrade {INSTALLED} --all --rollback --waves 100"));
+    let reported = |node: &serde_json::Value, outcome| {
+        node["models"]["reported"][0]["version"] == 2 && node["models"]["reported"][0]["outcome"] == outcome
+    };
+    site.wait_node("gw-0", |node| reported(node, "active"));
+    let rollout = site.server.get("/v1/nodes/gw-0").unwrap()["rollout"].take();
+    site.ok(&format!("rollout abort {}", rollout.as_str().unwrap()));
+    site.wait_node("gw-0", |node| reported(node, "off") && node["software"] == INSTALLED);
+}
+
+#[test]
 fn a_program_that_cannot_run_or_crashes_stops_at_the_canary() {
     let mut site = Site::start(3, "upgrade_trial = \"10s\"");
     let mut small = fs::read("/bin/true").unwrap();

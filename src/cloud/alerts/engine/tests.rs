@@ -12,6 +12,8 @@ const START_MS: i64 = 1_800_000_000_000;
 struct Rig {
     engine: Engine,
     rules: [AlertRule; 1],
+    /// The time of the last value that history has.
+    stored: Option<i64>,
 }
 
 fn ms(seconds: i64) -> i64 {
@@ -25,7 +27,7 @@ fn above_3_for(seconds: u64) -> AlertRule {
 
 impl Rig {
     fn new(rule: AlertRule) -> Self {
-        let mut rig = Self { engine: Engine::default(), rules: [rule] };
+        let mut rig = Self { engine: Engine::default(), rules: [rule], stored: None };
         rig.restart(0);
         rig
     }
@@ -44,7 +46,7 @@ impl Rig {
             let (event, time) = StoredEvent::parse(line.as_bytes()).unwrap();
             batch.add(&event, time, ms(now));
         }
-        self.engine.observe(&self.rules, &batch, ms(now));
+        self.engine.observe(&self.rules, &batch, &|_| self.stored.map(ms), ms(now));
         self.engine.advance(&self.rules, ms(now), ms(now));
     }
 
@@ -73,6 +75,18 @@ fn value_fires_after_its_time_and_resolves() {
     assert_eq!(rig.deliver(), [], "a late reading does not end it");
     rig.observe(150, &[(150, "1")]);
     assert_eq!(rig.deliver(), [State::Resolved]);
+}
+
+#[test]
+fn reading_that_a_later_one_has_overtaken_raises_no_alarm() {
+    let mut rig = Rig::new(above_3_for(0));
+    rig.observe(600, &[(600, "1"), (0, "9")]);
+    rig.stored = Some(600);
+    rig.observe(601, &[(599, "9")]);
+    assert_eq!(rig.deliver(), []);
+    rig.observe(602, &[(601, "9"), (602, "2")]);
+    let summaries: Vec<&str> = rig.engine.recent().map(|alert| &*alert.summary).collect();
+    assert_eq!(summaries, ["d on g: bar is 2", "d on g: bar is 9, above 3"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::{Stack, UnixMs};
 use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::release;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
@@ -136,6 +137,12 @@ impl ModelSlots {
     }
 }
 
+/// Returns the versions that replace failed ones. A release has none, because the gateway reverts it by itself, and
+/// the one before a rollback is what the operator wanted to leave.
+fn fallback(name: &ModelName, history: &TargetHistory<ModelSlots>) -> ModelSlots {
+    if name.as_str() == release::NAME { ModelSlots::default() } else { history.fallback() }
+}
+
 impl Node {
     /// Assigns a configuration document or model to the gateway.
     ///
@@ -200,9 +207,11 @@ impl Node {
 
     fn revert_failed_models(&mut self, until: u64, number: u64) {
         let mut uses: usize = self.models.values().map(|model| model.history.target.all().count()).sum();
-        for Model { history, .. } in self.models.values_mut().filter(|m| m.history.verdict == Some(Verdict::Failure)) {
+        for (name, Model { history, .. }) in
+            self.models.iter_mut().filter(|(_, model)| model.history.verdict == Some(Verdict::Failure))
+        {
             uses -= history.target.all().count();
-            let base = history.fallback().within(MODELS_MAX.saturating_sub(uses));
+            let base = fallback(name, history).within(MODELS_MAX.saturating_sub(uses));
             uses += base.all().count();
             history.switch_to(until, number, base);
         }
@@ -244,7 +253,7 @@ impl Node {
         let capacity = MODELS_MAX.saturating_sub(self.others(name));
         let history = &mut self.models.get_mut(name)?.history;
         history.verdict = Some(Verdict::Failure);
-        Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
+        Some(NodeTarget::Model(name.clone(), fallback(name, history).in_place_of(&history.target).within(capacity)))
     }
 
     /// Returns the sequence number of the last update to the layer or model of `target`, or 0 if there was none.

@@ -29,6 +29,7 @@ fn text_is_a_number_only_if_it_looks_like_a_measurement() {
     let expected =
         [Number(21.5), Number(-3.0), Number(0.5), Number(1.0), State, State, State, State, State, Missing, Missing];
     assert_eq!(texts.map(|text| Value::of(text, true)), expected);
+    assert_eq!(["+3", "+3.5", "03.5"].map(|text| Value::of(text, true)), [Number(3.0), Number(3.5), Number(3.5)]);
     assert_eq!(["12e4", "1e999", "null"].map(|text| Value::of(text, false)), [Number(12e4), Missing, Missing]);
 }
 
@@ -89,6 +90,9 @@ fn unmapped_mqtt_topics_tell_series_apart() {
     let on = |topic: &str, data| of("mqtt.message", &format!(r#""extensions":{{"mqtttopic":"{topic}"}},"#), data);
     assert_eq!(on("devices/d/telemetry", r#"{"t":1}"#), ["t=1"]);
     assert_eq!(on("devices/d/pressure", "2"), ["pressure=2"]);
+    let line = br#"{"type":"mqtt.message","subject":"a/b/bar","time":"2026-01-01T00:00:00Z","data":2,"extensions":{"mqtttopic":"a/b/bar"}}"#;
+    let (event, _) = StoredEvent::parse(line).unwrap();
+    assert_eq!(start_of_names(&event, None, true), "bar", "the whole topic is the device");
     assert_eq!(on("devices/d/state", r#""on""#), ["state=on"]);
     assert_eq!(on("d/status/switch:0", r#"{"apower":3}"#), ["status/switch:0.apower=3"]);
 }

@@ -22,7 +22,9 @@ const EXPIRY_WARNING_S: i64 = 21 * 86_400;
 /// Age of the oldest undelivered event from which it is a problem, in milliseconds.
 const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
 /// Time for which a connected lane may have a backlog without a receipt.
-const STALL_MAX: Duration = Duration::from_secs(900);
+const STALL_MAX: Duration = Duration::from_secs(120);
+/// Time without a connection after which that time starts again. A saturated link breaks and returns sooner.
+const OUTAGE_MIN: Duration = Duration::from_secs(60);
 const FREE_BYTES_MIN: u64 = 100 << 20;
 /// Share of `outbox.max_bytes` that must be left for new events.
 const ROOM_MIN: f64 = 0.2;
@@ -132,7 +134,10 @@ pub fn check(gateway: &HttpContext) -> Health {
         problems,
         link_error: errors.max().filter(|(at_ms, _)| now_ms - at_ms < 3_600_000).map(|(_, error)| error),
         free_bytes,
-        flash_bytes_per_day: gateway.outbox.wear().written_bytes_per_day,
+        // A start and its downloads say little about a day.
+        flash_bytes_per_day: Some(gateway.outbox.wear())
+            .filter(|wear| wear.seconds >= HOUR.as_secs())
+            .and_then(|wear| wear.written_bytes_per_day),
         link_bytes: gateway.links.traffic(None).wire_bytes,
         certificate_expiry_s: certificates.iter().map(|(_, expires_s)| *expires_s).min(),
         restarts: vitals.restarts,
@@ -189,11 +194,16 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
         let detail = format!("{}; \"tidegate audit\" shows which", lost.join(", "));
         found.push(Problem::error("events-lost", about("has lost events"), detail));
     }
-    let is_due = link.state == LinkState::Up && lane.backlog_events > link.lingering;
-    if vitals.unchanged_for(format!("confirmed {name}"), if is_due { lane.confirmed } else { u64::MAX }) > STALL_MAX
-        && is_due
-    {
-        found.push(Problem::error("uplink-stalled", about("gets no receipts"), "it is connected; check the broker"));
+    let is_up = link.state == LinkState::Up;
+    let is_away = vitals.unchanged_for(format!("up {name}"), is_up.into()) > OUTAGE_MIN && !is_up;
+    let is_due = !is_away && link.paused_by.is_none() && lane.backlog_events > link.lingering;
+    let waited = vitals.unchanged_for(format!("confirmed {name}"), if is_due { lane.confirmed } else { u64::MAX });
+    if is_due && is_up && waited > STALL_MAX {
+        let detail = format!(
+            "it is connected, with a backlog of {}; the link is too slow or loses packets, or the broker is stuck",
+            count(lane.backlog_events, "event")
+        );
+        found.push(Problem::error("uplink-stalled", about("gets no receipts"), detail));
     } else if let Some(age_ms) = lane.oldest_ms.map(|at| now_ms - at).filter(|age| *age > BACKLOG_AGE_MS_MAX) {
         let detail = format!("{} wait, the oldest for {} h", count(lane.backlog_events, "event"), age_ms / 3_600_000);
         found.push(Problem::warning("backlog-old", about("has an old backlog"), detail));
