@@ -107,7 +107,7 @@ run_tests() {
 
 # VERSION PORT: runs the chosen set. Its tests share one Pulsar, except the one that kills its broker.
 run_on_pulsar() {
-  deploy/pulsar/pulsar.sh start --quick --name shared --dir "$work/pulsar-$1" --version "$1" \
+  deploy/pulsar/pulsar.sh start --quick --wait 300 --name shared --dir "$work/pulsar-$1" --version "$1" \
     --port "$2" --web-port $(($2 + 1)) --bookie-port $(($2 + 2)) >/dev/null
   TIDEGATE_TEST_BROKER=pulsar TIDEGATE_TEST_PULSAR_VERSION=$1 TIDEGATE_TEST_SHARED_PULSAR=$2 \
     run_tests --profile each-pulsar --run-ignored all --test-threads 3

@@ -268,7 +268,7 @@ alive() {
   state=$(ps -o stat= -p "$1" 2>/dev/null) && [[ $state != Z* || $state == *l* ]]
 }
 
-signal() { # TERM or KILL
+signal() { # TERM, QUIT or KILL
   local pid
   if [[ -f $dir/container ]]; then
     "$(engine_of)" kill --signal "$1" "$(container_of)" >/dev/null 2>&1 || true
@@ -619,6 +619,11 @@ fail_start() { # reason
   done
   if [[ -f $dir/container ]]; then "$(engine_of)" logs --tail 25 "$(container_of)" >&2 2>&1 || true; fi
   if [[ $launched == no ]]; then die $EXIT_TEMPORARY "process $(running_pid || true) was already running, but: $1 (pulsar.sh restart)"; fi
+  if running_pid >/dev/null; then
+    signal QUIT
+    sleep 2
+    say "the stack of each thread is in $dir/logs/console.log"
+  fi
   signal KILL
   wait_gone 10 || true
   say "error: $1"

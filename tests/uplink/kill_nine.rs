@@ -21,6 +21,8 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const ROUNDS_IN_CI: u64 = 20;
 const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
+/// Events per second. Without a limit, the devices would leave a restarting Pulsar too little of the processors.
+const RATE: u64 = 300;
 
 #[test]
 #[ignore = "needs Python"]
@@ -49,7 +51,7 @@ fn campaign(broker: &Broker, rounds: u64, victims: impl Fn(u64, &mut Random) -> 
         url: edge.url(),
         devices: DEVICES,
         events_per_device: u64::MAX,
-        rate: 0,
+        rate: RATE,
         data: std::sync::Arc::new(simulated),
         prefix: "device".into(),
     });

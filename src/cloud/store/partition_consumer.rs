@@ -257,6 +257,8 @@ impl PartitionConsumer {
         let stopping = self.lane.stopping.clone();
         let mut is_active = consumer.is_active.clone();
         let mut waited = Duration::ZERO;
+        // The former consumer may still acknowledge entries that the broker has not yet sent to this one.
+        let mut is_newly_served = false;
         loop {
             self.expire_chunks(std::mem::take(&mut waited), consumer).await;
             let since = Instant::now();
@@ -270,11 +272,14 @@ impl PartitionConsumer {
                 () = stopping.cancelled() => return Ok(()),
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
                 Ok(()) = is_active.changed() => if self.note_served(*is_active.borrow_and_update()) {
+                    is_newly_served = true;
                     stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
                 },
                 came = next => match came {
                     Err(_) => if self.is_storing() {
-                        self.note_served(*is_active.borrow());
+                        if self.note_served(*is_active.borrow()) && std::mem::take(&mut is_newly_served) {
+                            stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
+                        }
                         consumer.redeliver().await;
                     },
                     // The connection has closed, and its driver returns the error.

@@ -82,9 +82,9 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
 fn aborted_rollback_does_not_bring_the_newer_release_back() {
     let mut site = Site::start(2, SHORT_TRIAL);
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --all --wait --waves 100 --soak 0s");
+    site.ok("upgrade 9.0.1 --all --wait --waves 100% --soak 0s");
     site.gateways[1].kill9();
-    site.ok(&format!("upgrade {INSTALLED} --all --rollback --waves 100"));
+    site.ok(&format!("upgrade {INSTALLED} --all --rollback --waves 100%"));
     let reported = |node: &serde_json::Value, outcome| {
         node["models"]["reported"][0]["version"] == 2 && node["models"]["reported"][0]["outcome"] == outcome
     };

@@ -9,6 +9,9 @@ use super::{ADMIN_TOKEN_FILE, Options, Ports, Server, version};
 /// Exit code of pulsar.sh when a retry may succeed (EX_TEMPFAIL).
 const NOT_READY: i32 = 75;
 
+/// A start takes 15 s, but has taken more than two minutes beside other tests and builds.
+const PATIENCE: &str = "--wait=300";
+
 pub struct Pulsar {
     name: String,
     dir: PathBuf,
@@ -18,6 +21,7 @@ impl Pulsar {
     pub(super) fn start(name: &str, dir: &Path, ports: Ports, options: &Options) -> Self {
         let mut arguments = vec![
             "--quick".to_owned(),
+            PATIENCE.to_owned(),
             format!("--port={}", ports.service),
             format!("--web-port={}", ports.admin),
             format!("--bookie-port={}", free_port()),
@@ -84,13 +88,13 @@ impl Server for Pulsar {
     /// On a busy machine, Pulsar 4.0.7 sometimes does not become ready after a kill. pulsar.sh then kills it, and this
     /// function tries once more.
     fn restart(&self) {
-        let first = self.command("start", &[]).unwrap();
+        let first = self.command("start", &[PATIENCE.to_owned()]).unwrap();
         if first.status.code() == Some(NOT_READY) {
             println!(
                 "the broker did not come back, and is started once more: {}",
                 String::from_utf8_lossy(&first.stderr)
             );
-            self.script("start", &[]);
+            self.script("start", &[PATIENCE.to_owned()]);
         } else {
             assert!(first.status.success(), "pulsar.sh start: {}", String::from_utf8_lossy(&first.stderr));
         }
