@@ -128,7 +128,7 @@ center() { tidegate "$@" --config /root/server/cloud.toml; }
 runs() { ready && center nodes press-7 --json | grep "\"software\": *\"$1\"" >/dev/null; }
 
 upgrade_from_the_center() {
-  tidegate init --name localhost --dir /root/server >/dev/null
+  tidegate init --name 127.0.0.1 --dir /root/server >/dev/null
   center cloud 2>/root/server/log &
   eventually center nodes
   echo TIDEGATE_DOWNLINK_UPGRADE_TRIAL=30s >/etc/tidegate/edge.env

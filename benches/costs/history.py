@@ -7,7 +7,6 @@ a real gateway and the embedded broker.
 """
 
 import glob
-import http.client
 import itertools
 import json
 import math
@@ -17,7 +16,7 @@ import statistics
 import sys
 import time
 
-from rig import TIDEGATE, Cloud, Gateway, Host, children, ports, read, sandbox, start, table, toml, write
+from rig import TIDEGATE, Cloud, Gateway, Host, consumer, read, request, sandbox, table, wait, wait_stored
 
 SERIES = ("temperature", "humidity", "pressure", "current", "vibration")
 HOUR = 3600
@@ -25,31 +24,6 @@ HOUR = 3600
 
 def iso(seconds):
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
-
-
-def request(port, path, body=None):
-    connection = http.client.HTTPConnection("127.0.0.1", port)
-    connection.request("POST" if body else "GET", path, body, {"content-type": "application/cloudevents-batch+json"})
-    response = connection.getresponse()
-    if response.status > 202:
-        raise OSError(f"{path}: {response.status} {response.read()}")
-    return response.read()
-
-
-def wait(port, path, is_done):
-    end = time.monotonic() + 900
-    while time.monotonic() < end:
-        try:
-            if is_done(json.loads(request(port, path))):
-                return time.monotonic()
-        except OSError:
-            assert all(child.poll() in (None, 0) for child in children), "a process has failed"
-        time.sleep(0.05)
-    raise TimeoutError(path)
-
-
-def wait_stored(port, events):
-    return wait(port, "/v1/audit", lambda audit: audit["totals"]["delivered"] == events)
 
 
 def wait_history(port):
@@ -109,18 +83,6 @@ def chart(cloud, gateway):
     kept, stored = (sum(map(os.path.getsize, paths)) for paths in (glob.glob("**/_history/*", recursive=True), files))
     print(f"chart: {ours * 1000:.1f} ms, DuckDB {duckdb.__version__}: {theirs * 1000:.0f} ms, {theirs / ours:.0f} times faster")
     print(f"history: {kept / 1e6:.1f} MB, stored files: {stored / 1e6:.1f} MB, ratio {kept / stored:.2f}")
-
-
-def consumer(program, cloud, **sections):
-    """Starts a cloud process that stores all events that the broker of `cloud` has."""
-    port = next(ports)
-    config = {
-        "pulsar": {"service": cloud.url, "subscription": f"second-{port}"},
-        "http": {"listen": f"127.0.0.1:{port}"},
-        "models": {"dir": f"{port}/models"},
-        "sink": [{"kind": "files", "dir": f"{port}/events"}],
-    }
-    return port, start(port, program, "cloud", "--config", write(f"{port}.toml", toml(config | sections)))
 
 
 def rate(cloud, gateway, before):

@@ -27,6 +27,7 @@ mod frame;
 mod listener;
 mod log;
 mod maintenance;
+mod metrics;
 mod name;
 mod peer;
 mod producers;
@@ -46,7 +47,9 @@ pub use auth::{TokenError, token};
 pub use listener::SharedPort;
 
 use broker::Broker;
-use listener::Listeners;
+use listener::{Listeners, PortUsage};
+use metrics::BrokerCollector;
+use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
@@ -68,6 +71,7 @@ pub struct RunningBroker {
     pub tls_address: Option<SocketAddr>,
     tasks: Tasks,
     broker: Arc<Broker>,
+    ports: Vec<PortUsage>,
 }
 
 /// Opens `broker.dir` and starts the broker on the current runtime. Reads only `[broker]` and `pulsar.clusters`.
@@ -104,10 +108,10 @@ async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -
     let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
     let broker = Arc::new(opening.await.map_err(unavailable)??);
     let tasks = Tasks::new();
-    listeners.serve(&broker, shared, &tasks)?;
+    let ports = listeners.serve(&broker, shared, &tasks)?;
     maintenance::start(&broker, &tasks);
     tracing::info!(%address, dir = %config.broker.dir.display(), "the embedded broker is listening");
-    Ok(RunningBroker { address, tls_address, tasks, broker })
+    Ok(RunningBroker { address, tls_address, tasks, broker, ports })
 }
 
 impl RunningBroker {
@@ -115,6 +119,11 @@ impl RunningBroker {
     /// `exit_result`.
     pub fn tasks(&self) -> &Tasks {
         &self.tasks
+    }
+
+    pub fn register_metrics(&self, metrics: &Metrics) {
+        let collector = BrokerCollector { broker: self.broker.clone(), ports: self.ports.clone() };
+        metrics.register(|registry| registry.register_collector(Box::new(collector)));
     }
 
     /// Closes all connections and saves the subscriptions' positions. Returns `false` if that took too long.

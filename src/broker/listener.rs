@@ -26,6 +26,9 @@ use tidegate_config::cloud;
 /// Maximum number of connections per port. A gateway needs one, and more during bulk transfers.
 const CONNECTIONS_MAX: usize = 4096;
 
+/// One in this many connections of a port is reserved for the cloud and its commands.
+const RESERVED_ONE_IN: usize = 16;
+
 /// Maximum number of TLS sessions that can be resumed: one for each connection, and those of clients that are away.
 const TLS_SESSIONS_MAX: usize = 2 * CONNECTIONS_MAX;
 
@@ -49,6 +52,24 @@ pub struct Client {
     /// The client's verified certificate (DER).
     pub certificate: Option<Vec<u8>>,
     pub permit: ConnectionPermit,
+    pub capacity: Capacity,
+}
+
+/// The connections that a port has room for.
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    /// For gateways and all other clients that are not admins.
+    pub shared: usize,
+    pub reserved: usize,
+}
+
+/// What the metrics show of a port.
+#[derive(Clone, Debug)]
+pub struct PortUsage {
+    /// The configuration key of its address.
+    pub key: &'static str,
+    pub capacity: Capacity,
+    pub limit: Arc<ConnectionLimit>,
 }
 
 pub struct Listeners {
@@ -81,15 +102,24 @@ impl Listeners {
     }
 
     /// Serves clients until `tasks` stops. Each port has its own limit, so strangers cannot lock out the local cloud.
-    pub fn serve(self, broker: &Arc<Broker>, shared: Option<SharedPort>, tasks: &Tasks) -> Result<(), AppError> {
+    pub fn serve(
+        self,
+        broker: &Arc<Broker>,
+        shared: Option<SharedPort>,
+        tasks: &Tasks,
+    ) -> Result<Vec<PortUsage>, AppError> {
         let others = if self.secure.is_some() { CONNECTIONS_MAX } else { 0 };
         let connections = listen::connections_max("broker.listen", CONNECTIONS_MAX, others);
         if let Some((_, tls)) = &self.secure {
             tls.watch(tasks, &Metrics::default()).map_err(unavailable)?;
         }
-        let secure = self.secure.map(|(listener, tls)| (listener, Some(tls), shared));
-        for (listener, tls, shared) in secure.into_iter().chain([(self.plain, None, None)]) {
-            let (port, group) = (Arc::new(Port { broker: broker.clone(), tls, shared }), tasks.clone());
+        let reserved = connections / RESERVED_ONE_IN;
+        let (capacity, mut ports) = (Capacity { shared: connections - reserved, reserved }, Vec::new());
+        let secure = self.secure.map(|(listener, tls)| ("tls_listen", listener, Some(tls), shared));
+        for (key, listener, tls, shared) in secure.into_iter().chain([("listen", self.plain, None, None)]) {
+            let (port, group) = (Arc::new(Port { broker: broker.clone(), tls, shared, capacity }), tasks.clone());
+            let limit = ConnectionLimit::new(connections);
+            ports.push(PortUsage { key, capacity, limit: limit.clone() });
             tasks.spawn("broker listener", async move {
                 let on_connection = |stream, address, permit| {
                     let (stopping, work) = (group.stopping().clone(), port.clone().serve(stream, address, permit));
@@ -99,15 +129,16 @@ impl Listeners {
                         }
                     });
                 };
-                let (limit, errors) = (ConnectionLimit::new(connections), Counter::default());
+                let errors = Counter::default();
                 listener.accept(limit, Limit::BrokerConnections, group.stopping(), &errors, on_connection).await
             });
         }
-        Ok(())
+        Ok(ports)
     }
 }
 
 struct Port {
+    capacity: Capacity,
     broker: Arc<Broker>,
     tls: Option<ServerTls>,
     shared: Option<SharedPort>,
@@ -123,7 +154,7 @@ impl Port {
         // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
         let (local, is_tls) = (stream.local_addr()?, self.tls.is_some());
-        let mut client = Client { address, local, is_tls, certificate: None, permit };
+        let mut client = Client { address, local, is_tls, certificate: None, permit, capacity: self.capacity };
         let stream: Box<dyn Io> = match &self.tls {
             Some(tls) => {
                 let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;

@@ -98,6 +98,10 @@ impl Space {
         (below_max.min(on_disk) + self.deletable.load(Relaxed).max(0)).max(0).cast_unsigned()
     }
 
+    pub fn used(&self) -> u64 {
+        self.used.load(Relaxed).max(0).cast_unsigned()
+    }
+
     /// Returns what would give more room.
     pub fn remedy(&self) -> &'static str {
         let (below_max, on_disk) = self.rooms();

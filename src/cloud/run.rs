@@ -34,7 +34,7 @@ use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_common::sys::{files, machine};
+use tidegate_common::sys::{files, machine, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink, Trace};
 use tidegate_pulsar::names;
@@ -72,6 +72,7 @@ pub struct RunningCloud {
     /// The address of the API and the console.
     pub http: SocketAddr,
     pub tasks: Tasks,
+    pub metrics: Metrics,
     spans: Tasks,
     monitors: Arc<[LaneMonitor]>,
 }
@@ -87,7 +88,7 @@ impl RunningCloud {
         let monitors = start(&tasks, config, listener, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, spans, monitors })
+        Ok(Self { http, tasks, metrics, spans, monitors })
     }
 
     /// Returns a function that formats the current status for the service manager.
@@ -137,13 +138,14 @@ pub fn start(
         let observers = if at == 0 { observers.clone() } else { Observers::default() };
         let mut uploads = Vec::new();
         for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
-            let claim = LaneLock::default();
-            uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), claim.clone()));
+            let lock = LaneLock::default();
+            uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), lock.clone()));
             let (cluster, dead_topic) =
                 (Cluster::of(&config.pulsar)?, names::dead_topic(&config.pulsar.tenant, &lane.name));
             let consume = partition_consumer::LaneContext {
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
-                purpose: Purpose::store(),
+                purpose: Purpose::of(sink),
+                consumer_name: format!("tidegate-{}", random::hex16()),
                 has_separate_dirs: matches!(sink, Sink::Files(files) if files.separate_dirs),
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
                 monitor,
@@ -157,7 +159,7 @@ pub fn start(
                 tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
             }
             let (sink, clock, observers) = (sink.clone(), clock.clone(), observers.clone());
-            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, claim, clock, observers }));
+            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, lock, clock, observers }));
         }
         tasks.spawn_contained("retention", retention::run(sink.clone(), clock.clone(), tasks.stopping().clone()));
         if let Sink::Files(config) = sink {

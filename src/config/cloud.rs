@@ -375,7 +375,8 @@ section! {
     "models" => Models {
         /// Directory that holds models while they are uploaded and verified. These temporary files are unnamed and
         /// disappear when the process exits. Allow space for `uploads_max` plus four models of `max_bytes` each. If
-        /// `control.operators_file` is not set, the file `local.token` is stored here too.
+        /// `control.operators_file` is not set, the file `local.token` is stored here too. So is a snapshot of the
+        /// gateways' reports, which speeds up a start and may be deleted.
         dir: PathBuf = "./tidegate-models".into(), key(FilePath);
         /// Maximum size of a model file. Larger models are rejected.
         max_bytes: u64 = GIB, key(Size(1, GIB));

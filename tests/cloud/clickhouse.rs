@@ -25,7 +25,7 @@ fn counted(cloud: &Cloud, name: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs ClickHouse"]
-async fn standby_cloud_process_takes_over_clickhouse_sink_without_missing_events() {
+async fn cloud_processes_share_and_take_over_a_clickhouse_sink_without_missing_events() {
     let (broker, database) = (Broker::shared(), ClickHouse::start());
     broker.create_namespace("clickhouse-pair/telemetry");
     broker.create_partitioned_topic("clickhouse-pair/telemetry/telemetry", PARTITIONS);

@@ -1,12 +1,17 @@
-//! Tests two cloud processes with one database while processes, database and broker are killed. Each accepted event
-//! must be in the database once.
+//! Tests cloud processes that share a lane, while they, the database and the broker are killed. Each accepted event must
+//! be in the database once.
 //!
-//! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh --all two_cloud_processes` is the long version.
+//! The long version is
+//! `TIDEGATE_TEST_SHARED_EVENTS=5000000 TIDEGATE_TEST_SHARED_FAULTS=30 deploy/test.sh --all four_cloud_processes`.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
+
+use super::live_stream::client::Listener;
 use crate::support::broker::Broker;
 use crate::support::cloud::{Cloud, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
@@ -15,7 +20,7 @@ use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
 use crate::support::random::Random;
 use crate::support::setup;
-use serde_json::{Value, json};
+use tidegate_pulsar::murmur;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -24,81 +29,50 @@ const EVENTS_IN_CI: u64 = 200_000;
 /// Events in one request.
 const BATCH: u64 = 1000;
 
-/// Maximum time for the standby to take over a lane after a kill. Allows for load from other tests.
-const TAKEOVER_MAX: Duration = Duration::from_secs(20);
+const FAULTS_IN_CI: u64 = 7;
 
-/// Returns whether the process is the standby, or `None` if it does not respond yet.
-fn stands_by(cloud: &Cloud) -> Option<bool> {
-    cloud.get("/v1/status")?["lanes"][0]["standby"].as_bool()
+const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
+
+fn stored_by(cloud: &Cloud) -> f64 {
+    let metrics = ureq::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
+    let line =
+        metrics.lines().find(|line| line.starts_with("tidegate_cloud_stored_total") && line.contains("postgres"));
+    line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap()
 }
 
-/// Two processes of the same configuration.
-struct Pair([Cloud; 2]);
-
-impl Pair {
-    fn standby(&self) -> [Option<bool>; 2] {
-        self.0.each_ref().map(stands_by)
-    }
-
-    /// Waits until one process is the standby and returns the index of the other.
-    fn storing(&self) -> usize {
-        let begun = Instant::now();
-        loop {
-            match self.standby() {
-                [Some(false), Some(true)] => return 0,
-                [Some(true), Some(false)] => return 1,
-                other => assert!(begun.elapsed() < 3 * TAKEOVER_MAX, "{other:?}"),
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-
-    /// Kills the active process, waits for the takeover and restarts it. Returns the takeover time.
-    fn take_over(&mut self) -> Duration {
-        let storing = self.storing();
-        self.0[storing].kill9();
-        let begun = Instant::now();
-        while self.standby()[1 - storing] != Some(false) {
-            assert!(begun.elapsed() < TAKEOVER_MAX, "nobody has taken over");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        let took = begun.elapsed();
-        self.0[storing].restart();
-        took
-    }
-
-    /// Freezes the active process, as a VM migration does, until the database drops it. When it resumes, the standby
-    /// has taken over and the broker is still sending to both.
-    fn freeze(&self, database: &Postgres) {
-        let storing = self.storing();
-        self.0[storing].signal("STOP");
-        std::thread::sleep(Duration::from_millis(700));
-        database.sql("select pg_terminate_backend(pid) from pg_stat_activity where pid <> pg_backend_pid() and backend_type = 'client backend'");
-        let begun = Instant::now();
-        while stands_by(&self.0[1 - storing]) != Some(false) {
-            assert!(begun.elapsed() < TAKEOVER_MAX, "nobody has taken over");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        std::thread::sleep(Duration::from_millis(300));
-        self.0[storing].signal("CONT");
+/// Waits until each of `clouds` stores an equal share of the partitions.
+fn wait_until_shared(clouds: &mut [Cloud]) {
+    let elsewhere = PARTITIONS as usize - PARTITIONS as usize / clouds.len();
+    for cloud in clouds {
+        cloud.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["elsewhere"] == elsewhere);
     }
 }
 
-/// Posts events to the gateway, retrying until each is accepted.
-fn post(url: &str, events: u64, next: &AtomicU64) {
+/// Starts one gateway for each partition.
+fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
+    let start = |partition| {
+        let mut names = (0..100).map(|n| format!("gw-{n}"));
+        let name = names.find(|name| murmur::java(name.as_bytes()) % PARTITIONS == partition).unwrap();
+        let own = dir.join(&name);
+        let mut edge =
+            Tidegate::start(Path::new(BINARY), "edge", &own, &setup::edge_toml_in(&own.join("data"), &name, broker));
+        edge.wait_ready(Duration::from_secs(60));
+        edge
+    };
+    (0..PARTITIONS).map(start).collect()
+}
+
+/// Posts the events with these numbers to a gateway, retrying until each is accepted.
+fn post(url: &str, numbers: Range<u64>) {
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
-    loop {
-        let from = next.fetch_add(BATCH, Ordering::Relaxed);
-        if from >= events {
-            return;
-        }
+    for from in numbers.clone().step_by(BATCH as usize) {
         let event = |n: u64| {
             json!({
                 "specversion": "1.0", "id": n.to_string(), "source": "/pair", "type": "reading",
                 "subject": format!("device-{}", n % 97), "data": { "n": n },
             })
         };
-        let body = Value::Array((from..events.min(from + BATCH)).map(event).collect()).to_string();
+        let body = Value::Array((from..numbers.end.min(from + BATCH)).map(event).collect()).to_string();
         let is_taken = || {
             let request = agent.post(format!("{url}/v1/events"));
             let answer = request.header("content-type", "application/cloudevents-batch+json").send(&body);
@@ -110,69 +84,145 @@ fn post(url: &str, events: u64, next: &AtomicU64) {
     }
 }
 
+/// Causes one kind of fault, and leaves all processes running.
+fn disturb(kind: u64, cloud: &mut Cloud, broker: &Broker, database: &mut Postgres, away: Duration) {
+    match kind {
+        0 => {
+            database.crash();
+            database.restart();
+        }
+        1 => {
+            broker.kill9();
+            broker.restart();
+        }
+        // The process is paused, as in a VM migration, and loses its partitions when the broker restarts.
+        2 => {
+            cloud.signal("STOP");
+            broker.kill9();
+            broker.restart();
+            std::thread::sleep(Duration::from_secs(3) + away);
+            cloud.signal("CONT");
+        }
+        _ => {
+            if kind == 3 {
+                cloud.stop()
+            } else {
+                cloud.kill9()
+            }
+            std::thread::sleep(away);
+            cloud.restart();
+            cloud.wait_for("/v1/status", Value::is_object);
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn two_cloud_processes_store_each_event_once_across_kills() {
-    let events = crate::support::setting("TIDEGATE_TEST_PAIR_EVENTS", EVENTS_IN_CI);
-    let mut random = Random::from_environment();
-    let dir = tempfile::tempdir().unwrap();
+fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
+    let faults = crate::support::setting("TIDEGATE_TEST_SHARED_FAULTS", FAULTS_IN_CI);
+    let portion = crate::support::setting("TIDEGATE_TEST_SHARED_EVENTS", EVENTS_IN_CI).div_ceil(4 * (faults + 1));
+    let (events, mut random, dir) =
+        (4 * portion * (faults + 1), Random::from_environment(), tempfile::tempdir().unwrap());
     let (broker, mut database) = (Broker::start(), Postgres::start());
-    setup::provision(Path::new(BINARY), dir.path(), &broker, 4);
-    let cloud =
-        |name| Cloud::start_second(&broker, "tidegate", &["telemetry"], &dir.path().join(name), &database.sink());
-    let mut pair = Pair([cloud("a"), cloud("b")]);
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &broker));
-    edge.wait_ready(Duration::from_secs(60));
-    pair.storing();
-
-    let (next, url, begun) = (AtomicU64::new(0), edge.url(), Instant::now());
-    let (mut kills, mut slowest) = (0, Duration::ZERO);
-    std::thread::scope(|scope| {
-        let posts = [(); 2].map(|()| scope.spawn(|| post(&url, events, &next)));
-        // Every kind of fault once, then random faults while events remain.
-        for fault in 0.. {
-            match if fault < 5 { fault } else { random.below(12) } {
-                1 => {
-                    database.crash();
-                    database.restart();
-                }
-                2 => {
-                    broker.kill9();
-                    broker.restart();
-                }
-                3 => pair.freeze(&database),
-                _ => slowest = slowest.max(pair.take_over()),
+    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    let sink = database.sink() + NO_HISTORY;
+    let mut clouds = ["a", "b", "c", "d"]
+        .map(|name| Cloud::start_second(&broker, "tidegate", &["telemetry"], &dir.path().join(name), &sink));
+    let gateways = start_gateways(dir.path(), &broker);
+    let urls: Vec<_> = gateways.iter().map(Tidegate::url).collect();
+    wait_until_shared(&mut clouds);
+    let begun = Instant::now();
+    for round in 0..=faults {
+        std::thread::scope(|scope| {
+            for (n, url) in (4 * round..).zip(&urls) {
+                scope.spawn(move || post(url, n * portion..(n + 1) * portion));
             }
-            kills += 1;
-            let is_done = posts.iter().all(std::thread::ScopedJoinHandle::is_finished) && edge.backlog() == Some(0);
-            if fault >= 4 && is_done {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(random.below(2000)));
+            std::thread::sleep(Duration::from_millis(random.below(1000)));
+            // Every kind of fault once, then random ones.
+            let kind = if round <= 5 { round.checked_sub(1) } else { Some(random.below(12)) };
+            let (cloud, away) = (&mut clouds[random.below(4) as usize], Duration::from_millis(random.below(2500)));
+            kind.into_iter().for_each(|kind| disturb(kind, cloud, &broker, &mut database, away));
+        });
+        if round == 0 {
+            clouds.iter_mut().for_each(|cloud| drop(cloud.wait_delivered(4 * portion as usize)));
+            assert_eq!(clouds.each_ref().map(stored_by), [portion as f64; 4]);
         }
-    });
-    let count = || database.sql("select count(*) from events").parse::<u64>().unwrap();
-    let end = Instant::now() + Duration::from_secs(60 + events / 2000);
-    while count() < events {
-        if Instant::now() >= end {
-            let said = pair.0.each_ref().map(|cloud| (cloud.get("/v1/status"), cloud.log()));
-            panic!("{} of {events} rows\n{said:#?}", count());
-        }
-        std::thread::sleep(Duration::from_millis(500));
     }
-    println!("{events} events, {kills} kills, {:?}; the slowest takeover took {slowest:?}", begun.elapsed());
+    let count = || database.sql("select count(*) from events").parse::<u64>().unwrap();
+    let end = Instant::now() + Duration::from_secs(180 + events / 2000);
+    while count() < events {
+        assert!(Instant::now() < end, "{} of {events} rows\n{:#?}", count(), clouds.each_ref().map(Cloud::log));
+        std::thread::sleep(Duration::from_millis(500 + events / 2000));
+    }
+    println!("{events} events and {faults} faults in {:?}", begun.elapsed());
 
     let whole = "select count(*), count(distinct (data->>'n')::bigint), min(seq), max(seq) from events";
-    assert_eq!(database.sql(whole), format!("{events}|{events}|1|{events}"));
+    assert_eq!(database.sql(whole), format!("{events}|{events}|1|{}", events / 4));
     assert_eq!(database.sql("select count(*) from events_rejected"), "0");
-    // Both report the same audit: the standby reads the active process's checkpoint.
-    for cloud in &mut pair.0 {
+    for cloud in &mut clouds {
         let audit = cloud.wait_delivered(usize::try_from(events).unwrap());
         let totals = &audit["totals"];
         let found = ["acknowledged", "missing", "reported_lost", "order_violations"].map(|key| totals[key].as_u64());
         assert_eq!(found, [Some(events), Some(0), Some(0), Some(0)], "{audit:#}");
         assert_eq!(run(Path::new(BINARY), &["audit", "--cloud", &cloud.url()]).0, 0);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
+async fn either_process_has_the_whole_audit_and_live_stream_of_a_stream_in_all_partitions() {
+    const STREAM: &str = "press-1.00ff00ff00ff00ff.telemetry";
+    let (broker, database, dir) = (Broker::shared(), Postgres::start(), tempfile::tempdir().unwrap());
+    broker.create_namespace("spread/telemetry");
+    broker.create_partitioned_topic("spread/telemetry/telemetry", PARTITIONS);
+    let sink = database.sink() + "commit_after = \"20ms\"\n" + NO_HISTORY;
+    let mut clouds =
+        ["a", "b"].map(|name| Cloud::start_second(&broker, "spread", &["telemetry"], &dir.path().join(name), &sink));
+    wait_until_shared(&mut clouds);
+    let mut listener = Listener::connect(clouds[0].address(), "/v1/stream", 0).await;
+    let (hear, numbers) = std::sync::mpsc::channel();
+    tokio::spawn(async move {
+        while let Some(message) = listener.next().await {
+            let _ = hear.send(message["data"]["seq"].as_u64());
+        }
+    });
+    let mut gateway = LaneProducer::connect(&broker, "spread", "telemetry").await;
+    // Event 1 is left out. The listener misses the other process's events until its own has begun to read them.
+    let (mut last, mut heard) = (1, BTreeSet::new());
+    while last < 200 || heard.len() < PARTITIONS as usize {
+        last += 1;
+        assert!(last < 5000, "heard only partitions {heard:?}");
+        gateway.send(STREAM, last).await;
+        gateway.flush().await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        heard.extend(numbers.try_iter().flatten().map(|seq| seq % u64::from(PARTITIONS)));
+    }
+    for cloud in &mut clouds {
+        assert_eq!(cloud.wait_delivered(last as usize - 1)["totals"]["missing"], 1);
+    }
+    assert_eq!(database.sql("select count(*) from events"), (last - 1).to_string());
+    let accept = ["audit", "press-1", "--accept", "--reason", "test", "--config", clouds[1].config()];
+    let (code, out, error) = run(Path::new(BINARY), &accept);
+    assert_eq!(code, 0, "{out}{error}");
+    clouds[0].wait_for("/v1/audit", |audit| audit["totals"]["accepted"] == 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
+async fn process_of_another_cluster_stands_by_for_the_same_table() {
+    let (brokers, database, dir) =
+        ([Broker::embedded(), Broker::embedded()], Postgres::start(), tempfile::tempdir().unwrap());
+    let start = |n: usize| {
+        brokers[n].create_namespace("twin/telemetry");
+        brokers[n].create_partitioned_topic("twin/telemetry/telemetry", PARTITIONS);
+        let own = dir.path().join(n.to_string());
+        let mut cloud = Cloud::start_second(&brokers[n], "twin", &["telemetry"], &own, &(database.sink() + NO_HISTORY));
+        cloud.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == (n == 1));
+        cloud
+    };
+    let [mut first, mut second] = [0, 1].map(start);
+    first.kill9();
+    second.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == false);
 }
 
 /// Starts a process for `service` and `lane` whose file sink uses the shared directory.

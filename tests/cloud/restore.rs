@@ -287,7 +287,7 @@ async fn assert_restored_broker_costs_no_event(is_cloud_running: bool) {
     restore(&backup, &broker.data_dir());
     broker.restart();
     // The gateway sends its lost events again. A restarted cloud leaves it to ClickHouse's key to remove them.
-    clickhouse.sql("alter table events_streams delete where stream <> '' settings mutations_sync = 1");
+    clickhouse.sql("alter table events_streams delete where stream not like '#%' settings mutations_sync = 1");
     stored_lane.send((21..=100).chain((3..20).step_by(2))).await;
     if is_cloud_running {
         stored_lane.cloud.signal("CONT")

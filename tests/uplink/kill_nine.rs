@@ -13,9 +13,8 @@ use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::setup;
-use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
+use crate::support::{setup, wait_for_count};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const ROUNDS_IN_CI: u64 = 20;

@@ -17,9 +17,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use input::Input;
 use pulsar::message::proto::{
-    AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandPing, base_command::Type,
+    AuthData, CommandAuthChallenge, CommandAuthResponse, CommandConnect, CommandPing, ServerError, base_command::Type,
 };
+use session::Session;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{sleep_until, timeout};
 
@@ -30,8 +32,6 @@ use crate::listener::{Client, HANDSHAKE_TIMEOUT, Stream};
 use crate::peer::{OUTPUT_BYTES_MAX, Peer, UNASKED};
 use crate::refusal::Refusal;
 use crate::roles::Permit;
-use input::Input;
-use session::Session;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_pulsar::wire::connection::VERSION;
@@ -97,7 +97,17 @@ fn admit(broker: &Broker, client: &Client, connect: &CommandConnect) -> Result<A
         Err(refusal) if connect.client_version.starts_with("Tidegate-") => return Err(refusal),
         authorized => authorized.is_err(),
     };
-    let permit = peer.account.as_ref().map(|account| account.connect(client.permit.free() as u64)).transpose()?;
+    let free = client.permit.free().checked_sub(client.capacity.reserved);
+    // A broker without tokens takes every client for an admin, but gateways announce themselves.
+    if free.is_none() && (peer.account.is_some() || instance.is_some()) {
+        refusals::report(Limit::BrokerConnections, client.address.ip());
+        let message = format!(
+            "the embedded broker is full: it serves at most {} gateways; move to Pulsar with `tidegate migrate`",
+            client.capacity.shared
+        );
+        return Err(Refusal::new(ServerError::TooManyRequests, message));
+    }
+    let permit = peer.account.as_ref().map(|account| account.connect(free.unwrap_or(0) as u64)).transpose()?;
     Ok(Admitted { identity, peer, is_denied, _permit: permit })
 }
 

@@ -42,6 +42,7 @@ impl Server {
         let renewal = Renewal::at_start(config);
         let broker = if config.is_embedded { Some(start_broker(config, listener.share()).await?) } else { None };
         let cloud = RunningCloud::start(config, listener)?;
+        broker.iter().for_each(|broker| broker.register_metrics(&cloud.metrics));
         renewal.watch(&cloud.tasks).map_err(unavailable)?;
         Ok(Self { cloud, broker })
     }

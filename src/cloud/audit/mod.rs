@@ -320,10 +320,42 @@ impl LaneAudit {
         })
     }
 
-    /// Builds an audit snapshot from the separately serialized states of its event streams, and appends it to `out`.
-    pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
-        snapshot::write_numbers([SNAPSHOT_VERSION.into(), parts.len() as u64], out);
-        parts.iter().for_each(|part| out.extend_from_slice(part));
+    /// Adds or replaces the streams in `parts`, a series of states from [`LaneAudit::changed`]. They count as unchanged.
+    pub fn replace(&mut self, parts: &[u8]) -> Result<(), SnapshotError> {
+        let mut fields = FieldReader(parts);
+        while !fields.0.is_empty() {
+            let stream = snapshot::read(&mut fields).ok_or(SnapshotError)?;
+            let Some(&index) = self.names.get(&stream.name) else {
+                self.insert(stream);
+                continue;
+            };
+            let was_changed = self.streams[index].changed;
+            self.update(index, |known, _| *known = stream);
+            match was_changed {
+                true => self.changed.retain(|changed| *changed != index),
+                false => _ = self.changed.pop(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the states of all streams to `out`, for [`LaneAudit::replace`].
+    pub fn write_streams(&self, out: &mut Vec<u8>) {
+        self.streams.iter().for_each(|stream| snapshot::write(stream, out));
+    }
+
+    pub fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// Returns the partition in which the stream's newest run has arrived, or `None` if no event has.
+    pub fn partition_of(&self, node: &str, lane: &str) -> Option<u32> {
+        let stream = &self.streams[*self.names.get(&*format!("{node}.{lane}"))?];
+        stream.runs.iter().rfind(|run| run.latest.1 > 0).map(|run| run.latest.0)
+    }
+
+    pub fn summary(&self, stream: &str) -> Option<Summary> {
+        self.names.get(stream).map(|index| self.streams[*index].summary())
     }
 
     pub fn summaries(&self) -> impl Iterator<Item = (&str, Summary)> {
@@ -333,7 +365,7 @@ impl LaneAudit {
     /// Appends a snapshot of all streams to `out`.
     pub fn snapshot(&self, out: &mut Vec<u8>) {
         snapshot::write_numbers([SNAPSHOT_VERSION.into(), self.streams.len() as u64], out);
-        self.streams.iter().for_each(|stream| snapshot::write(stream, out));
+        self.write_streams(out);
     }
 
     /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.

@@ -57,6 +57,12 @@ impl Answers {
         parts
     }
 
+    /// Returns all parts with their gateways and IDs, each gateway's oldest first.
+    pub fn all(&self) -> Vec<(NodeId, String, AnswerPart)> {
+        let parts = self.nodes.iter().flat_map(|(node, own)| own.parts.iter().map(move |part| (node, part)));
+        parts.map(|(node, (id, part))| (node.clone(), id.clone(), part.clone())).collect()
+    }
+
     fn drop_oldest(&mut self, node: &NodeId) {
         let Some(own) = self.nodes.get_mut(node) else { return };
         let freed = own.parts.pop_front().map_or(0, |(_, part)| size(&part));

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::membership::{Gateway, Members, NODES_MAX, Standing};
 use super::reports::ReportRejection;
 use super::rollout::NodeId;
@@ -19,7 +21,7 @@ const BATCH_MAX: usize = 1_000;
 /// Records that status reports in a gateway's name were signed with the wrong key.
 ///
 /// The usual cause is a replaced disk or an impostor.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyConflict {
     /// The unexpected public key that most recently signed a status report in this gateway's name.
     pub key: PublicKey,
@@ -91,6 +93,10 @@ impl Keys {
 
     pub fn conflict(&self, node: &NodeId) -> Option<&KeyConflict> {
         self.conflicts.get(node)
+    }
+
+    pub fn restore_conflict(&mut self, node: NodeId, conflict: KeyConflict) {
+        self.conflicts.insert(node, conflict);
     }
 
     /// Returns the next batch of gateway keys that were accepted on first use and still need to be stored in the topic.

@@ -53,6 +53,7 @@ pub mod registry;
 pub mod reports;
 pub mod rollout;
 mod sender;
+mod snapshot;
 pub mod state;
 mod trust_check;
 pub mod views;
@@ -73,12 +74,13 @@ use self::metrics::{ControlMetrics, GatewayCollector};
 use self::permissions::Permissions;
 use self::reports::ReportRejection;
 use self::rollout::{Author, Event, EventKind};
+use self::snapshot::Snapshot;
 use self::state::{ApplyResult, ControlState};
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::senders::Senders;
 use crate::topics::{
-    self, Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, ReadBackWriter,
-    TopicError, TopicEvent, WriteError, Writer,
+    self, Bookmark, Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX,
+    ReadBackWriter, TopicError, TopicEvent, WriteError, Writer,
 };
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
@@ -130,6 +132,7 @@ struct Inner {
     /// Random name that identifies this process in the rollout log. Changes with every start.
     name: String,
     key: Option<SecretKey>,
+    snapshot_file: PathBuf,
     metrics: ControlMetrics,
     state: Mutex<SharedState>,
     /// Per-lane delivery monitors, which are notified when a gateway reports that it lost events.
@@ -153,6 +156,8 @@ struct Inner {
 struct SharedState {
     state: ControlState,
     topics: [TopicProgress; 4],
+    /// The number of reports since the last snapshot, and the last of them.
+    unsaved_reports: Option<(usize, Bookmark)>,
     is_leader: bool,
     term: Option<LeaderTerm>,
     election_problem: Option<String>,
@@ -248,6 +253,7 @@ impl Control {
             clock: clock.clone(),
             name: random::hex16(),
             key,
+            snapshot_file: config.models.dir.join(snapshot::FILE),
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
@@ -266,6 +272,7 @@ impl Control {
         this.spawn_leader_tasks(tasks);
         metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
     }
@@ -273,48 +280,60 @@ impl Control {
     /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the
     /// broker has lost what was read.
     async fn read_topics(self, trust: TrustStore, stop: CancellationToken) {
+        let path = self.0.snapshot_file.clone();
+        let mut snapshot = tokio::task::spawn_blocking(move || Snapshot::load(&path)).await.unwrap_or_default();
         loop {
-            self.read_until_rewound(stop.child_token()).await;
+            self.read_until_rewound(snapshot.take(), stop.child_token()).await;
             if stop.is_cancelled() {
                 return;
             }
             *self.lock() = SharedState::new(&trust, self.0.is_join_required);
+            // Otherwise the next start finds out again.
+            let _ = files::remove_if_exists(&self.0.snapshot_file);
         }
     }
 
-    async fn read_until_rewound(&self, stop: CancellationToken) {
+    async fn read_until_rewound(&self, snapshot: Option<Snapshot>, stop: CancellationToken) {
         let tenant = &self.0.tenant;
         let [log_is_read, keys_are_read] = [(); 2].map(|()| CancellationToken::new());
-        let follow = |topic: String, which: usize, take: fn(&Self, Entry)| {
+        let follow = |topic: String, which: usize, take: fn(&Self, Entry), mut snapshot: Option<Snapshot>| {
             let (this, log_is_read, keys_are_read) = (self.clone(), log_is_read.clone(), keys_are_read.clone());
-            let rewound = stop.clone();
-            let heard = move |heard| match heard {
-                TopicEvent::Rewound => rewound.cancel(),
-                TopicEvent::Message(entry) => take(&this, entry),
-                TopicEvent::CaughtUp => {
-                    this.caught_up(which);
-                    match which {
-                        LOG => log_is_read.cancel(),
-                        KEYS => {
-                            keys_are_read.cancel();
-                            this.0.permissions.changed.notify_one();
-                        }
-                        _ => {}
-                    }
+            let (rewound, last) = (stop.clone(), snapshot.as_ref().map(|snapshot| snapshot.last_report));
+            let heard = move |heard| {
+                if let Some(found) =
+                    snapshot.take_if(|_| matches!(heard, TopicEvent::Message(_) | TopicEvent::CaughtUp))
+                {
+                    found.restore(&mut this.lock().state);
+                    this.forward_progress();
                 }
-                TopicEvent::Problem(why) => this.set_problem(which, why),
+                match heard {
+                    TopicEvent::Rewound => rewound.cancel(),
+                    TopicEvent::Message(entry) => take(&this, entry),
+                    TopicEvent::CaughtUp => {
+                        this.caught_up(which);
+                        match which {
+                            LOG => log_is_read.cancel(),
+                            KEYS => {
+                                keys_are_read.cancel();
+                                this.0.permissions.changed.notify_one();
+                            }
+                            _ => {}
+                        }
+                    }
+                    TopicEvent::Problem(why) => this.set_problem(which, why),
+                }
             };
-            topics::tail(self.0.cluster.clone(), topic, stop.clone(), heard)
+            topics::tail_after(self.0.cluster.clone(), topic, last, stop.clone(), heard)
         };
-        let log = follow(names::rollouts_topic(tenant), LOG, Self::handle_event);
-        let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::handle_document);
-        let reports = follow(names::reports_topic(tenant), REPORTS, Self::handle_report);
-        let keys = follow(names::keys_topic(tenant), KEYS, Self::handle_keys);
+        let log = follow(names::rollouts_topic(tenant), LOG, Self::handle_event, None);
+        let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::handle_document, None);
+        let keys = follow(names::keys_topic(tenant), KEYS, Self::handle_keys, None);
         // Reports are checked against the log and the pinned keys, so read those first.
         let reports = async {
             let both = async { tokio::join!(log_is_read.cancelled(), keys_are_read.cancelled()) };
             if stop.run_until_cancelled(both).await.is_some() {
-                reports.await;
+                let snapshot = snapshot.filter(|snapshot| self.with(|state| snapshot.fits(state)));
+                follow(names::reports_topic(tenant), REPORTS, Self::handle_report, snapshot).await;
             }
         };
         tokio::join!(Box::pin(keys), Box::pin(log), Box::pin(documents), Box::pin(reports));
@@ -514,6 +533,7 @@ impl Control {
     fn handle_report(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[REPORTS].problem = None;
+        shared.unsaved_reports = Some((shared.unsaved_reports.map_or(1, |(reports, _)| reports + 1), entry.bookmark()));
         if let Some(mark) = entry.property(RELEASE_MARK) {
             return shared.state.apply_release_mark(mark);
         }
@@ -528,8 +548,13 @@ impl Control {
                 shared.log_rejected_report(entry.key.as_deref(), &dropped);
             }
         }
-        let progress = std::mem::take(&mut shared.state.progress);
         drop(shared);
+        self.forward_progress();
+    }
+
+    /// Passes the progress that gateways have reported to the audits.
+    fn forward_progress(&self) {
+        let progress = std::mem::take(&mut self.lock().state.progress);
         for (node, progress) in progress {
             let lanes = self.0.lanes.iter().filter(|lane| **lane.lane() == *progress.lane);
             lanes.for_each(|lane| lane.report(&node, progress.clone()));

@@ -3,6 +3,8 @@
 //! Copies of a disk differ only in the random ID of their process. A restart or a restore replaces one ID with the next
 //! for good. An ID that reports both before and after another one therefore ran beside it.
 
+use serde::{Deserialize, Serialize};
+
 use tidegate_fleet::report::ReportBody;
 
 /// A process counts as ended once its second heartbeat in a row is this late, in milliseconds.
@@ -12,10 +14,10 @@ const LATE_MAX_MS: u64 = 30_000;
 const PROCESSES_MAX: usize = 8;
 
 /// The processes that have recently reported under one name, in the order of their latest reports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Processes(Vec<Process>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Process {
     id: u64,
     /// Time at which it counts as ended unless it reports again, in Unix milliseconds.

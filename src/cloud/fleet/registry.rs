@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::processes::Processes;
 use super::reports::ReportRejection;
 use super::rollout::{self, NodeId, Verdict, VerdictModel};
@@ -14,7 +16,7 @@ use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
-    GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
 };
 
 /// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
@@ -41,12 +43,15 @@ const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 /// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
 
+/// Number of runs per lane whose progress is kept.
+const RUNS_KEPT: usize = 4;
+
 /// Maximum reporting interval that a gateway may announce, in seconds. It limits how long an offline gateway can appear
 /// online.
 pub const NEXT_S_MAX: u64 = 3600;
 
 /// The state that a node last reported.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
     pub last_seen_ms: u64,
@@ -92,11 +97,13 @@ pub struct ReportedState {
     pub models: Vec<ModelStatus>,
     /// The latest outcome that the gateway reported for each model version assigned to it, at most [`MODELS_MAX`].
     pub model_results: Vec<ReportedModel>,
+    /// The latest progress of the newest runs, oldest first, for a sink that has not stored it before a restart.
+    pub progress: Vec<LaneProgress>,
     counted_bytes: usize,
 }
 
 /// A gateway's report on whether it applied the configuration that the cloud assigned to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentResult {
     /// Signing epoch of the update. Operators increase the epoch to invalidate all earlier updates.
     pub epoch: u64,
@@ -109,7 +116,7 @@ pub struct AssignmentResult {
 }
 
 /// A gateway's report on whether it could deploy a model version that the cloud assigned to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
@@ -122,7 +129,7 @@ pub struct ReportedModel {
 }
 
 /// A control message from the cloud that a gateway rejected, with the reason.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedMessage {
     /// Reason code, followed by details.
     pub reason: String,
@@ -183,6 +190,7 @@ impl Fleet {
         seen.lost_record &= seen.committed.sha256.is_none();
         let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
         seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
+        report.progress.into_iter().for_each(|lane| seen.record_progress(lane));
         seen.record_process(&report.process, &report.what, received_ms);
         match report.what {
             ReportBody::Present { uptime_s, lanes, models, health, .. } => {
@@ -225,16 +233,17 @@ impl Fleet {
                 seen.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
             }
         }
-        seen.counted_bytes = seen.bytes();
-        if self.bytes + seen.counted_bytes > BYTES_MAX {
-            // Over the memory limit, keep only what rollouts need.
-            (seen.lanes, seen.models, seen.model_results, seen.counted_bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-            seen.health = None;
-            seen.counted_bytes = seen.bytes();
-        }
-        self.bytes += seen.counted_bytes;
+        self.bytes += seen.fit_into(BYTES_MAX.saturating_sub(self.bytes));
         self.fresh.insert(node);
         Ok(())
+    }
+
+    /// Adds the nodes of a snapshot, whose oldest report was from `since_ms`.
+    pub fn restore(&mut self, nodes: Vec<(NodeId, ReportedState)>, since_ms: Option<u64>) {
+        self.nodes.extend(nodes);
+        self.bytes = self.nodes.values().map(|seen| seen.counted_bytes).sum();
+        self.since_ms = since_ms;
+        self.mark_all_fresh();
     }
 
     /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
@@ -323,6 +332,27 @@ impl ReportedState {
         self.stopped = matches!(what, ReportBody::Leaving) && self.processes.concurrent(received_ms) == 0;
     }
 
+    /// Keeps only what rollouts need if the record is larger than `room`. Returns its size in bytes.
+    fn fit_into(&mut self, room: usize) -> usize {
+        if self.bytes() > room {
+            (self.lanes, self.models, self.model_results, self.health, self.progress) = Default::default();
+        }
+        self.counted_bytes = self.bytes();
+        self.counted_bytes
+    }
+
+    fn record_progress(&mut self, mut progress: LaneProgress) {
+        let newest = |progress: &LaneProgress| progress.runs.last().map(|run| run.id.clone());
+        let of_lane: Vec<_> = (0..self.progress.len()).filter(|at| self.progress[*at].lane == progress.lane).collect();
+        if let Some(same_run) = of_lane.iter().find(|at| newest(&self.progress[**at]) == newest(&progress)) {
+            progress.complete_from(self.progress.remove(*same_run));
+        } else if of_lane.len() >= RUNS_KEPT || self.progress.len() >= RUNS_KEPT * LANES_MAX {
+            self.progress.remove(of_lane.first().copied().unwrap_or(0));
+        }
+        self.progress.reserve_exact(1);
+        self.progress.push(progress);
+    }
+
     /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.
     ///
     /// Outdated reports are ignored. For each model only the newest assignment counts, because it covers all versions.
@@ -364,6 +394,12 @@ impl ReportedState {
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
         let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        let of_lane = |lane: &LaneProgress| {
+            let runs = lane.runs.iter().map(|run| run.id.len() + run.after.as_ref().map_or(0, String::len));
+            let texts = runs.chain(lane.losses.iter().map(|loss| loss.reason.len())).chain([lane.lane.len()]);
+            texts.map(|bytes| bytes + ITEM).sum::<usize>()
+        };
+        let lanes = lanes + self.progress.iter().map(of_lane).sum::<usize>();
         RECORD + health + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
@@ -490,197 +526,4 @@ fn sanitize_to(mut text: String, bytes_max: usize) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn report(number: u64, what: ReportBody) -> GatewayReport {
-        GatewayReport {
-            node: "press-7".into(),
-            incarnation: "00ff".into(),
-            process: String::new(),
-            at_ms: None,
-            software: "0.1.0".into(),
-            committed: RunningConfig { epoch: 0, number, sha256: None },
-            trial: None,
-            accepted: None,
-            progress: Vec::new(),
-            what,
-        }
-    }
-
-    /// Returns a log state in which `number` is assigned (nothing if 0).
-    fn at(number: u64) -> LogContext {
-        LogContext { assigned: (number > 0).then_some(number), index: 10 }
-    }
-
-    fn decided(number: u64, outcome: Outcome) -> ReportBody {
-        ReportBody::Decided { seq: number, epoch: 0, number, outcome, reason: "code".into(), detail: "words".into() }
-    }
-
-    fn verdicts(fleet: &Fleet) -> Vec<(u64, Verdict, String)> {
-        let node = NodeId::from("press-7");
-        let seen = fleet.get(&node).unwrap();
-        seen.verdicts(&node, 0).map(|r| (r.number, r.verdict, r.reason)).collect()
-    }
-
-    #[test]
-    fn fleet_keeps_reported_assignment_failure_despite_later_success_report() {
-        let mut fleet = Fleet::default();
-        assert_eq!(fleet.apply(report(4, decided(5, Outcome::Reverted)), 10, at(5)), Ok(()));
-        let failure = (5, Verdict::Failure, "code: words".into());
-        assert_eq!(verdicts(&fleet), [failure.clone(), (4, Verdict::Success, String::new())]);
-        // A repeated older report changes nothing, and neither does a success for the same number.
-        fleet.apply(report(4, decided(4, Outcome::Committed)), 11, at(5)).unwrap();
-        fleet.apply(report(5, decided(5, Outcome::Committed)), 12, at(5)).unwrap();
-        assert_eq!(verdicts(&fleet), [failure]);
-        fleet.apply(report(4, decided(6, Outcome::Superseded)), 13, at(6)).unwrap();
-        assert_eq!(verdicts(&fleet), [(4, Verdict::Success, String::new())]);
-        assert_eq!(fleet.get(&NodeId::from("press-7")).unwrap().number(), 6.into());
-        assert_eq!(fleet.take_fresh().len(), 1);
-        assert!(fleet.take_fresh().is_empty());
-    }
-
-    #[test]
-    fn gateway_report_with_huge_assignment_number_does_not_hide_later_failure_report() {
-        let mut fleet = Fleet::default();
-        let ahead = Err(ReportRejection::Ahead { number: u64::MAX, index: 10 });
-        assert_eq!(fleet.apply(report(0, decided(u64::MAX, Outcome::Superseded)), 1, at(5)), ahead);
-        fleet.apply(report(0, decided(10, Outcome::Superseded)), 1, at(5)).unwrap();
-        fleet.apply(report(0, decided(5, Outcome::Reverted)), 2, at(5)).unwrap();
-        fleet.apply(report(0, decided(9, Outcome::Committed)), 3, at(5)).unwrap();
-        assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
-        // After the disk is lost, the assignment is retried and its outcome is unknown.
-        let again = GatewayReport { incarnation: "0100".into(), ..report(0, ReportBody::Leaving) };
-        fleet.apply(again, 4, at(5)).unwrap();
-        assert_eq!(verdicts(&fleet), []);
-    }
-
-    #[test]
-    fn node_is_present_until_its_report_timeout_expires() {
-        let mut fleet = Fleet::default();
-        let node = NodeId::from("press-7");
-        fleet
-            .apply(
-                report(
-                    0,
-                    ReportBody::Present {
-                        uptime_s: 1,
-                        next_s: 60,
-                        lanes: Vec::new(),
-                        models: Vec::new(),
-                        health: None,
-                    },
-                ),
-                1_000,
-                at(0),
-            )
-            .unwrap();
-        let seen = fleet.get(&node).unwrap();
-        assert!(seen.is_present(1_000 + 120_000, 30_000), "twice what it said");
-        assert!(!seen.is_present(1_000 + 120_001, 30_000));
-        assert!(seen.is_present(1_000 + 200_000, 200_000));
-        fleet.apply(report(0, ReportBody::Leaving), 2_000, at(0)).unwrap();
-        assert!(!fleet.get(&node).unwrap().is_present(2_000, 200_000));
-        fleet.forget(&node);
-        assert!(fleet.is_empty() && fleet.take_fresh().is_empty());
-    }
-
-    #[test]
-    fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
-        let mut fleet = Fleet::default();
-        let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
-        let ghost = |n: usize, lanes: usize| {
-            let what = ReportBody::Present {
-                uptime_s: 1,
-                next_s: u64::MAX,
-                lanes: (0..lanes).map(lane).collect(),
-                models: Vec::new(),
-                health: None,
-            };
-            GatewayReport { node: format!("ghost-{n}"), ..report(0, what) }
-        };
-        fleet.apply(ghost(0, 100), 1_000, at(0)).unwrap();
-        let each = fleet.bytes;
-        assert!(each < 16 << 10, "{each}");
-        for n in 1..100 {
-            fleet.apply(ghost(n, 100), 1_000, at(0)).unwrap();
-            fleet.apply(ghost(n, 1), 1_000, at(0)).unwrap();
-        }
-        let sum = |fleet: &Fleet| fleet.nodes.values().map(ReportedState::bytes).sum::<usize>();
-        assert_eq!(fleet.bytes, sum(&fleet));
-        // At the memory limit, new gateways are rejected and known ones are stored without optional details.
-        fleet.bytes = BYTES_MAX;
-        assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(ReportRejection::Full));
-        fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
-        assert_eq!(fleet.nodes[&NodeId::from("ghost-1")].lanes.len(), 0);
-        assert!(fleet.bytes <= BYTES_MAX);
-        let hour = 1_000 + 3_600_000;
-        fleet.bytes = BYTES_MAX;
-        assert!(fleet.forget_silent(hour, |_| false).is_empty());
-        let gone = fleet.forget_silent(hour + 1, |node| node.as_str() == "ghost-7");
-        assert_eq!((gone.len(), fleet.len()), (99, 1));
-        fleet.bytes = sum(&fleet);
-        fleet.apply(ghost(1_000, 1), 1_000, at(0)).unwrap();
-        assert!(fleet.forget_silent(1_000 + 3 * 86_400_000, |_| false).is_empty(), "there is room");
-        assert_eq!(fleet.forget_silent(1_001 + 3 * 86_400_000, |_| false).len(), 2);
-        assert_eq!(fleet.bytes, 0);
-    }
-
-    /// After a restart, reports from unassigned gateways may arrive first.
-    #[test]
-    fn full_fleet_table_still_accepts_reports_from_assigned_gateways() {
-        let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
-        assert_eq!(fleet.apply(report(0, ReportBody::Leaving), 1, at(0)), Err(ReportRejection::Full));
-        assert_eq!(fleet.apply(report(0, decided(5, Outcome::Reverted)), 1, at(5)), Ok(()));
-        assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
-    }
-
-    fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBody {
-        let name = ModelName::parse("press").unwrap();
-        ReportBody::Model {
-            seq,
-            epoch: 0,
-            number,
-            name,
-            version,
-            outcome,
-            reason: String::new(),
-            detail: String::new(),
-        }
-    }
-
-    #[test]
-    fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
-        let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
-        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
-        tell(model(1, 4, 1, ModelOutcome::Active));
-        // The decision on the document does not affect the verdicts on its models.
-        tell(decided(5, Outcome::Committed));
-        tell(model(3, 5, 2, ModelOutcome::Fetched));
-        tell(model(2, 5, 1, ModelOutcome::Active));
-        let said = |fleet: &Fleet| -> Vec<_> {
-            let all = fleet.get(&node).unwrap().model_verdicts(&node, 0);
-            all.map(|r| (r.number, r.model.as_ref().unwrap().version, r.model.unwrap().mode, r.verdict)).collect()
-        };
-        assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
-        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
-        tell(model(4, 5, 2, ModelOutcome::Shadowing));
-        // Duplicate and late reports.
-        tell(model(3, 5, 2, ModelOutcome::Fetched));
-        tell(model(1, 4, 1, ModelOutcome::Reverted));
-        let shadow = (5, 2, Some(Mode::Shadow), Verdict::Success);
-        assert_eq!(said(&fleet), [shadow, (5, 1, Some(Mode::Active), Verdict::Success)]);
-        fleet.apply(report(5, model(5, 5, 1, ModelOutcome::Reverted)), 1, at(5)).unwrap();
-        assert_eq!(said(&fleet), [shadow, (5, 1, None, Verdict::Failure)]);
-        assert_eq!(fleet.get(&node).unwrap().model_verdicts(&node, 1).count(), 0, "another epoch");
-    }
-
-    #[test]
-    fn fleet_truncates_long_text_in_gateway_reports() {
-        let mut fleet = Fleet::default();
-        let what = ReportBody::Refused { reason: "é".repeat(400), detail: String::new() };
-        fleet.apply(report(0, what), 1, at(0)).unwrap();
-        let refused = fleet.get(&NodeId::from("press-7")).unwrap().rejected.clone().unwrap();
-        assert_eq!(refused.reason.len(), TEXT_MAX);
-    }
-}
+mod tests;

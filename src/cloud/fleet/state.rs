@@ -1,7 +1,7 @@
 //! Builds the control plane's state from the rollout log, the documents, the keys topic and the gateway
 //! reports. [pure]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
@@ -28,6 +28,10 @@ pub struct ControlState {
     pub fleet: Fleet,
     pub members: Members,
     pub keys: Keys,
+    /// Number of records that were read from the keys topic.
+    pub records: u64,
+    /// For each gateway that was revoked, replaced or removed, the number of the last such record.
+    pub excluded_at: BTreeMap<NodeId, u64>,
     pub answers: Answers,
     /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
     pub lists_to_check: BTreeSet<NodeId>,
@@ -122,13 +126,17 @@ impl ControlState {
     /// Applies a record of the keys topic, and returns the gateways that it has changed. Discards what was reported
     /// under a key that does not have the name.
     pub fn apply_record(&mut self, record: Record) -> Result<Vec<NodeId>, Refused> {
+        self.records += 1;
         if let Change::Excluded(exclusion) = &record.change
             && let Some(mark) = &exclusion.mark
         {
             self.keys.expect_mark(mark.clone(), exclusion.node.clone());
         }
         let effects = self.members.apply(record)?;
-        effects.excluded.iter().for_each(|node| self.forget_reports(node));
+        for node in &effects.excluded {
+            self.forget_reports(node);
+            self.excluded_at.insert(node.clone(), self.records);
+        }
         for node in &effects.changed {
             if !self.members.is_unpinned(node)
                 && self.keys.take_first(node).is_some_and(|first| self.keys.of(&self.members, node) != Some(&first))
@@ -193,8 +201,8 @@ impl ControlState {
             return Ok(());
         }
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
-        let progress = std::mem::take(&mut report.progress).into_iter().filter(LaneProgress::is_valid);
-        self.progress.extend(progress.map(|lane| (report.node.clone(), lane)));
+        report.progress.retain(LaneProgress::is_valid);
+        self.progress.extend(report.progress.iter().map(|lane| (report.node.clone(), lane.clone())));
         self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
         if self.members.is_shared(&node, received_ms) {
             self.fleet.ignore_stop(&node);

@@ -204,8 +204,10 @@ impl Migration {
         let (clock, never) = (Clock::system(), CancellationToken::new());
         for sink in &self.config.sinks {
             for lane in &self.config.lanes {
-                let (lock, subscription) = (LaneLock::default(), self.config.subscription(sink));
-                match sinks::open((sink, &lock), &subscription, &lane.name, &clock, &self.runtime, &never)? {
+                // With a service of its own, the migration shares a database with no running process.
+                let (service, subscription) = ("migration".to_owned(), self.config.subscription(sink));
+                let pulsar = cloud::Pulsar { service, subscription, ..self.config.pulsar.clone() };
+                match sinks::open((sink, &LaneLock::default()), &pulsar, &lane.name, &clock, &self.runtime, &never)? {
                     OpenOutcome::Owned(mut writer, checkpoint) => visit(sink, lane, &mut *writer, checkpoint)?,
                     OpenOutcome::OwnedByOther(_) => {
                         return Err(MigrateError::SinkInUse { sink: sink.name().to_owned(), lane: lane.name.clone() });

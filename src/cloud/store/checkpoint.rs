@@ -72,12 +72,6 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Appends the serialized checkpoint, including all streams, to `out`.
     pub fn save(&self, out: &mut Vec<u8>) {
-        self.save_head(out);
-        self.audit.snapshot(out);
-    }
-
-    /// Serializes the checkpoint without the per-stream audit state, for sinks that store that state separately.
-    pub fn save_head(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         out.extend_from_slice(&self.without_stream.to_le_bytes());
         out.extend_from_slice(&(self.through.len() as u32).to_le_bytes());
@@ -89,6 +83,7 @@ impl Checkpoint {
             out.extend_from_slice(&at.index.to_le_bytes());
             out.extend_from_slice(&at.fingerprint.to_le_bytes());
         }
+        self.audit.snapshot(out);
     }
 
     /// Parses the output of [`Checkpoint::save`].
@@ -113,10 +108,9 @@ impl Checkpoint {
         Some(Self { audit: LaneAudit::default(), without_stream, through })
     }
 
-    /// Rebuilds a checkpoint from the outputs of [`Checkpoint::save_head`] and [`LaneAudit::changed`].
-    pub fn from_parts(mut head: Vec<u8>, streams: &[Vec<u8>]) -> Result<Self, SnapshotError> {
-        LaneAudit::join(streams, &mut head);
-        Self::restore(&head)
+    /// Returns a copy without streams, for a sink that stores them separately.
+    pub fn without_audit(&self) -> Self {
+        Self { audit: LaneAudit::default(), without_stream: self.without_stream, through: self.through.clone() }
     }
 }
 
@@ -133,12 +127,12 @@ mod tests {
         for (stream, seq) in [("a.b.c", 1), ("a.b.c", 5), ("d.e.f", 2)] {
             account.audit.observe(stream, seq, EventArrival { partition: 1, at_ms: 5, is_redelivery: false });
         }
-        let (mut whole, mut head) = (Vec::new(), Vec::new());
+        let mut whole = Vec::new();
         account.save(&mut whole);
-        account.save_head(&mut head);
         let streams: Vec<Vec<u8>> = account.audit.changed().map(|(_, _, part)| part).collect();
         assert_eq!(streams.len(), 2);
-        let parts = Checkpoint::from_parts(head, &streams).unwrap();
+        let mut parts = account.without_audit();
+        parts.audit.replace(&streams.concat().repeat(2)).unwrap();
         assert_eq!(Checkpoint::restore(&whole).unwrap(), parts);
         let _ = account.audit.take_changed();
         assert_eq!(parts.through, account.through);

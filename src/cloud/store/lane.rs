@@ -1,7 +1,10 @@
 //! Runs one lane in one sink: the lane writer and the consumers that feed it.
 //!
 //! If the writer fails, both restart from the last commit, without affecting other lanes or sinks. While another
-//! process stores the lane, this one stays on standby.
+//! process has locked the lane, this one stays on standby.
+//!
+//! After a conflict in a shared sink, only the writer restarts. Consumers that left would make Pulsar move the
+//! partitions of all processes, which causes the next conflict.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -46,11 +49,17 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 /// Failure-free run time after which the sink writer's restart backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
+/// Number of conflicts in a row after which this process leaves its partitions to the others, and for how long. A
+/// stream whose events arrive in the partitions of two processes could otherwise keep one of them from ever committing.
+const CONFLICTS_MAX: u32 = 4;
+const STEP_BACK: Duration = Duration::from_secs(600);
+
+#[derive(Clone)]
 pub struct LaneSetup {
     pub consume: partition_consumer::LaneContext,
     pub sink: Sink,
     /// The lock on the lane's directory, if the sink writes files.
-    pub claim: LaneLock,
+    pub lock: LaneLock,
     /// Source of the timestamps in file names.
     pub clock: Clock,
     pub observers: Observers,
@@ -74,10 +83,14 @@ enum LaneExit {
     Finished,
     /// This process cannot reach Pulsar, so it released its lock to let a standby process take over.
     Released,
+    /// This process has had [`CONFLICTS_MAX`] conflicts.
+    Outrun,
+    /// This process has left its partitions to others for [`STEP_BACK`].
+    Returning,
 }
 
 /// Consumes a lane's Pulsar topic and writes its events to the sink until shutdown, restarting after failures.
-pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
+pub async fn run(mut setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
     let stopping = setup.consume.stopping.clone();
     while !stopping.is_cancelled() {
@@ -90,6 +103,12 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
             // The process is stopping, or another process stores the lane.
             Ok(LaneExit::Finished) => TAKEOVER_POLL_INTERVAL,
             Ok(LaneExit::Released) => RELEASE_PAUSE,
+            Ok(exit @ (LaneExit::Outrun | LaneExit::Returning)) => {
+                if let Purpose::Share(level) = &mut setup.consume.purpose {
+                    *level = if matches!(exit, LaneExit::Outrun) { level.saturating_add(1) } else { 0 };
+                }
+                TAKEOVER_POLL_INTERVAL
+            }
             Err(LaneError::Opening(_)) if stopping.is_cancelled() => TAKEOVER_POLL_INTERVAL,
             Err(e) if is_takeover => {
                 tracing::info!(lane = &**setup.consume.monitor.lane(), sink = setup.sink.name(), "{e}");
@@ -120,16 +139,8 @@ async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
     let (chunks, from_consumers) = mpsc::channel(CHUNKS);
     let (opened, is_open) = oneshot::channel();
     let (ended, mut has_ended) = oneshot::channel();
-    let runtime = Handle::current();
-    let open = open_writer(setup, &runtime);
-    let thread = tasks::thread("store", move || match open() {
-        Ok(Some(store)) => {
-            let _ = opened.send(store.through().clone());
-            let _ = ended.send(store.run(from_consumers, &runtime).map_err(LaneError::Storing));
-        }
-        Ok(None) => _ = ended.send(Ok(())),
-        Err(e) => _ = ended.send(Err(LaneError::Opening(e))),
-    })?;
+    let (own, runtime) = (setup.clone(), Handle::current());
+    let thread = tasks::thread("store", move || _ = ended.send(store(&own, opened, from_consumers, &runtime)))?;
     if let Ok(through) = is_open.await {
         setup.consume.monitor.clear_problem(&opening(&setup.sink));
         let store_failed = CancellationToken::new();
@@ -139,25 +150,29 @@ async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
             () = &mut consumers => {}
             result = &mut has_ended => {
                 let result = finished(result);
-                // A writer ends cleanly only when its consumers are stopping, and they still have to acknowledge its
-                // final commit.
-                if result.is_err() {
+                // Consumers that are stopping still have to acknowledge the writer's final commit.
+                if result.is_err() || !setup.consume.stopping.is_cancelled() {
                     store_failed.cancel();
                 }
                 consumers.await;
-                return result.map(|()| LaneExit::Finished);
+                return result;
+            }
+            () = tokio::time::sleep(STEP_BACK), if matches!(setup.consume.purpose, Purpose::Share(1..)) => {
+                store_failed.cancel();
+                consumers.await;
+                return finished(has_ended.await).map(|_| LaneExit::Returning);
             }
             () = wait_until_disconnected(&setup.consume.monitor) => {
                 store_failed.cancel();
                 consumers.await;
                 finished(has_ended.await)?;
-                setup.claim.release();
+                setup.lock.release();
                 return Ok(LaneExit::Released);
             }
         }
     }
     drop(thread);
-    finished(has_ended.await).map(|()| LaneExit::Finished)
+    finished(has_ended.await)
 }
 
 /// Returns once no partition has been connected for [`DISCONNECTED_MAX`].
@@ -171,35 +186,59 @@ async fn wait_until_disconnected(monitor: &LaneMonitor) {
     }
 }
 
-fn finished(result: Result<Result<(), LaneError>, oneshot::error::RecvError>) -> Result<(), LaneError> {
+fn finished(result: Result<Result<LaneExit, LaneError>, oneshot::error::RecvError>) -> Result<LaneExit, LaneError> {
     // A thread that sends no result has panicked, and the panic hook has logged the cause.
     result.unwrap_or(Err(LaneError::Panicked))
 }
 
-/// Returns a closure that opens the sink and creates the lane's writer. The closure returns `None` if another process
-/// is already writing this lane to the sink.
-fn open_writer(
+/// Stores `chunks` until their senders are gone. Tells `opened` the stored positions once the sink is open.
+fn store(
     setup: &LaneSetup,
+    opened: oneshot::Sender<BTreeMap<u32, Position>>,
+    mut chunks: mpsc::Receiver<MessageChunk>,
     runtime: &Handle,
-) -> impl FnOnce() -> Result<Option<LaneWriter>, SinkError> + Send + use<> {
-    let (sink, claim, subscription) =
-        (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
-    let (clock, observers, runtime) = (setup.clock.clone(), setup.observers.clone(), runtime.clone());
-    let stopping = setup.consume.stopping.clone();
-    let (monitor, metrics) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
-    move || {
-        let opened = sinks::open((&sink, &claim), &subscription, monitor.lane(), &clock, &runtime, &stopping)?;
-        monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
-        match opened {
-            OpenOutcome::Owned(lane, account) => {
-                let writer = LaneWriter::new((lane, account), sinks::commit_after(&sink), monitor, metrics, observers);
-                Ok(Some(writer))
+) -> Result<LaneExit, LaneError> {
+    let partition_consumer::LaneContext { monitor, metrics, .. } = &setup.consume;
+    let (mut opened, mut conflicts) = (Some(opened), 0);
+    while let Some(writer) = open_writer(setup, runtime).map_err(LaneError::Opening)? {
+        if let Some(opened) = opened.take() {
+            let _ = opened.send(writer.through().clone());
+        }
+        let (started, acknowledged) = (Instant::now(), metrics.acknowledged.get());
+        match writer.run(&mut chunks, runtime) {
+            Err(e) if e.is_overtaken() && sinks::is_shared(&setup.sink) => {
+                tracing::info!(lane = &**monitor.lane(), sink = setup.sink.name(), "{e}");
             }
-            OpenOutcome::OwnedByOther(account) => {
-                let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
-                metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
-                Ok(None)
-            }
+            ended => return ended.map(|()| LaneExit::Finished).map_err(LaneError::Storing),
+        }
+        let has_worked = metrics.acknowledged.get() > acknowledged || started.elapsed() >= STABLE_AFTER;
+        conflicts = if has_worked { 1 } else { conflicts + 1 };
+        if conflicts >= CONFLICTS_MAX {
+            monitor.record_warning(format!(
+                "the events of one gateway arrive in the partitions of two processes, so this one leaves its \
+                 partitions to the others for {} minutes",
+                STEP_BACK.as_secs() / 60
+            ));
+            return Ok(LaneExit::Outrun);
+        }
+    }
+    Ok(LaneExit::Finished)
+}
+
+/// Opens the sink and creates the lane's writer. Returns `None` if another process has locked the lane.
+fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>, SinkError> {
+    let LaneSetup { consume, sink, lock, clock, observers } = setup;
+    let (monitor, metrics) = (consume.monitor.clone(), consume.metrics.clone());
+    let opened = sinks::open((sink, lock), &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)?;
+    monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
+    match opened {
+        OpenOutcome::Owned(lane, account) => {
+            Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(sink), monitor, metrics, observers.clone())))
+        }
+        OpenOutcome::OwnedByOther(account) => {
+            let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
+            metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+            Ok(None)
         }
     }
 }

@@ -5,12 +5,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 
+use super::checkpoint::Position;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
+use tidegate_pulsar::murmur;
 
 /// Maximum number of names under which forged events are counted. Further ones are counted without a name.
 const FORGED_NAMES_MAX: usize = 100;
@@ -21,7 +24,7 @@ pub struct LaneMonitor {
     name: Arc<str>,
     sink: Arc<str>,
     clock: Clock,
-    /// Wakes the task that writes to the sink for a gateway's report or an operator's action.
+    /// Wakes the task that writes to the sink for a gateway's report, an operator's action or a consumer's claim.
     reported: Arc<Notify>,
     inner: Arc<Mutex<Inner>>,
 }
@@ -39,11 +42,18 @@ struct Inner {
     is_standby: bool,
     /// Whether the broker has last served the first partition to this process, once that is known.
     is_served: Option<bool>,
+    /// The partitions of a shared sink that the broker serves to other processes.
+    elsewhere: BTreeSet<u32>,
+    /// The partitions of a shared sink that this process stores, each until its token is canceled.
+    claims: BTreeMap<u32, CancellationToken>,
+    waiting_claims: Vec<(u32, CancellationToken, oneshot::Sender<Option<Position>>)>,
     streams: BTreeMap<Box<str>, Summary>,
     /// Gateways' reports that wait to be added to the sink's checkpoint.
     reports: ReportQueue,
     /// Reports that are part of the next commit. They are kept in case the commit fails.
     uncommitted: ReportQueue,
+    /// Reports for the partitions of other processes. They are kept in case this process takes those over.
+    parked: ReportQueue,
     actions: Vec<(AuditAction, NodePattern, ActionReply)>,
     /// The results of the actions that are part of the next commit.
     applied: Vec<(ActionReply, (u64, u64))>,
@@ -51,6 +61,20 @@ struct Inner {
     missing: u64,
     /// Number of events that failed the check of their sender since this process started.
     forged: BTreeMap<(String, ForgeryReason), u64>,
+}
+
+impl Inner {
+    /// Returns whether this process stores the partition in which the events of `node` arrive.
+    fn stores_stream(&self, audit: &LaneAudit, node: &str, lane: &str) -> bool {
+        let partition = audit.partition_of(node, lane).unwrap_or_else(|| murmur::java(node.as_bytes()));
+        let claim = self.partitions.and_then(|count| self.claims.get(&partition.checked_rem(count)?));
+        claim.is_some_and(|claim| !claim.is_cancelled())
+    }
+
+    /// Puts `older` reports in front of the waiting ones.
+    fn requeue(&mut self, mut older: ReportQueue) {
+        older.take().chain(self.reports.take()).for_each(|(node, progress)| self.reports.push(&node, progress));
+    }
 }
 
 /// Receives the result of [`LaneAudit::apply`] once it is committed.
@@ -119,6 +143,8 @@ pub struct LaneStatus {
     pub partitions: Option<u32>,
     /// Number of partitions that are being consumed.
     pub connected: usize,
+    /// Number of those that Pulsar has assigned to other processes, which share a database with this one.
+    pub elsewhere: usize,
     pub problems: BTreeMap<String, Problem>,
     /// The most recent problem, even if it has been resolved.
     pub last_problem: Option<Problem>,
@@ -152,7 +178,52 @@ impl LaneMonitor {
             inner.connected.insert(partition);
         } else {
             inner.connected.remove(&partition);
+            inner.elsewhere.remove(&partition);
         }
+    }
+
+    /// Records whether the broker serves a partition of a shared sink to another process.
+    pub fn set_elsewhere(&self, partition: u32, is_elsewhere: bool) {
+        let elsewhere = &mut self.lock().elsewhere;
+        _ = if is_elsewhere { elsewhere.insert(partition) } else { elsewhere.remove(&partition) };
+    }
+
+    /// Returns whether another process stores `partition`, or any partition if it is `None`.
+    pub fn is_elsewhere(&self, partition: Option<u32>) -> bool {
+        let Inner { is_standby, elsewhere, .. } = &*self.lock();
+        *is_standby || partition.map_or(!elsewhere.is_empty(), |partition| elsewhere.contains(&partition))
+    }
+
+    /// Asks the lane writer to store `partition` until `claim` is canceled. It answers with the stored position.
+    pub fn claim(&self, partition: u32, claim: CancellationToken) -> oneshot::Receiver<Option<Position>> {
+        let ((reply, through), mut inner) = (oneshot::channel(), self.lock());
+        inner.waiting_claims.retain(|(.., reply)| !reply.is_closed());
+        inner.waiting_claims.push((partition, claim, reply));
+        self.reported.notify_one();
+        through
+    }
+
+    /// Answers the waiting claims. All events that the writer has received must be committed in `through`.
+    pub fn grant_claims(&self, through: &BTreeMap<u32, Position>) {
+        let mut inner = self.lock();
+        for (partition, claim, reply) in std::mem::take(&mut inner.waiting_claims) {
+            if reply.send(through.get(&partition).copied()).is_ok() {
+                inner.claims.insert(partition, claim);
+            }
+        }
+        let parked = std::mem::take(&mut inner.parked);
+        inner.requeue(parked);
+    }
+
+    /// Makes the consumers of the selected partitions start again from the stored position.
+    pub fn revoke_claims(&self, selects: impl Fn(u32) -> bool) {
+        self.lock().claims.iter().filter(|(partition, _)| selects(**partition)).for_each(|(_, claim)| claim.cancel());
+    }
+
+    /// Returns whether a claim or an operator's action waits for the lane writer.
+    pub fn has_requests(&self) -> bool {
+        let inner = self.lock();
+        !inner.waiting_claims.is_empty() || !inner.actions.is_empty()
     }
 
     /// Returns whether at least one partition is being consumed.
@@ -223,25 +294,29 @@ impl LaneMonitor {
         self.reported.notified().await;
     }
 
-    /// Applies the queued reports and actions to `audit`. Returns `true` if a report changed it.
-    pub fn apply_reports(&self, audit: &mut LaneAudit) -> bool {
-        let (reports, actions) = {
-            let mut inner = self.lock();
-            (inner.reports.take(), std::mem::take(&mut inner.actions))
-        };
-        let mut is_changed = false;
+    /// Applies the queued reports to `audit`: all of them, or with a shared sink those of the claimed partitions.
+    /// Returns `true` if that changed it.
+    pub fn apply_reports(&self, audit: &mut LaneAudit, is_shared: bool) -> bool {
+        let (reports, mut is_changed) = (self.lock().reports.take(), false);
         for (node, progress) in reports {
+            let mut inner = self.lock();
+            if is_shared && !inner.stores_stream(audit, &node, &progress.lane) {
+                inner.parked.push(&node, progress);
+                continue;
+            }
             is_changed |= audit.report(&node, &progress);
-            self.lock().uncommitted.push(&node, progress);
-        }
-        for (action, nodes, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
-            let result = audit.apply(action, |node| nodes.matches(node));
-            self.lock().applied.push((reply, result));
+            inner.uncommitted.push(&node, progress);
         }
         is_changed
     }
 
-    pub fn has_uncommitted_actions(&self) -> bool {
+    /// Applies the queued actions to `audit`. Returns `true` if there were any.
+    pub fn apply_actions(&self, audit: &mut LaneAudit) -> bool {
+        let actions = std::mem::take(&mut self.lock().actions);
+        for (action, nodes, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
+            let result = audit.apply(action, |node| nodes.matches(node));
+            self.lock().applied.push((reply, result));
+        }
         !self.lock().applied.is_empty()
     }
 
@@ -256,8 +331,8 @@ impl LaneMonitor {
     /// an hour, until the gateways repeat them.
     pub fn requeue_uncommitted(&self) {
         let mut inner = self.lock();
-        let (older, newer) = (inner.uncommitted.take(), inner.reports.take());
-        older.chain(newer).for_each(|(node, progress)| inner.reports.push(&node, progress));
+        let uncommitted = std::mem::take(&mut inner.uncommitted);
+        inner.requeue(uncommitted);
         inner.applied.clear();
         self.reported.notify_one();
     }
@@ -362,6 +437,7 @@ impl LaneMonitor {
             standby: inner.is_standby,
             partitions: inner.partitions,
             connected,
+            elsewhere: inner.elsewhere.len(),
             problems: inner.problems.clone(),
             last_problem: inner.last_problem.clone(),
         }

@@ -9,10 +9,9 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidegate_pulsar::names::RunStart;
-use tidegate_pulsar::wire::Payload;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::{Checkpoint, Position};
 use super::lane_monitor::LaneMonitor;
@@ -25,6 +24,8 @@ use crate::topics::EntryId;
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::spans::{self, Span, TracedEvent};
 use tidegate_common::sys::watchdog::WatchedWork;
+use tidegate_pulsar::names::RunStart;
+use tidegate_pulsar::wire::Payload;
 
 /// Number of uncommitted bytes that forces a commit. Together with the data in flight, this bounds what is redelivered
 /// after a crash.
@@ -34,8 +35,8 @@ const COMMIT_BYTES: u64 = 16 << 20;
 /// commit costs the database a disk sync.
 const BUSY_BYTES: u64 = 2 << 20;
 
-/// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a writer checks that its sink is reachable, and reads the commits of other processes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Channel on which the writer publishes the last committed entry of a partition.
 pub type Acks = Arc<watch::Sender<Option<EntryId>>>;
@@ -52,6 +53,8 @@ pub struct ReceivedMessage {
 #[derive(Debug)]
 pub struct MessageChunk {
     pub partition: u32,
+    /// Canceled once the consumer has lost the partition, or must start again. The chunk is then dropped.
+    pub claim: CancellationToken,
     /// Whether the topic was replaced, which invalidates the stored position of this partition.
     pub topic_replaced: bool,
     /// Channel that tells the Pulsar consumer which entries are stored and can be acknowledged.
@@ -74,8 +77,7 @@ pub struct LaneWriter {
     stored: u64,
     dirty_since: Option<Instant>,
     pending_commit: Option<PendingCommit>,
-    /// Whether another process has written a newer checkpoint.
-    is_overtaken: bool,
+    refreshed: Instant,
     /// Tracing spans of the sampled events since the last commit, with each event's sequence number.
     spans: Vec<(Option<u64>, Span)>,
     monitor: LaneMonitor,
@@ -112,6 +114,7 @@ impl LaneWriter {
         metrics: LaneMetrics,
         observers: Observers,
     ) -> Self {
+        monitor.revoke_claims(|_| true);
         monitor.requeue_uncommitted();
         monitor.clear_streams();
         let missing = monitor.update_streams(checkpoint.audit.summaries(), checkpoint.without_stream);
@@ -126,7 +129,7 @@ impl LaneWriter {
             stored: 0,
             dirty_since: None,
             pending_commit: None,
-            is_overtaken: false,
+            refreshed: Instant::now(),
             spans: Vec::new(),
             monitor,
             metrics,
@@ -140,10 +143,10 @@ impl LaneWriter {
     }
 
     /// Stores messages from `chunks` until all senders are dropped, then makes a final commit.
-    pub fn run(mut self, mut chunks: mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<(), SinkError> {
+    pub fn run(mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<(), SinkError> {
         let work = WatchedWork::new(format!("writer of lane {}", self.monitor.lane()));
         loop {
-            let next = self.next(&mut chunks, runtime)?;
+            let next = self.next(chunks, runtime)?;
             // The watchdog covers only local sinks: an unresponsive database is no reason to restart this process.
             let _piece = self.sink.is_local().then(|| work.start());
             match next {
@@ -159,25 +162,25 @@ impl LaneWriter {
                     }
                 }
                 WriterInput::Due => self.commit()?,
-                WriterInput::Idle => {
-                    if let Some(theirs) = self.sink.check()? {
-                        self.is_overtaken = true;
-                        let missing = self.monitor.update_streams(theirs.audit.summaries(), theirs.without_stream);
-                        self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
-                    }
-                    // A reachable database with nothing uncommitted has recovered. A disk that was full proves its
-                    // recovery only by a commit.
-                    if !self.sink.is_local() && self.dirty_since.is_none() {
-                        self.monitor.clear_problem(self.monitor.sink());
-                    }
+                // A reachable database with nothing uncommitted has recovered. A disk that was full proves its recovery
+                // only by a commit.
+                WriterInput::Idle if !self.sink.is_local() && self.dirty_since.is_none() => {
+                    self.refresh()?;
+                    self.monitor.clear_problem(self.monitor.sink());
                 }
-                WriterInput::Reported => self.handle_reports()?,
+                WriterInput::Idle => {}
+                WriterInput::Reported => self.handle_reports(),
                 WriterInput::End => {
                     if self.dirty_since.is_some() {
                         self.commit()?;
                     }
                     return self.end_commit();
                 }
+            }
+            if self.monitor.has_requests() {
+                self.handle_requests()?;
+            } else if self.dirty_since.is_none() && self.refreshed.elapsed() >= REFRESH_INTERVAL {
+                self.refresh()?;
             }
         }
     }
@@ -215,7 +218,7 @@ impl LaneWriter {
                 chunk = chunks.recv() => chunk.map_or(WriterInput::End, WriterInput::Chunk),
                 () = is_due => WriterInput::Due,
                 () = self.monitor.wait_for_report() => WriterInput::Reported,
-                () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => WriterInput::Idle,
+                () = tokio::time::sleep(REFRESH_INTERVAL) => WriterInput::Idle,
             }
         }))
     }
@@ -229,23 +232,41 @@ impl LaneWriter {
         commit.into_iter().chain(self.sink.due()).min()
     }
 
-    fn handle_reports(&mut self) -> Result<(), SinkError> {
-        let is_changed = self.monitor.apply_reports(&mut self.checkpoint.audit);
-        if self.monitor.has_uncommitted_actions() {
-            return self.commit();
-        }
-        // Without a lock, only the process that receives events may commit. Otherwise it would overtake that one.
-        if is_changed && (self.sink.is_locked() || !self.partitions.is_empty()) {
+    fn handle_reports(&mut self) {
+        if self.monitor.apply_reports(&mut self.checkpoint.audit, !self.sink.is_local()) {
             self.dirty_since.get_or_insert_with(Instant::now);
-        } else if is_changed && !self.is_overtaken {
-            let changed = self.checkpoint.audit.changed().map(|(name, summary, _)| (name, summary));
-            let missing = self.monitor.update_streams(changed, self.checkpoint.without_stream);
-            self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
         }
+    }
+
+    /// Answers claims and carries out actions, which both need the sink's latest state.
+    fn handle_requests(&mut self) -> Result<(), SinkError> {
+        if self.dirty_since.is_some() {
+            self.commit()?;
+        }
+        self.refresh()?;
+        self.monitor.grant_claims(&self.checkpoint.through);
+        self.handle_reports();
+        if self.monitor.apply_actions(&mut self.checkpoint.audit) { self.commit() } else { Ok(()) }
+    }
+
+    /// Reads the commits of other processes. No change may be waiting for a commit.
+    fn refresh(&mut self) -> Result<(), SinkError> {
+        self.end_commit()?;
+        let before = self.checkpoint.through.clone();
+        let streams = self.sink.refresh(&mut self.checkpoint)?;
+        let Checkpoint { audit, without_stream, through } = &self.checkpoint;
+        self.monitor.revoke_claims(|partition| through.get(&partition) != before.get(&partition));
+        let changed = streams.iter().filter_map(|name| Some((&**name, audit.summary(name)?)));
+        let missing = self.monitor.update_streams(changed, *without_stream);
+        self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+        self.refreshed = Instant::now();
         Ok(())
     }
 
     fn handle_chunk(&mut self, chunk: MessageChunk) -> Result<(), SinkError> {
+        if chunk.claim.is_cancelled() {
+            return Ok(());
+        }
         self.dirty_since.get_or_insert_with(Instant::now);
         self.metrics.received.inc_by(chunk.messages.len() as u64);
         let mut partition = self.partitions.remove(&chunk.partition).unwrap_or_default();
@@ -338,7 +359,7 @@ impl LaneWriter {
     fn commit(&mut self) -> Result<(), SinkError> {
         self.end_commit()?;
         let at = Instant::now();
-        self.monitor.apply_reports(&mut self.checkpoint.audit);
+        self.handle_reports();
         let committed = self.sink.commit(&self.checkpoint)?;
         let mut entries = Vec::new();
         for partition in self.partitions.values_mut() {

@@ -10,10 +10,10 @@
 //! point, redelivered events are recognized and not stored twice. Each sink has its own subscription, so Pulsar keeps
 //! its position and backlog, and no sink waits for another.
 //!
-//! Any number of processes may run, but only one stores a lane at a time, so that its checkpoint is complete. The owner
-//! is the process that holds the lock in the database or directory. If processes have separate directories, it is the
-//! one to which Pulsar assigns the partitions (`partition_consumer`). The others stay on standby and still serve the
-//! live stream (`standby`).
+//! Any number of processes may run. With a database, Pulsar divides a lane's partitions among them, and the database
+//! rejects the commit of a former owner (`sinks::shared`). With files, only one stores a lane at a time: the process
+//! that holds the lock on the directory, or with separate directories the one to which Pulsar assigns the partitions.
+//! Every process serves the whole live stream (`standby`).
 //!
 //! Architecture invariants:
 //! - Anyone who may write to a topic can send any bytes. So no entry may end a connection or be unpacked without a

@@ -4,8 +4,8 @@
 //! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
 //!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
 //! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
-//!   priority level. Each process picks a random level per lane, so that one process gets all partitions, as the audit
-//!   requires.
+//!   priority level, in the order of their names. Processes that share a database have the same level. With files,
+//!   each picks a random one, so that one process gets all partitions.
 //! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
 //!   The lane writer removes the duplicates.
 //! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,
@@ -34,6 +34,7 @@ use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::senders::{Forgery, Proof, Senders};
+use super::sinks;
 use crate::topics::chunked::ChunkJoiner;
 use crate::topics::{
     Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
@@ -70,14 +71,16 @@ pub enum Purpose {
     ///
     /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
     Store(i32),
+    /// Like `Store`, but other processes write to the same sink. A consumer that becomes active therefore *claims* its
+    /// partition, and learns the stored position from the lane writer.
+    Share(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
 }
 
 impl Purpose {
-    /// Returns [`Purpose::Store`] with a random priority level.
-    pub fn store() -> Self {
-        Self::Store((random::bits() >> 33) as i32)
+    pub fn of(sink: &cloud::Sink) -> Self {
+        if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store((random::bits() >> 33) as i32) }
     }
 }
 
@@ -86,6 +89,8 @@ impl Purpose {
 pub struct LaneContext {
     pub pulsar: cloud::Pulsar,
     pub purpose: Purpose,
+    /// The name of this process's consumers, which is the same for all partitions.
+    pub consumer_name: String,
     /// Whether other processes store acknowledged entries in directories of their own, so that this sink must skip them.
     pub has_separate_dirs: bool,
     pub topic: String,
@@ -133,8 +138,12 @@ pub async fn consume_partition(
     loop {
         let ended = tokio::select! {
             ended = Box::pin(reader.session(&mut backoff)) => ended,
-            () = writer_failed.cancelled() => return reader.lane.monitor.set_connected(index, false),
+            () = writer_failed.cancelled() => Err(ConsumeError::WriterFailed),
         };
+        // At shutdown, the writer still stores the chunks that it has.
+        if ended.is_err() {
+            reader.release();
+        }
         reader.lane.monitor.set_connected(index, false);
         match ended {
             Ok(()) | Err(ConsumeError::WriterFailed) => return,
@@ -156,6 +165,8 @@ struct PartitionConsumer {
     lane: LaneContext,
     index: u32,
     topic: String,
+    /// Canceled while this consumer must not pass entries on. That happens only with a shared sink.
+    claim: CancellationToken,
     chunks: Option<mpsc::Sender<MessageChunk>>,
     /// Channel on which the lane writer reports the entries to acknowledge. Cloned into every chunk, and dropped at
     /// shutdown so that it closes when the writer is done.
@@ -191,10 +202,11 @@ impl PartitionConsumer {
         let (acks, stored) = watch::channel(None);
         let topic = tidegate_pulsar::names::partition(&lane.topic, index);
         let (chunks, acks) = (Some(chunks), Some(Arc::new(acks)));
-        Self {
+        let this = Self {
             lane,
             index,
             topic,
+            claim: CancellationToken::new(),
             chunks,
             acks,
             stored,
@@ -204,6 +216,18 @@ impl PartitionConsumer {
             joiner: ChunkJoiner::default(),
             unreadable: LogThrottle::default(),
             forged: LogThrottle::default(),
+        };
+        this.release();
+        this
+    }
+
+    fn is_sharing(&self) -> bool {
+        matches!(self.lane.purpose, Purpose::Share(_))
+    }
+
+    fn release(&self) {
+        if self.is_sharing() {
+            self.claim.cancel();
         }
     }
 
@@ -233,8 +257,9 @@ impl PartitionConsumer {
 
     async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
         let subscribe = match self.lane.purpose {
-            Purpose::Store(priority) => CommandSubscribe {
+            Purpose::Store(priority) | Purpose::Share(priority) => CommandSubscribe {
                 priority_level: Some(priority),
+                consumer_name: Some(self.lane.consumer_name.clone()),
                 ..failover(&self.lane.pulsar.subscription, "tidegate")
             },
             Purpose::LiveStream => CommandSubscribe {
@@ -259,9 +284,11 @@ impl PartitionConsumer {
         let mut waited = Duration::ZERO;
         // The former consumer may still acknowledge entries that the broker has not yet sent to this one.
         let mut is_newly_served = false;
+        let (mut is_served, mut has_read) = (false, false);
+        self.lane.monitor.set_elsewhere(self.index, self.is_sharing());
         loop {
             self.expire_chunks(std::mem::take(&mut waited), consumer).await;
-            let since = Instant::now();
+            let (since, claim) = (Instant::now(), self.claim.clone());
             let next = async {
                 let came = timeout(IDLE_TIMEOUT, consumer.next()).await;
                 waited = since.elapsed().min(IDLE_TIMEOUT);
@@ -271,10 +298,18 @@ impl PartitionConsumer {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
-                Ok(()) = is_active.changed() => if self.note_served(*is_active.borrow_and_update()) {
+                Ok(()) = is_active.changed() => {
+                    self.release();
+                    is_served = self.note_served(*is_active.borrow_and_update());
+                    is_newly_served = is_served;
+                    if is_served {
+                        stopping.run_until_cancelled(Box::pin(self.take_over(consumer, has_read))).await.transpose()?;
+                    }
+                }
+                () = claim.cancelled(), if is_served => {
                     is_newly_served = true;
-                    stopping.run_until_cancelled(Box::pin(self.catch_up(consumer))).await.transpose()?;
-                },
+                    stopping.run_until_cancelled(Box::pin(self.take_over(consumer, has_read))).await.transpose()?;
+                }
                 came = next => match came {
                     Err(_) => if self.is_storing() {
                         if self.note_served(*is_active.borrow()) && std::mem::take(&mut is_newly_served) {
@@ -284,7 +319,10 @@ impl PartitionConsumer {
                     },
                     // The connection has closed, and its driver returns the error.
                     Ok(None) => std::future::pending().await,
+                    // The entry was on its way when the broker chose another consumer, which gets it too.
+                    Ok(Some(_)) if claim.is_cancelled() => has_read = true,
                     Ok(Some(came)) => {
+                        has_read = true;
                         let (gathered, ahead) = self.gather(came, consumer);
                         self.send(gathered, consumer).await?;
                         if let Some(ahead) = ahead {
@@ -301,6 +339,7 @@ impl PartitionConsumer {
 
     /// Tells the monitor whether the broker serves this consumer, and returns that.
     fn note_served(&self, is_served: bool) -> bool {
+        self.lane.monitor.set_elsewhere(self.index, self.is_sharing() && !is_served);
         if self.index == 0 {
             self.lane.monitor.set_served(is_served);
         }
@@ -316,7 +355,7 @@ impl PartitionConsumer {
     /// IDs may have been reused, so the whole topic is read.
     async fn rewind(&mut self) -> Result<(), ConsumeError> {
         self.lane.senders.wait_until_loaded().await.map_err(ConsumeError::Keys)?;
-        if let Some(through) = self.through.filter(|_| self.is_storing())
+        if let Some(through) = self.through.filter(|_| self.is_storing() && !self.claim.is_cancelled())
             && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
         {
             tracing::info!(
@@ -324,13 +363,32 @@ impl PartitionConsumer {
                 "the last stored entry has expired, or the broker was restored or replaced; reading the topic from its \
                  beginning"
             );
-            // Commits of earlier messages must not acknowledge the entries that have their IDs now.
-            let (acks, stored) = watch::channel(None);
-            (self.acks, self.stored) = (Some(Arc::new(acks)), stored);
-            (self.through, self.topic_replaced, self.joiner) = (None, true, ChunkJoiner::default());
+            self.restart_after(None, true);
         }
         self.contiguity = ContiguityTracker::new(self.through);
         Ok(())
+    }
+
+    fn restart_after(&mut self, through: Option<Position>, topic_replaced: bool) {
+        // Commits of earlier messages must not acknowledge the entries that have their IDs now.
+        let (acks, stored) = watch::channel(None);
+        (self.acks, self.stored) = (Some(Arc::new(acks)), stored);
+        (self.through, self.topic_replaced, self.joiner) = (through, topic_replaced, ChunkJoiner::default());
+    }
+
+    /// Continues after the stored position, which another process may have moved. `has_read` says that the broker has
+    /// already sent entries to this consumer, which the sink may lack.
+    async fn take_over(&mut self, consumer: &mut Consumer, has_read: bool) -> Result<(), ConsumeError> {
+        if self.is_sharing() {
+            self.claim = CancellationToken::new();
+            let through = self.lane.monitor.claim(self.index, self.claim.clone()).await;
+            self.restart_after(through.map_err(|_| ConsumeError::WriterFailed)?, false);
+            self.rewind().await?;
+            if has_read {
+                consumer.redeliver().await;
+            }
+        }
+        self.catch_up(consumer).await
     }
 
     /// Reads the acknowledged entries that the sink lacks. An idle lane has no later entry that would reveal the gap.
@@ -357,7 +415,8 @@ impl PartitionConsumer {
         for message in &messages {
             through = if message.at.is_after(through.as_ref()) { Some(message.at) } else { through };
         }
-        let chunk = MessageChunk { partition: self.index, topic_replaced: self.topic_replaced, acks, messages, empty };
+        let (partition, claim, topic_replaced) = (self.index, self.claim.clone(), self.topic_replaced);
+        let chunk = MessageChunk { partition, claim, topic_replaced, acks, messages, empty };
         let mut sent = std::pin::pin!(chunks.send(chunk));
         loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Feeds the observers while another process stores the lane, for as long as somebody watches them here.
+//! Feeds the observers with the partitions that other processes store, for as long as somebody watches them here.
 //! Duplicates are not removed, because only the lane writer can detect them.
 
 use std::collections::BTreeMap;
@@ -16,9 +16,9 @@ use super::partition_consumer::{LaneContext, Purpose};
 /// any.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Feeds the observers directly from Pulsar whenever this process is on standby for `lane`. Runs until shutdown.
+/// Feeds the observers directly from Pulsar whenever another process stores a part of `lane`. Runs until shutdown.
 pub async fn run(lane: LaneContext, observers: Observers) {
-    let is_due = || lane.monitor.is_standby() && observers.is_watched();
+    let is_due = || lane.monitor.is_elsewhere(None) && observers.is_watched();
     while !lane.stopping.is_cancelled() {
         if is_due() {
             let finished = lane.stopping.child_token();
@@ -47,6 +47,9 @@ pub async fn run(lane: LaneContext, observers: Observers) {
 async fn forward(lane: &LaneContext, observers: &Observers, mut received: mpsc::Receiver<MessageChunk>) {
     let mut text = Vec::new();
     while let Some(chunk) = received.recv().await {
+        if !lane.monitor.is_elsewhere(Some(chunk.partition)) {
+            continue;
+        }
         for message in chunk.messages {
             let attributes = Attributes::of(&message.payload);
             let (stream, seq) = attributes.position().unzip();

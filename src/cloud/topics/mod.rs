@@ -28,7 +28,9 @@ pub use leader_election::{LeaderElection, LeaderLease};
 pub use mirror_writer::MirrorWriter;
 pub use pipelined_writer::PipelinedWriter;
 pub use read_back::{READ_BACK_MAX, ReadBackWriter};
-pub use reader::{Entry, Start, TopicEvent, UNNAMED, failover, fetch, listen, tail, unacknowledged};
+pub use reader::{
+    Bookmark, Entry, Start, TopicEvent, UNNAMED, failover, fetch, listen, tail, tail_after, unacknowledged,
+};
 pub use topic::{Cluster, RawEntry, TopicError};
 pub use topic_range::{TopicRange, entry_at, newest, read_all};
 pub use writer::{WriteError, Writer};

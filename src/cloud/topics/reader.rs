@@ -18,6 +18,7 @@ use pulsar::message::proto::{
     command_ack::AckType,
     command_subscribe::{InitialPosition, SubType},
 };
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::entry_id::EntryId;
@@ -62,12 +63,17 @@ pub struct Entry {
     pub properties: Vec<(String, String)>,
     /// Publish time according to the sender, in Unix milliseconds.
     pub published_ms: u64,
+    pub sequence_id: u64,
     /// The payload, or `None` if it is batched, compressed, encrypted or chunked, which Tidegate's control messages
     /// never are.
     pub payload: Option<Vec<u8>>,
 }
 
 impl Entry {
+    pub fn bookmark(&self) -> Bookmark {
+        Bookmark { position: self.position, origin: Some((self.published_ms, self.sequence_id)) }
+    }
+
     pub fn property(&self, name: &str) -> Option<&str> {
         self.properties.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
@@ -182,16 +188,27 @@ pub enum TopicEvent {
 }
 
 /// Identifies the last entry that was read. A restored broker gives the same positions to other entries.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Bookmark {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bookmark {
     position: EntryId,
     /// The publish time and the sequence ID, or `None` if the entry is unreadable.
     origin: Option<(u64, u64)>,
 }
 
 /// Reads `topic` from its start until `stop` is canceled, passing every event to `take` in order.
-pub async fn tail(cluster: Cluster, topic: String, stop: CancellationToken, mut take: impl FnMut(TopicEvent) + Send) {
-    let (mut last, mut backoff) = (None, Backoff::default());
+pub async fn tail(cluster: Cluster, topic: String, stop: CancellationToken, take: impl FnMut(TopicEvent) + Send) {
+    tail_after(cluster, topic, None, stop, take).await;
+}
+
+/// Like [`tail`], but starts after the entry `last`. No message is passed on before that entry has been found.
+pub async fn tail_after(
+    cluster: Cluster,
+    topic: String,
+    mut last: Option<Bookmark>,
+    stop: CancellationToken,
+    mut take: impl FnMut(TopicEvent) + Send,
+) {
+    let mut backoff = Backoff::default();
     while !stop.is_cancelled() {
         let session = read(&cluster, &topic, &mut last, &mut backoff, &mut take);
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
@@ -308,6 +325,7 @@ pub(super) fn entry(position: EntryId, payload: Payload) -> Entry {
         key: metadata.partition_key,
         properties: metadata.properties.into_iter().map(|p| (p.key, p.value)).collect(),
         published_ms: metadata.publish_time,
+        sequence_id: metadata.sequence_id,
         payload: is_plain.then(|| data.into()),
     }
 }

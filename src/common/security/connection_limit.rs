@@ -37,6 +37,11 @@ impl ConnectionLimit {
         self.free.clone().acquire_owned().await
     }
 
+    /// Returns the number of slots that are free now.
+    pub fn free(&self) -> usize {
+        self.free.available_permits()
+    }
+
     pub fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         self.free.clone().try_acquire_owned().ok()
     }
@@ -61,7 +66,7 @@ impl ConnectionLimit {
 impl ConnectionPermit {
     /// Returns the number of the listener's slots that are free now.
     pub fn free(&self) -> usize {
-        self.limit.free.available_permits()
+        self.limit.free()
     }
 }
 

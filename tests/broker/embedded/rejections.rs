@@ -9,9 +9,9 @@ use prost::Message as _;
 use pulsar::message::proto::{
     BaseCommand, CommandConnect, CommandNewTxn, CommandSend, ProducerAccessMode, ServerError, base_command::Type,
 };
-use tidegate_pulsar::wire::{frame, requests};
 
 use crate::support::broker::Broker;
+use tidegate_pulsar::wire::{frame, requests};
 
 const TOPIC: &str = "persistent://public/default/readings";
 
@@ -202,4 +202,22 @@ fn malformed_admin_request_is_rejected_with_reason() {
     socket.0.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
     assert_eq!(bystander.publish(), first + 1);
+}
+
+#[test]
+#[ignore = "needs many open files"]
+fn broker_that_is_full_of_gateways_states_its_limit_and_still_serves_the_cloud() {
+    assert!(tidegate_common::sys::limits::raise_open_files(4500).unwrap() >= 4500, "see `ulimit -Hn`");
+    let (broker, mut gateways) = (start(), Vec::new());
+    let refusal = loop {
+        let (mut socket, client_version) = (Socket::open(&broker), "Tidegate-0-keepalive-600-instance-7".to_owned());
+        let connect = Some(CommandConnect { client_version, protocol_version: Some(19), ..Default::default() });
+        match socket.ask(&BaseCommand { r#type: Type::Connect as i32, connect, ..Default::default() }).error {
+            Some(error) => break error.message,
+            None => gateways.push(socket),
+        }
+    };
+    assert!(refusal.contains("at most 3840 gateways") && (3830..=3840).contains(&gateways.len()), "{refusal}");
+    let mut cloud: Vec<_> = (0..200).map(|n| Socket::producer(&broker, &format!("cloud-{n}"))).collect();
+    assert_eq!(cloud[199].publish(), 0);
 }

@@ -1,6 +1,6 @@
 //! The cloud's live stream and its replays, against a real broker.
 
-mod client;
+pub mod client;
 mod many_subscribers;
 mod replays;
 mod subscribers;

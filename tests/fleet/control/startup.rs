@@ -1,15 +1,18 @@
-//! Measures how long a cloud process takes to read a long log at startup.
+//! Tests what a cloud process reads at startup: the whole rollout log, and the reports after its snapshot.
 
 use std::time::Instant;
 
 use serde_json::json;
+
+use super::fake_gateways::{FakeGateway, key_of, report};
+use super::site::start_site;
+use crate::support::site::{PATIENCE, Site};
+use crate::support::{eventually, setting};
 use tidegate_cloud::topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody, RunProgress};
 use tidegate_pulsar::names;
-
-use super::site::start_site;
-use crate::support::setting;
 
 /// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;
@@ -51,4 +54,63 @@ async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_hist
     assert!(log.as_u64().unwrap() >= entries as u64, "it says that it has read all: {log} of {entries}");
     println!("started and read {log} entries in {took:?}; {} MB resident", site.clouds[0].resident_bytes() >> 20);
     tasks.stop(std::time::Duration::from_secs(5)).await;
+}
+
+/// Sends `count` heartbeats of `node`. The last one says that it has accepted `count` events.
+async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
+    let (tasks, topic) = (Tasks::new(), names::reports_topic(&site.tenant));
+    let (writer, work) = Writer::new(site.cluster(), topic, Clock::system(), tasks.stopping().clone());
+    tasks.spawn_contained("writer", work);
+    for last in 1..=count {
+        let what = ReportBody::Present { uptime_s: last, next_s: 600, lanes: vec![], models: vec![], health: None };
+        let runs = vec![RunProgress { id: "ab".into(), first: 1, last, after: None, closed: false }];
+        let progress = vec![LaneProgress { lane: "telemetry".into(), confirmed: 0, runs, losses: vec![] }];
+        let report = GatewayReport { progress, ..report(node, &FakeGateway::default(), what) };
+        let payload = report.message(Some(&key_of(node, is_replaced))).into();
+        writer.write(OutgoingMessage { key: node.into(), properties: Vec::new(), payload }).await.unwrap();
+    }
+    tasks.stop(PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_from_a_snapshot_shows_what_a_running_process_does() {
+    let mut site = start_site("snapshot", 2, "");
+    for node in ["quiet", "replaced"] {
+        send_reports(&site, node, false, 3).await;
+    }
+    // Only a process that saw this report arrive knows its time, because it claims to be from 1970.
+    site.wait_ready(0);
+    let (tasks, what) = (Tasks::new(), ReportBody::Leaving);
+    let topic = names::reports_topic(&site.tenant);
+    let (writer, work) = Writer::new(site.cluster(), topic, Clock::set_to(1).0, tasks.stopping().clone());
+    tasks.spawn_contained("writer", work);
+    let payload = report("unset", &FakeGateway::default(), what).message(Some(&key_of("unset", false))).into();
+    writer.write(OutgoingMessage { key: "unset".into(), properties: Vec::new(), payload }).await.unwrap();
+    send_reports(&site, "busy", false, 1000).await;
+    let file = site.path("cloud-0/models/reports-1.json.zst");
+    eventually("a snapshot", PATIENCE, || file.exists(), |exists| *exists).await;
+    let unset = site.get(0, "/v1/nodes/unset");
+    assert!(unset["last_seen_at"].is_string(), "{unset}");
+
+    site.clouds[0].kill9();
+    site.wait_ready(1);
+    assert_eq!(site.cli(1, &["nodes", "replace", "replaced"]).0, 0);
+    send_reports(&site, "replaced", true, 1).await;
+    send_reports(&site, "new", false, 5).await;
+    std::fs::remove_dir_all(site.path("cloud-0/events")).unwrap();
+    let restart = |site: &mut Site| {
+        site.clouds[0].kill9();
+        site.clouds[0].restart();
+        site.wait_ready(0);
+        for (node, uptime_s) in [("quiet", 3), ("busy", 1000), ("replaced", 1), ("new", 5)] {
+            assert_eq!(site.get(0, &format!("/v1/nodes/{node}"))["uptime_s"], uptime_s, "{node}");
+        }
+        site.wait(0, "/v1/audit?node=quiet", |audit| audit["totals"]["waiting"] == 3);
+        site.get(0, "/v1/nodes/unset")["last_seen_at"] == unset["last_seen_at"]
+    };
+    assert!(restart(&mut site));
+    site.clouds[0].kill9();
+    std::fs::write(&file, "damaged").unwrap();
+    assert!(!restart(&mut site));
+    tasks.stop(PATIENCE).await;
 }

@@ -115,6 +115,7 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
             key: Some("press-7".to_owned()),
             properties: Vec::new(),
             published_ms: NOW_MS as u64 - HOUR_MS,
+            sequence_id: 0,
             payload: Some(said.message(Some(&SecretKey::from_seed(&[1; 32]).unwrap()))),
         };
         let present_ms = control.present_ms();
@@ -132,7 +133,7 @@ async fn dropped_reports_metric_ignores_gateway_reports_from_before_cloud_start(
     let (clock, metrics) = (Clock::set_to(NOW_MS).0, Metrics::default());
     let control = Control::start(&Tasks::new(), &CloudConfig::default(), Default::default(), &clock, &metrics).unwrap();
     let (position, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());
-    let entry = Entry { position, key: None, properties, published_ms: NOW_MS as u64, payload: None };
+    let entry = Entry { position, key: None, properties, published_ms: NOW_MS as u64, sequence_id: 0, payload: None };
     let counted = |count: u8| {
         control.handle_report(entry.clone());
         let line = format!("tidegate_cloud_reports_dropped_total{{reason=\"unreadable\"}} {count}\n");

@@ -97,7 +97,8 @@ pub(crate) fn store_with(observers: Observers, messages: Vec<ReceivedMessage>) {
 }
 
 fn chunk(acks: &Acks, messages: Vec<ReceivedMessage>) -> MessageChunk {
-    MessageChunk { partition: 0, topic_replaced: false, acks: acks.clone(), messages, empty: None }
+    let claim = CancellationToken::new();
+    MessageChunk { partition: 0, claim, topic_replaced: false, acks: acks.clone(), messages, empty: None }
 }
 
 #[test]
@@ -299,6 +300,10 @@ impl LaneSink for Table {
         None
     }
 
+    fn refresh(&mut self, _: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
+        Ok(Vec::new())
+    }
+
     fn commit(&mut self, _: &Checkpoint) -> Result<Option<sinks::CommitStats>, SinkError> {
         Ok((!self.goes_on).then(sinks::CommitStats::default))
     }
@@ -324,13 +329,13 @@ fn sink_commits_event_that_arrives_during_the_previous_commit() {
     let bench = Bench::new();
     let (acks, stored) = watch::channel(None);
     let acks = Arc::new(acks);
-    let (send, receive) = mpsc::channel(1);
+    let (send, mut receive) = mpsc::channel(1);
     send.try_send(chunk(&acks, vec![message("a.b.c", 1, 1, 0, 1)])).unwrap();
     let more = chunk(&acks, vec![message("a.b.c", 2, 2, 0, 1)]);
     let meanwhile: Box<dyn FnOnce()> = Box::new(move || send.try_send(more).unwrap());
     let table = Table { goes_on: true, meanwhile: Some(meanwhile), ..Table::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    bench.open_table(table, Checkpoint::default()).run(receive, runtime.handle()).unwrap();
+    bench.open_table(table, Checkpoint::default()).run(&mut receive, runtime.handle()).unwrap();
     assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 2 }));
 }
 
@@ -367,12 +372,12 @@ fn benchmark_prints_events_per_second_stored_by_file_sink() {
         .collect();
     let bytes: usize = chunks.iter().flat_map(|c| &c.messages).map(|m| m.payload.data.len()).sum();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (send, receive) = mpsc::channel(CHUNKS as usize);
+    let (send, mut receive) = mpsc::channel(CHUNKS as usize);
     chunks.drain(..).for_each(|c| send.try_send(c).unwrap());
     drop(send);
     let store = bench.open();
     let begun = Instant::now();
-    store.run(receive, runtime.handle()).unwrap();
+    store.run(&mut receive, runtime.handle()).unwrap();
     let seconds = begun.elapsed().as_secs_f64();
     let events = CHUNKS * EACH;
     println!(

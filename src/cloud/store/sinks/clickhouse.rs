@@ -5,8 +5,9 @@
 //! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
 //! carries a deduplication token, so an insert that a proxy repeats counts once.
 //!
-//! A lane cannot be locked in ClickHouse. The process to which Pulsar assigns the partitions stores the lane (see
-//! `partition_consumer`). It restarts from the newest checkpoint if another process wrote that checkpoint.
+//! Processes share a lane through the versions of its checkpoint's rows (`shared`). ClickHouse cannot write a row on a
+//! condition, so the token of a checkpoint names the newest version that its writer has checked. Of all checkpoints
+//! that follow the same version, the server stores only the first.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -15,10 +16,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
 use ureq::Agent;
 
+use super::shared::{Row, RowChange, SharedCheckpoint, WRITERS};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http};
 use crate::audit::SnapshotError;
 use crate::store::checkpoint::Checkpoint;
@@ -32,6 +34,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum size of a response body in bytes, enough for the checkpoints of 100,000 streams.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+
+/// Maximum number of attempts to store one checkpoint. Each commit of another process in between costs one.
+const CHECKPOINT_ATTEMPTS: u32 = 64;
 
 /// ClickHouse settings for inserts. `async_insert` is off so that the server only responds after storing the rows.
 ///
@@ -53,7 +58,8 @@ const TABLES: [&str; 3] = [
        received_at DateTime64(3, 'UTC') default now64(3)) engine = ReplacingMergeTree order by (lane, place)",
     "create table if not exists {}_streams (subscription String, lane String, stream String, delivered UInt64, missing UInt64, \
        last_at DateTime64(3, 'UTC'), number UInt64, state String) \
-     engine = ReplacingMergeTree(number) order by (subscription, lane, stream)",
+     engine = ReplacingMergeTree(number) order by (subscription, lane, stream) \
+     settings non_replicated_deduplication_window = 1000",
 ];
 
 #[derive(Debug, thiserror::Error)]
@@ -143,12 +149,9 @@ struct Table {
     server: Server,
     subscription: String,
     lane: String,
-    /// Sequence number of the last checkpoint that this process wrote, or loaded when it opened the sink.
-    number: u64,
-    /// Sequence number of the latest checkpoint returned to the caller.
-    ///
-    /// A higher number in the database means that another process has written to the sink.
-    reported: u64,
+    shared: SharedCheckpoint,
+    /// The version up to which the rows of other processes were merged.
+    merged: i64,
     lines: Vec<u8>,
     /// End offset of each line in `lines`.
     ends: Vec<usize>,
@@ -163,46 +166,34 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     // Inserts skip unknown fields, so they would not notice.
     let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
     server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
-    let (number, checkpoint) = load_checkpoint(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
-    let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };
+    let (shared, mut checkpoint) = (SharedCheckpoint::new(random::bits()), Checkpoint::default());
+    let mut table = Table { server, subscription, lane, shared, merged: 0, lines: Vec::new(), ends: Vec::new() };
+    table.refresh(&mut checkpoint)?;
     Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
 }
 
-fn load_checkpoint(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Checkpoint), ClickHouseError> {
-    let (table, whose) = (&server.config.table, lane_condition(subscription, lane));
-    let query =
-        format!("select stream = '', number, state from {table}_streams final where {whose} format TabSeparated");
-    let kept = server.query(&query, b"").map_err(server.failed("cannot read the checkpoint"))?;
-    let (mut number, mut head, mut streams) = (0, None, Vec::new());
-    for line in kept.lines() {
-        let mut columns = line.split('\t');
-        let is_head = matches!(columns.next(), Some("1" | "true"));
-        let of = columns.next().and_then(|text| text.parse().ok()).unwrap_or(0);
-        let state = STANDARD.decode(columns.next().unwrap_or_default()).unwrap_or_default();
-        if is_head {
-            (number, head) = (of, Some(state));
-        } else {
-            streams.push(state);
-        }
-    }
-    let checkpoint = head.map_or(Ok(Checkpoint::default()), |head| Checkpoint::from_parts(head, &streams));
-    let (url, table) = (server.config.url.clone(), server.config.table.clone());
-    Ok((number, checkpoint.map_err(|source| ClickHouseError::Checkpoint { url, table, source })?))
-}
-
-/// Builds the `where` condition for one lane. Needs no escaping, because subscription and lane names cannot contain
-/// quotes.
-fn lane_condition(subscription: &str, lane: &str) -> String {
-    format!("subscription = '{subscription}' and lane = '{lane}'")
-}
-
 impl Table {
-    /// Fails if another process has written a newer checkpoint.
-    ///
-    /// This can happen when Pulsar moves the subscription to another process while this one is idle.
-    fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
-        if self.newest()? == Some(self.number) { Ok(()) } else { Err(self.overtaken()) }
+    /// Reads the rows of all partitions, those that other processes have written since the last refresh, and those with
+    /// the version `own`.
+    fn read_checkpoint(&self, own: i64) -> Result<Vec<Row>, ClickHouseError> {
+        let Self { subscription, lane, merged, .. } = self;
+        let (table, writer) = (&self.server.config.table, self.shared.writer());
+        // Subscription and lane names cannot contain quotes.
+        let query = format!(
+            "select encodeURLComponent(stream), number, state from {table}_streams final \
+             where subscription = '{subscription}' and lane = '{lane}' and stream != '' and (startsWith(stream, '#') \
+             or {merged} = 0 or number > {merged} and number % {WRITERS} != {writer} or number = {own}) \
+             format TabSeparated"
+        );
+        let text = self.server.query(&query, b"").map_err(self.server.failed("cannot read the checkpoint"))?;
+        let row = |line: &str| {
+            let mut columns = line.split('\t');
+            let name = percent_decode_str(columns.next()?).decode_utf8().ok()?.into_owned();
+            Some(Row { name, version: columns.next()?.parse().ok()?, state: STANDARD.decode(columns.next()?).ok()? })
+        };
+        let rows: Vec<Row> = text.lines().map(row).collect::<Option<_>>().ok_or_else(|| self.invalid(SnapshotError))?;
+        if self.shared.is_restored(&rows) { Err(self.overtaken()) } else { Ok(rows) }
     }
 
     fn overtaken(&self) -> ClickHouseError {
@@ -210,11 +201,9 @@ impl Table {
         ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
     }
 
-    fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
-        let (table, whose) = (&self.server.config.table, lane_condition(&self.subscription, &self.lane));
-        let query = format!("select max(number) from {table}_streams where {whose} and stream = ''");
-        let newest = self.server.query(&query, b"").map_err(self.server.failed("cannot read the checkpoint number"))?;
-        Ok(newest.trim().parse().ok())
+    fn invalid(&self, source: SnapshotError) -> ClickHouseError {
+        let ClickHouseSink { url, table, .. } = &self.server.config;
+        ClickHouseError::Checkpoint { url: url.clone(), table: table.clone(), source }
     }
 
     /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
@@ -268,29 +257,44 @@ impl Table {
         Ok(())
     }
 
-    fn store_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), ClickHouseError> {
-        let (subscription, lane, number) = (&self.subscription, &self.lane, self.number + 1);
-        let time = |ms| Timestamp::from_unix_ms(ms).to_string();
-        let mut head = Vec::new();
-        checkpoint.save_head(&mut head);
-        // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
-        let mut rows = serde_json::json!({
-            "subscription": subscription, "lane": lane, "stream": "", "delivered": checkpoint.without_stream, "missing": 0,
-            "last_at": time(0), "number": number, "state": STANDARD.encode(head),
-        })
-        .to_string();
-        for (name, stream, state) in checkpoint.audit.changed() {
+    /// Stores `changes`, unless another process has changed one of their rows. `rows` were read without a conflict.
+    fn store_checkpoint(&mut self, changes: &[RowChange], rows: &[Row]) -> Result<(), ClickHouseError> {
+        let (mut newest, mut repeats) = (self.shared.newest(rows), 0);
+        for attempt in 1..=CHECKPOINT_ATTEMPTS {
+            // The server still knows the tokens of commits that a restore has removed. All writers skip them alike.
+            let turn = if attempt == CHECKPOINT_ATTEMPTS { random::hex16() } else { repeats.to_string() };
+            let version = self.shared.version_after(newest);
+            self.insert_checkpoint(changes, version, &format!("{newest} {turn}"))?;
+            let rows = self.read_checkpoint(version)?;
+            if rows.iter().any(|row| row.version == version) {
+                self.shared.record(changes, version);
+                return Ok(());
+            } else if SharedCheckpoint::conflicts(&rows, changes) {
+                break;
+            }
+            let now = self.shared.newest(&rows);
+            (newest, repeats) = (now, if now == newest { repeats + 1 } else { 0 });
+        }
+        Err(self.overtaken())
+    }
+
+    fn insert_checkpoint(&self, changes: &[RowChange], version: i64, token: &str) -> Result<(), ClickHouseError> {
+        let (subscription, lane, mut rows) = (&self.subscription, &self.lane, String::new());
+        for RowChange { name, state, delivered, summary, .. } in changes {
+            let (missing, last_ms) = summary.as_ref().map_or((0, 0), |stream| (stream.missing, stream.last_ms));
             let row = serde_json::json!({
-                "subscription": subscription, "lane": lane, "stream": name, "delivered": stream.delivered,
-                "missing": stream.missing, "last_at": time(stream.last_ms), "number": number, "state": STANDARD.encode(state),
+                "subscription": subscription, "lane": lane, "stream": name, "delivered": delivered, "missing": missing,
+                "last_at": Timestamp::from_unix_ms(last_ms).to_string(), "number": version, "state": STANDARD.encode(state),
             });
             // Writing to a string cannot fail.
-            let _ = write!(rows, "\n{row}");
+            let _ = writeln!(rows, "{row}");
         }
-        let query =
-            format!("insert into {}_streams settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
-        self.server.query(&query, rows.as_bytes()).map_err(self.server.failed("cannot store the checkpoint"))?;
-        Ok(())
+        let query = format!(
+            "insert into {}_streams settings {INSERT_SETTINGS}, \
+             insert_deduplication_token = '{subscription} {lane} {token}' format JSONEachRow",
+            self.server.config.table
+        );
+        self.server.query(&query, rows.as_bytes()).map(drop).map_err(self.server.failed("cannot store the checkpoint"))
     }
 }
 
@@ -300,10 +304,6 @@ impl LaneSink for Table {
     }
 
     fn is_local(&self) -> bool {
-        false
-    }
-
-    fn is_locked(&self) -> bool {
         false
     }
 
@@ -324,26 +324,21 @@ impl LaneSink for Table {
         self.ends.len() >= self.server.config.batch as usize
     }
 
-    /// Returns the checkpoint in the database if another process has written a newer one.
-    ///
-    /// Before this process can commit again, it must reopen the lane and its consumers from that checkpoint.
-    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
-        match self.newest()? {
-            Some(newest) if newest == self.reported => return Ok(None),
-            Some(newest) if newest < self.reported => return Err(self.overtaken().into()),
-            _ => {}
-        }
-        let (number, checkpoint) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
-        self.reported = number;
-        Ok(Some(checkpoint))
+    fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
+        let rows = self.read_checkpoint(0)?;
+        self.merged = self.shared.newest(&rows);
+        Ok(self.shared.merge(rows, checkpoint).map_err(|source| self.invalid(source))?)
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
-        self.ensure_own_checkpoint()?;
+        let (rows, changes) = (self.read_checkpoint(0)?, self.shared.take_changes(checkpoint));
+        if SharedCheckpoint::conflicts(&rows, &changes) {
+            return Err(self.overtaken().into());
+        }
         let rejected = self.store()?;
-        self.store_checkpoint(checkpoint)?;
-        self.number += 1;
-        self.reported = self.number;
+        if !changes.is_empty() {
+            self.store_checkpoint(&changes, &rows)?;
+        }
         let bytes = self.lines.len() as u64;
         self.lines.clear();
         self.ends.clear();
@@ -366,7 +361,6 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::sync::{Arc, Mutex};
 
-    use percent_encoding::percent_decode_str;
     use pulsar::message::proto::MessageMetadata;
     use tidegate_pulsar::wire::Payload;
 
@@ -381,8 +375,9 @@ mod tests {
         let (inserted, full) = (inserts.clone(), is_full.clone());
         let address = http::testing::server(move |asked| {
             let query = percent_decode_str(asked.lines().next().unwrap_or_default()).decode_utf8_lossy();
-            if query.contains("select max(number)") {
-                return ("200 OK", "0\n");
+            let own = query.split_once("or number = ").and_then(|(_, rest)| rest.split_once(')'));
+            if let Some((own, _)) = own.filter(|(own, _)| *own != "0") {
+                return ("200 OK", format!("%230\t{own}\t\n").leak());
             }
             let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
             inserted.lock().unwrap().push(into.split(' ').next().unwrap_or_default().to_owned());
@@ -395,7 +390,7 @@ mod tests {
         for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
             is_full.store(!is_stored, Ordering::Relaxed);
             let opened = open(&config, "tidegate-cloud", "lane").unwrap();
-            let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
+            let OpenOutcome::Owned(mut table, mut account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {
                 at: (0, Position::new(EntryId { ledger: 1, entry: 1 }, 0, 0)),
@@ -405,6 +400,7 @@ mod tests {
                 line: b"{\"lane\":\"lane\"}\n",
             };
             table.add(&event).unwrap();
+            account.through.extend([event.at]);
             assert_eq!(table.commit(&account).is_ok(), is_stored);
             assert_eq!(std::mem::take(&mut *inserts.lock().unwrap()), expected);
         }

@@ -56,7 +56,9 @@ pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock)
     let dir = &config.dir.join(lane);
     files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
     if !lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
-        let theirs = recovery::read_state(&dir.join(state::FILE))?.unwrap_or_default();
+        // The owner may replace its log between the two reads of one attempt.
+        let read = || recovery::read_state(&dir.join(state::FILE));
+        let theirs = read().or_else(|_| read())?.unwrap_or_default();
         return Ok(OpenOutcome::OwnedByOther(theirs.1));
     }
     let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
@@ -101,9 +103,9 @@ impl LaneSink for FileSink {
         self.files.rotate_at()
     }
 
-    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+    fn refresh(&mut self, _: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
         self.files.ensure_unchanged()?;
-        Ok(None)
+        Ok(Vec::new())
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {

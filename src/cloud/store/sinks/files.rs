@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 
+use super::audit_log::AuditLog;
 use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::store::checkpoint::Checkpoint;
@@ -65,6 +66,7 @@ pub struct LaneFiles {
     state: FileSinkState,
     /// Inode and modification time of the state file, as this process left it.
     state_stamp: Option<(u64, i64, i64)>,
+    log: AuditLog,
     open: Option<OpenFile>,
     encoder: Encoder<'static>,
     in_frame: bool,
@@ -96,8 +98,8 @@ impl LaneFiles {
         let (state, checkpoint) = recovery::recover(&dir)?;
         let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
         let (config, clock, state_stamp) = (retention::with_small_files(config), clock.clone(), state_stamp(&dir));
-        let out = Vec::with_capacity(OUT_BYTES);
-        let mut lane = Self { dir, config, clock, state, state_stamp, open: None, encoder, in_frame: false, out };
+        let (out, log) = (Vec::with_capacity(OUT_BYTES), AuditLog::default());
+        let mut lane = Self { dir, config, clock, state, state_stamp, log, open: None, encoder, in_frame: false, out };
         lane.open = lane.state.current.as_ref().map(|current| lane.reopen(current)).transpose()?;
         Ok((lane, checkpoint))
     }
@@ -156,7 +158,9 @@ impl LaneFiles {
             done.bytes = open.length - committed;
         }
         let path = self.dir.join(state::FILE);
-        files::stage(&path, &state::encode(&self.state, checkpoint)).map_err(failed("cannot replace", &path))?;
+        let log = self.log.append(&self.dir, &checkpoint.audit).map_err(failed("cannot write the log of", &path))?;
+        let state = state::encode(&FileSinkState { log, ..self.state.clone() }, checkpoint);
+        files::stage(&path, &state).map_err(failed("cannot replace", &path))?;
         if let Some(OpenFile { file, path, .. }) = &mut self.open {
             file.write_all(&frame_end).map_err(failed("cannot write", path))?;
             // After a failed sync, the frame may be readable although it never reaches the disk.
@@ -164,6 +168,7 @@ impl LaneFiles {
         }
         files::install(&path).map_err(failed("cannot replace", &path))?;
         self.state_stamp = state_stamp(&self.dir);
+        self.log.remove_others(&self.dir).map_err(failed("cannot remove old logs in", &self.dir))?;
         if self.open.as_ref().is_some_and(|o| o.length >= self.config.rotate_bytes || Instant::now() >= o.rotate_at) {
             self.complete_file(checkpoint)?;
             done.rotated = true;

@@ -3,6 +3,7 @@
 //! Each `[[sink]]` has its own Pulsar subscription and, per lane, its own thread, checkpoint and position. A sink that
 //! is down, slow or full therefore does not delay the others.
 
+mod audit_log;
 pub mod bucket;
 pub mod clickhouse;
 mod file_sink;
@@ -10,6 +11,7 @@ pub mod files;
 pub(crate) mod http;
 pub mod postgres;
 mod recovery;
+mod shared;
 pub mod state;
 
 use std::time::{Duration, Instant};
@@ -25,7 +27,7 @@ use self::postgres::PostgresError;
 use super::checkpoint::{Checkpoint, Position};
 use super::ndjson::{self, Attributes, EventOrigin};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud::Sink;
+use tidegate_config::cloud::{Pulsar, Sink};
 use tidegate_pulsar::wire::Payload;
 
 /// A deduplicated event, ready to be written to a sink.
@@ -88,7 +90,8 @@ pub enum SinkError {
 }
 
 impl SinkError {
-    /// Returns whether the write failed only because another process has taken over the sink, or has restored it.
+    /// Returns whether the write failed only because another process has written the same part of the checkpoint, or
+    /// the sink was restored.
     pub fn is_overtaken(&self) -> bool {
         matches!(
             self,
@@ -100,7 +103,7 @@ impl SinkError {
 }
 
 pub enum OpenOutcome {
-    /// This process is the only writer for these events, and resumes from the given checkpoint.
+    /// This process may write, and resumes from the given checkpoint.
     Owned(Box<dyn LaneSink>, Checkpoint),
     /// Another process is writing these events to the sink. Contains that process's checkpoint.
     ///
@@ -113,13 +116,9 @@ pub trait LaneSink {
     /// Returns whether the sink needs [`Event::line`] to be filled in.
     fn needs_lines(&self) -> bool;
 
-    /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
+    /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault. Any other
+    /// sink is shared: processes divide the lane's partitions among themselves.
     fn is_local(&self) -> bool;
-
-    /// Returns whether a lock keeps other processes from writing this lane to the sink.
-    fn is_locked(&self) -> bool {
-        true
-    }
 
     /// Adds an event to the next commit and returns its size in bytes.
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError>;
@@ -132,12 +131,9 @@ pub trait LaneSink {
         None
     }
 
-    /// Checks that an idle sink is still reachable, and was not restored from a backup.
-    ///
-    /// If another process has written to the sink in the meantime, returns its checkpoint for display.
-    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
-        Ok(None)
-    }
+    /// Checks that the sink is still reachable, and was not restored from a backup. Adds the commits of other processes
+    /// to `checkpoint`, which must be committed, and returns the streams that they have changed.
+    fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError>;
 
     /// Atomically stores the buffered events together with the checkpoint.
     ///
@@ -163,13 +159,13 @@ pub trait LaneSink {
     }
 }
 
-/// Opens a writer that stores the events of `lane` in `sink`, and loads the checkpoint from which `subscription`
-/// resumes.
+/// Opens a writer that stores the events of `lane` in `sink`, and loads the checkpoint from which
+/// `pulsar.subscription` resumes.
 ///
 /// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
     (sink, lane_lock): (&Sink, &LaneLock),
-    subscription: &str,
+    pulsar: &Pulsar,
     lane: &str,
     clock: &Clock,
     runtime: &Handle,
@@ -177,9 +173,14 @@ pub fn open(
 ) -> Result<OpenOutcome, SinkError> {
     match sink {
         Sink::Files(config) => open_files(config, lane_lock, lane, clock),
-        Sink::Postgres(config) => postgres::open(config, subscription, lane, runtime, stopping),
-        Sink::ClickHouse(config) => clickhouse::open(config, subscription, lane),
+        Sink::Postgres(config) => postgres::open(config, pulsar, lane, runtime, stopping),
+        Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane),
     }
+}
+
+/// Returns whether several processes can store one lane in `sink` at the same time.
+pub fn is_shared(sink: &Sink) -> bool {
+    !matches!(sink, Sink::Files(_))
 }
 
 /// Returns the maximum time that an event may wait for its commit.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::audit_log;
 use super::files::{EXTENSION, FilesError, PARTIAL, failed};
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::audit::EventArrival;
@@ -68,13 +69,17 @@ pub fn recover(dir: &Path) -> Result<State, FilesError> {
     }
     let Recovery { mut state, checkpoint, is_crash } = recovery;
     if !is_crash || state.current.is_none() {
-        state = FileSinkState { next, current: None };
+        state = FileSinkState { next, ..FileSinkState::default() };
         write_state(dir, state::BASE_FILE, &state, &checkpoint)?;
         for file in found.iter().filter(|file| file.is_partial && file.path.exists()) {
             fs::rename(&file.path, dir.join(&file.name)).map_err(failed("cannot rename", &file.path))?;
         }
     }
     write_state(dir, state::FILE, &state, &checkpoint)?;
+    let named = File::open(dir.join(state::FILE)).ok().and_then(state::peek);
+    if let Some(named) = named {
+        audit_log::remove_all_but(dir, named.log.as_ref()).map_err(failed("cannot remove old logs in", dir))?;
+    }
     Ok((state, checkpoint))
 }
 
@@ -244,13 +249,21 @@ pub fn read_state(path: &Path) -> Result<Option<State>, FilesError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(failed("cannot read", path))?,
     };
-    state::decode(&bytes).map(Some).map_err(|reason| FilesError::State { path: path.to_owned(), reason })
+    let invalid = |reason| FilesError::State { path: path.to_owned(), reason };
+    let (mut state, mut checkpoint) = state::decode(&bytes).map_err(invalid)?;
+    if let Some((extent, dir)) = state.log.take().zip(path.parent()) {
+        let parts = audit_log::read(dir, &extent).map_err(failed("cannot read the log of", path))?;
+        let parts = parts.ok_or(StateError::Damaged).map_err(invalid)?;
+        checkpoint.audit.replace(&parts).map_err(|_| invalid(StateError::OtherVersion))?;
+    }
+    Ok(Some((state, checkpoint)))
 }
 
 /// Replaces a state file unless it is up to date, so that a lane also opens on a full disk.
 pub fn write_state(dir: &Path, name: &str, state: &FileSinkState, checkpoint: &Checkpoint) -> Result<(), FilesError> {
     let (path, bytes) = (dir.join(name), state::encode(state, checkpoint));
-    if fs::read(&path).is_ok_and(|present| present == bytes) {
+    let is_equal = |(state, checkpoint): State| state::encode(&state, &checkpoint) == bytes;
+    if read_state(&path).is_ok_and(|present| present.is_some_and(is_equal)) {
         return files::sync_dir(dir).map_err(failed("cannot sync directory", dir));
     }
     files::replace(&path, &bytes).map_err(failed("cannot replace", &path))

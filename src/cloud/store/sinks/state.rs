@@ -1,7 +1,7 @@
 //! Encodes the state of a lane in the file sink. [pure]
 //!
 //! The state names the file being written and its committed bytes, and includes the lane writer's checkpoint. Every
-//! commit replaces the whole state file.
+//! commit replaces the whole state file, so a large audit is kept beside it (`audit_log`).
 //!
 //! ```text
 //! "TGSTATE1" · crc32 u32 · header length u32 · header (JSON) · snapshot (the rest)
@@ -29,6 +29,20 @@ pub struct FileSinkState {
     /// Number to use in the name of the next file.
     pub next: u64,
     pub current: Option<CurrentFile>,
+    /// Where the checkpoint's streams are, unless they are in the state file. Set only on the way to and from the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log: Option<LogExtent>,
+}
+
+/// The committed part of an audit log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LogExtent {
+    pub name: String,
+    /// In bytes.
+    pub length: u64,
+    /// CRC-32 of those bytes.
+    pub crc: u32,
 }
 
 /// The partial file that a lane is currently writing.
@@ -83,7 +97,10 @@ pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
     // Serializing these numbers and strings cannot fail.
     let header = serde_json::to_vec(state).unwrap_or_default();
     let mut bytes = [MAGIC, &[0; 4][..], &(header.len() as u32).to_le_bytes(), &header].concat();
-    checkpoint.save(&mut bytes);
+    match state.log {
+        Some(_) => checkpoint.without_audit().save(&mut bytes),
+        None => checkpoint.save(&mut bytes),
+    }
     let crc = crc32fast::hash(&bytes[MAGIC.len() + 4..]);
     bytes[MAGIC.len()..MAGIC.len() + 4].copy_from_slice(&crc.to_le_bytes());
     bytes
@@ -96,7 +113,7 @@ mod tests {
     #[test]
     fn sink_state_round_trips_and_detects_any_damage() {
         let current = CurrentFile { name: "x".into(), committed: 7, crc: 9, opened_ms: -1 };
-        let state = FileSinkState { next: 3, current: Some(current) };
+        let state = FileSinkState { next: 3, current: Some(current), log: None };
         let checkpoint = Checkpoint { without_stream: 5, ..Checkpoint::default() };
         let good = encode(&state, &checkpoint);
         assert_eq!(decode(&good), Ok((state, checkpoint)));

@@ -85,10 +85,13 @@ impl Machine {
         let mut qemu = Command::new("qemu-system-x86_64");
         // The kernel passes unknown parameters to init as environment variables.
         let told = format!("{CHILD_DIR}=/data#{round} {CHILD_WITHOUT}={without}");
-        qemu.args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m", "768"])
+        qemu.args(["-accel", "tcg,thread=single", "-cpu", "max", "-smp", "2", "-m", "768"])
             .args(["-display", "none", "-nodefaults", "-no-reboot", "-kernel", &self.kernel])
             .args(["-serial", &format!("file:{}", path("console")), "-serial", &format!("file:{}", path("said"))])
-            .args(["-append", &format!("root=/dev/nvme0n1 ro console=ttyS0 quiet panic=-1 init=/init {told}")])
+            .args([
+                "-append",
+                &format!("root=/dev/nvme0n1 ro console=ttyS0 quiet panic=-1 softlockup_panic=1 init=/init {told}"),
+            ])
             .stderr(Stdio::null());
         for disk in ["system", "data"] {
             qemu.args(["-drive", &format!("file={},format=raw,if=none,id={disk}", path(disk))])
@@ -138,6 +141,10 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
             while !machine.said().contains("\nA ") {
                 let console = || fs::read_to_string(machine.dir.path().join("console")).unwrap_or_default();
                 let ended = running.0.try_wait().unwrap();
+                // The emulated kernel has been seen to hang while it boots. That is one more cut during startup.
+                if ended.is_some() && console().contains("soft lockup") {
+                    break;
+                }
                 let waits = ended.is_none() && start.elapsed() < BOOT_MAX;
                 assert!(waits, "seed {seed}, round {round}: {ended:?} {}", console());
                 std::thread::sleep(Duration::from_millis(20));

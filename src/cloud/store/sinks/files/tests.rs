@@ -369,3 +369,65 @@ proptest! {
         }
     }
 }
+
+/// Commits one event of each of `streams`, and returns the bytes that the commit adds for the state.
+fn commit_streams(lane: &LaneFixture, open: &mut (LaneFiles, Checkpoint), streams: usize, seq: u64) -> u64 {
+    let logs = || {
+        let entries = fs::read_dir(lane.path("")).unwrap().flatten();
+        let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("state.log"));
+        logs.map(|entry| (entry.file_name(), entry.metadata().unwrap().len())).collect::<BTreeMap<_, _>>()
+    };
+    let ((files, checkpoint), before) = (open, logs());
+    for n in 0..streams {
+        let arrival = EventArrival { partition: 0, at_ms: 5, is_redelivery: false };
+        checkpoint.audit.observe(&format!("gw-{n}.b.lane"), seq, arrival);
+        let line = format!(r#"{{"node":"gw-{n}","run":"b","seq":{seq},"lane":"lane"}}"#) + "\n";
+        files.write(line.as_bytes()).unwrap();
+    }
+    files.commit(checkpoint).unwrap();
+    let _ = checkpoint.audit.take_changed();
+    assert!(logs().len() <= 1);
+    let added = logs().into_iter().map(|(name, bytes)| bytes - before.get(&name).unwrap_or(&0));
+    added.sum::<u64>() + fs::metadata(lane.path("state")).unwrap().len()
+}
+
+#[test]
+fn commit_writes_only_the_streams_that_have_changed() {
+    let [alone, among_many] = [1, 100_000].map(|known| {
+        let lane = LaneFixture::new();
+        let mut open = lane.open();
+        commit_streams(&lane, &mut open, known, 1);
+        let bytes = (2..12).map(|seq| commit_streams(&lane, &mut open, 1, seq)).sum::<u64>();
+        assert_eq!(lane.counted(), known as u64 + 10);
+        bytes
+    });
+    assert!(among_many <= 2 * alone, "{among_many} and {alone} bytes");
+}
+
+#[test]
+fn audit_log_is_replaced_when_it_has_grown() {
+    let lane = LaneFixture::new();
+    let mut open = lane.open();
+    let written: u64 = (1..=40).map(|seq| commit_streams(&lane, &mut open, 2000, seq)).sum();
+    let kept: usize = lane.backup().iter().filter(|(name, _)| name.starts_with("state")).map(|(_, b)| b.len()).sum();
+    assert!(written > 2 << 20 && kept < 5 << 18, "{written} and {kept} bytes");
+    assert_eq!(lane.counted(), 80_000);
+}
+
+#[test]
+fn damaged_outdated_or_longer_audit_log_costs_no_event() {
+    let lane = LaneFixture::new();
+    let mut open = lane.open();
+    commit_streams(&lane, &mut open, 100, 1);
+    let (name, outdated) = lane.backup().into_iter().find(|(name, _)| name.starts_with("state.log")).unwrap();
+    commit_streams(&lane, &mut open, 10, 2);
+    let backup = lane.backup();
+    let good = &backup[&name];
+    for bad in [outdated, Vec::new(), vec![0; good.len()], [good, &b"torn"[..]].concat()] {
+        fs::remove_dir_all(lane.path("")).and_then(|()| fs::create_dir(lane.path(""))).unwrap();
+        lane.lay_over(&backup);
+        fs::write(lane.path(&name), bad).unwrap();
+        commit_streams(&lane, &mut lane.open(), 1, 3);
+        assert_eq!(lane.counted(), 111);
+    }
+}

@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use futures_util::SinkExt;
-use futures_util::future::try_join3;
+use futures_util::future::try_join;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, CopyInSink, Error, Statement};
@@ -13,7 +13,7 @@ use tokio_postgres::{Client, CopyInSink, Error, Statement};
 use super::rows::Batch;
 use super::schema::{CLEAR_STAGING, Statements};
 use super::session::error_text;
-use crate::store::checkpoint::Checkpoint;
+use crate::store::sinks::shared::RowChange;
 use crate::store::sinks::{CommitStats, RejectedEvents};
 
 /// Starts a transaction with immediate constraints, because a deferred violation could not be traced to a row.
@@ -28,48 +28,37 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Stores `batch` and the checkpoint in one transaction. Returns `None` and commits nothing if the checkpoint in the
-    /// database is not the previous one, because the tables were restored.
+    /// Stores `batch` and the checkpoint in one transaction. Returns `None` and commits nothing if a row of the
+    /// checkpoint has changed in the database. The session must then be closed.
     pub async fn run(
         &self,
         client: &Client,
         batch: &Batch,
         checkpoint: &CheckpointRows,
-        previous: Option<&[u8]>,
     ) -> Result<Option<CommitStats>, Error> {
         let mut done = CommitStats { bytes: batch.bytes(), ..CommitStats::default() };
         if batch.len() > 0 {
-            // Two round trips instead of eight, for the usual case that the table accepts every row. The client sends
+            // Three round trips instead of eight, for the usual case that the table accepts every row. The client sends
             // requests in the order in which they are first polled, and after a failed statement the server executes and
             // commits nothing.
             let (begin, copy) = (client.batch_execute(BEGIN), client.copy_in(&self.statements.store));
-            let ((), is_unchanged, copy) = try_join3(begin, self.has_head(client, previous), copy).await?;
-            if !is_unchanged {
-                return Ok(None);
-            }
+            let ((), copy) = try_join(begin, copy).await?;
             let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
             copy.send(batch.part(0..batch.len())).await?;
-            let (store, commit) = (self.store_checkpoint(client, checkpoint), client.batch_execute("commit"));
-            match try_join3(copy.finish(), store, commit).await {
-                Ok(_) => return Ok(Some(done)),
+            match try_join(copy.finish(), self.store_checkpoint(client, checkpoint)).await {
+                Ok((_, true)) => return client.batch_execute("commit").await.map(|()| Some(done)),
+                Ok((_, false)) => return Ok(None),
                 Err(e) if is_row_error(&e) => client.batch_execute("rollback").await?,
                 Err(e) => return Err(e),
             }
         }
         client.batch_execute(BEGIN).await?;
-        if !self.has_head(client, previous).await? {
+        if !self.store_checkpoint(client, checkpoint).await? {
             return Ok(None);
         }
         self.store(client, batch, &mut done).await?;
-        self.store_checkpoint(client, checkpoint).await?;
         client.batch_execute("commit").await?;
         Ok(Some(done))
-    }
-
-    /// Returns whether the checkpoint in the database has this head.
-    pub async fn has_head(&self, client: &Client, head: Option<&[u8]>) -> Result<bool, Error> {
-        let row = client.query_opt(&self.statements.head, &[&self.subscription, &self.lane]).await?;
-        Ok(row.as_ref().map(|row| row.try_get::<_, &[u8]>(0)).transpose()? == head)
     }
 
     /// Inserts all rows of `batch`. If PostgreSQL rejects a row, bisects the batch to isolate that row.
@@ -142,51 +131,42 @@ impl Committer {
         Ok(())
     }
 
-    async fn store_checkpoint(&self, client: &Client, checkpoint: &CheckpointRows) -> Result<(), Error> {
-        let CheckpointRows { names, numbers: [delivered, missing, first, last, twice, late, last_ms], states } =
-            checkpoint;
-        let (subscription, lane) = (&self.subscription, &self.lane);
-        let row: [&(dyn ToSql + Sync); 11] =
-            [subscription, lane, names, delivered, missing, first, last, twice, late, last_ms, states];
-        client.execute(&self.statements.checkpoint, &row).await.map(|_| ())
+    /// Returns whether all rows had the expected versions.
+    async fn store_checkpoint(&self, client: &Client, checkpoint: &CheckpointRows) -> Result<bool, Error> {
+        let CheckpointRows { names, numbers, states, previous, version } = checkpoint;
+        let mut values: Vec<&(dyn ToSql + Sync)> = vec![&self.subscription, &self.lane, names];
+        values.extend(numbers.iter().map(|column| column as &(dyn ToSql + Sync)));
+        values.extend::<[&(dyn ToSql + Sync); 3]>([states, previous, version]);
+        let written: i64 = client.query_one(&self.statements.checkpoint, &values).await?.try_get(0)?;
+        Ok(usize::try_from(written) == Ok(names.len()))
     }
 }
 
-/// A checkpoint in columnar form (one array per column), ready to be written to PostgreSQL.
+/// The changes of a checkpoint, with one array per column.
+#[derive(Default)]
 pub struct CheckpointRows {
     names: Vec<String>,
     numbers: [Vec<i64>; 7],
     states: Vec<Vec<u8>>,
+    previous: Vec<Option<i64>>,
+    version: i64,
 }
 
 impl CheckpointRows {
-    pub fn head(&self) -> Option<Vec<u8>> {
-        self.states.first().cloned()
-    }
-
-    pub fn of(checkpoint: &Checkpoint) -> Self {
-        let mut head = Vec::new();
-        checkpoint.save_head(&mut head);
+    pub fn of(changes: Vec<RowChange>, version: i64) -> Self {
         let whole = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
-        let (mut names, mut states) = (vec![String::new()], vec![head]);
-        let mut numbers: [Vec<i64>; 7] = std::array::from_fn(|_| vec![0]);
-        numbers[0] = vec![whole(checkpoint.without_stream)];
-        for (name, stream, state) in checkpoint.audit.changed() {
-            names.push(name.to_owned());
-            states.push(state);
-            let of_stream = [
-                whole(stream.delivered),
-                whole(stream.missing),
-                whole(stream.first),
-                whole(stream.last),
-                whole(stream.duplicates_removed),
-                whole(stream.order_violations),
-                stream.last_ms,
-            ];
-            numbers.iter_mut().zip(of_stream).for_each(|(all, one)| all.push(one));
+        let mut rows = Self { version, ..Self::default() };
+        for RowChange { name, previous, state, delivered, summary } in changes {
+            rows.names.push(name);
+            rows.states.push(state);
+            rows.previous.push(previous);
+            let counts =
+                summary.as_ref().map(|s| [s.missing, s.first, s.last, s.duplicates_removed, s.order_violations]);
+            let counts = [delivered].into_iter().chain(counts.unwrap_or_default()).map(whole);
+            let numbers = counts.chain([summary.map_or(0, |stream| stream.last_ms)]);
+            rows.numbers.iter_mut().zip(numbers).for_each(|(all, one)| all.push(one));
         }
-        Self { names, numbers, states }
+        rows
     }
 }
 

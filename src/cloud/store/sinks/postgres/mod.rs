@@ -5,8 +5,8 @@
 //! response to a commit is lost, the checkpoint shows at the next start whether it succeeded. The next batch is built
 //! while the database processes a commit.
 //!
-//! Only one session at a time stores a lane. It holds an advisory lock until it ends, and other processes wait for that
-//! lock.
+//! Processes share a lane through the versions of its checkpoint's rows (`shared`). An advisory lock keeps out those
+//! that read the same subscription from another Pulsar cluster.
 
 mod commit;
 mod queries;
@@ -26,15 +26,21 @@ use self::commit::{CheckpointRows, Committer};
 use self::rows::Rows;
 use self::schema::{NewerSchemaError, Statements};
 use self::session::{DbSession, RunningQuery, SessionError};
+use super::shared::SharedCheckpoint;
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
 use crate::audit::SnapshotError;
 use crate::store::checkpoint::Checkpoint;
-use tidegate_config::cloud::PostgresSink;
+use tidegate_common::sys::random;
+use tidegate_config::cloud::{PostgresSink, Pulsar};
 
 pub use self::queries::{RowSelection, expire, scan};
 
-/// SQLSTATE for a lock timeout.
-const LOCK_NOT_AVAILABLE: &str = "55P03";
+/// Number of attempts to lock a lane before its audit is read for display, and the pause after each.
+const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_PAUSE: Duration = Duration::from_millis(500);
+
+/// A paused process must not keep the rows of its transaction locked.
+const WRITER_SETTINGS: &str = "set idle_in_transaction_session_timeout = '30s'";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
@@ -54,7 +60,10 @@ pub enum PostgresError {
          or delete this lane's rows from that table to reset the checkpoint"
     )]
     Checkpoint { url: String, table: String, source: SnapshotError },
-    #[error("PostgreSQL at {url}: table {table}_streams was restored or changed; resuming from the checkpoint in it")]
+    #[error(
+        "PostgreSQL at {url}: another process has changed table {table}_streams, or it was restored; resuming from \
+         the checkpoint in it"
+    )]
     Changed { url: String, table: String },
 }
 
@@ -83,8 +92,8 @@ struct Table {
     /// The database connection. It is `None` while a background commit is using it, and after a failure.
     session: Option<DbSession>,
     committing: Option<RunningQuery<Option<CommitStats>>>,
-    /// Head of the checkpoint that the database has once the running commit ends.
-    head: Option<Vec<u8>>,
+    /// The rows that the database has once the running commit ends.
+    shared: SharedCheckpoint,
     commit: Arc<Committer>,
     config: PostgresSink,
     rows: Rows,
@@ -100,6 +109,20 @@ impl Table {
     }
 }
 
+/// Returns `false` if the processes of another Pulsar cluster hold the lock for all attempts.
+fn lock_lane(session: &mut DbSession, name: &str, service: &str) -> Result<bool, SessionError> {
+    session.wait_with_grace(Duration::ZERO, async |client| {
+        client.batch_execute(WRITER_SETTINGS).await?;
+        for _ in 0..LOCK_ATTEMPTS {
+            if schema::lock_lane(client, name, service).await? {
+                return Ok(true);
+            }
+            tokio::time::sleep(LOCK_PAUSE).await;
+        }
+        Ok(false)
+    })
+}
+
 /// Checks that the database is reachable and accepts the credentials.
 pub async fn check(config: &PostgresSink) -> Result<(), PostgresError> {
     session::connect(config).await.map(|_| ()).map_err(failed(config, "cannot connect"))
@@ -108,7 +131,7 @@ pub async fn check(config: &PostgresSink) -> Result<(), PostgresError> {
 /// Connects to PostgreSQL, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
 pub fn open(
     config: &PostgresSink,
-    subscription: &str,
+    pulsar: &Pulsar,
     lane: &str,
     runtime: &Handle,
     stopping: &CancellationToken,
@@ -134,26 +157,16 @@ pub fn open(
     if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
         return Err(PostgresError::NewerSchema { url, table, version }.into());
     }
-    let claimed = session
-        .wait_with_grace(Duration::ZERO, async |client| schema::lock_lane(client, &table, subscription, lane).await);
-    let is_ours = match claimed {
-        Err(SessionError::Database(e)) if e.code().is_some_and(|code| code.code() == LOCK_NOT_AVAILABLE) => false,
-        claimed => claimed.map(|()| true).map_err(failed("cannot lock the lane"))?,
-    };
-    let read = session.wait(async |client| schema::load_checkpoint(client, &table, subscription, lane).await);
-    let kept = read.map_err(failed("cannot read the checkpoint"))?;
-    let head = kept.as_ref().map(|(head, _)| head.clone());
-    let checkpoint = kept.map_or(Ok(Checkpoint::default()), |(head, streams)| Checkpoint::from_parts(head, &streams));
-    let checkpoint = checkpoint.map_err(|source| PostgresError::Checkpoint { url, table: table.clone(), source })?;
-    if !is_ours {
-        return Ok(OpenOutcome::OwnedByOther(checkpoint));
-    }
+    let (subscription, lane) = (pulsar.subscription.clone(), lane.to_owned());
+    let locked = lock_lane(&mut session, &format!("{table} {subscription} {lane}"), &pulsar.service);
+    let may_write = locked.map_err(failed("cannot lock the lane"))?;
     let statements = session.wait(async |client| Statements::prepare(client, &table).await);
     let statements = statements.map_err(failed("cannot prepare the statements"))?;
-    let commit = Committer { statements, table, subscription: subscription.to_owned(), lane: lane.to_owned() };
-    let (commit, config) = (Arc::new(commit), config.clone());
-    let sink = Table { session: Some(session), committing: None, head, commit, config, rows: Rows::default() };
-    Ok(OpenOutcome::Owned(Box::new(sink), checkpoint))
+    let (commit, config) = (Arc::new(Committer { statements, table, subscription, lane }), config.clone());
+    let (shared, mut checkpoint) = (SharedCheckpoint::new(random::bits()), Checkpoint::default());
+    let mut sink = Table { session: Some(session), committing: None, shared, commit, config, rows: Rows::default() };
+    sink.refresh(&mut checkpoint)?;
+    Ok(if may_write { OpenOutcome::Owned(Box::new(sink), checkpoint) } else { OpenOutcome::OwnedByOther(checkpoint) })
 }
 
 impl LaneSink for Table {
@@ -173,24 +186,28 @@ impl LaneSink for Table {
         self.rows.len() >= self.config.batch as usize
     }
 
-    /// If the connection is lost, so is the advisory lock, and another process can take over writing.
-    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
-        let mut session = self.session()?;
-        let read = session.wait(async |client| self.commit.has_head(client, self.head.as_deref()).await);
-        if !read.map_err(failed(&self.config, "cannot read the checkpoint"))? {
+    fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
+        let (mut session, seen) = (self.session()?, self.shared.seen());
+        let Committer { table, subscription, lane, .. } = &*self.commit;
+        let rows =
+            session.wait(async |client| schema::read_checkpoint(client, table, [subscription, lane], &seen).await);
+        let rows = rows.map_err(failed(&self.config, "cannot read the checkpoint"))?;
+        if self.shared.is_restored(&rows) {
             return Err(self.changed());
         }
         self.session = Some(session);
-        Ok(None)
+        let invalid = |source| PostgresError::Checkpoint { url: self.config.url.clone(), table: table.clone(), source };
+        Ok(self.shared.merge(rows, checkpoint).map_err(invalid)?)
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         let (session, commit) = (self.session()?, self.commit.clone());
-        let (batch, checkpoint) = (self.rows.take(), CheckpointRows::of(checkpoint));
-        let previous = std::mem::replace(&mut self.head, checkpoint.head());
-        self.committing = Some(session.spawn(move |client| {
-            async move { commit.run(client, &batch, &checkpoint, previous.as_deref()).await }.boxed()
-        }));
+        let changes = self.shared.take_changes(checkpoint);
+        let version = self.shared.version_after(self.shared.newest(&[]));
+        self.shared.record(&changes, version);
+        let (batch, checkpoint) = (self.rows.take(), CheckpointRows::of(changes, version));
+        self.committing =
+            Some(session.spawn(move |client| async move { commit.run(client, &batch, &checkpoint).await }.boxed()));
         Ok(None)
     }
 

@@ -1,8 +1,9 @@
 //! Creates and migrates the PostgreSQL tables, and prepares the statements used by commits.
 
-use tokio_postgres::{Client, Error, Statement};
+use tokio_postgres::{Client, Error, SimpleQueryMessage, Statement};
 
 use super::rows::COLUMNS;
+use crate::store::sinks::shared::{Row, WRITERS};
 
 /// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";
@@ -18,7 +19,8 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 
 /// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
 /// change.
-const MIGRATIONS: [&str; 1] = [r#"
+const MIGRATIONS: [&str; 2] = [
+    r#"
 create table "{}" (
   node text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
@@ -36,7 +38,12 @@ create table "{}_streams" (
   delivered bigint not null, missing bigint not null, first_seq bigint not null, last_seq bigint not null,
   duplicates_removed bigint not null, order_violations bigint not null, last_at timestamptz, state bytea not null,
   primary key (subscription, lane, stream)) with (fillfactor = 50);
-"#];
+"#,
+    r#"
+alter table "{}_streams" add column version bigint not null default 0;
+delete from "{}_streams" where stream = '';
+"#,
+];
 
 /// Error for tables whose schema version is newer than this build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,10 +95,8 @@ pub struct Statements {
     pub merge: Statement,
     /// Inserts a row into the `_rejected` table.
     pub reject: Statement,
-    /// Upserts the checkpoint rows in the `_streams` table.
+    /// Writes those rows of the `_streams` table that have the expected versions, and returns their number.
     pub checkpoint: Statement,
-    /// Reads the head of the checkpoint.
-    pub head: Statement,
 }
 
 pub const CLEAR_STAGING: &str = "delete from tidegate_arrived";
@@ -118,20 +123,21 @@ impl Statements {
              on conflict do nothing"
         );
         let account = format!(
-            "insert into \"{table}_streams\" \
-             select $1, $2, stream, delivered, missing, first_seq, last_seq, twice, late, to_timestamp(nullif(last_ms, 0) / 1000.0), state \
-             from unnest($3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], \
-               $10::bigint[], $11::bytea[]) \
-               s (stream, delivered, missing, first_seq, last_seq, twice, late, last_ms, state) \
-             on conflict (subscription, lane, stream) do update set delivered = excluded.delivered, \
-               missing = excluded.missing, first_seq = excluded.first_seq, last_seq = excluded.last_seq, \
-               duplicates_removed = excluded.duplicates_removed, order_violations = excluded.order_violations, \
-               last_at = excluded.last_at, state = excluded.state"
+            "with changed as (select *, to_timestamp(nullif(last_ms, 0) / 1000.0) last_at \
+               from unnest($3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], \
+                 $10::bigint[], $11::bytea[], $12::bigint[]) \
+                 s (stream, delivered, missing, first_seq, last_seq, twice, late, last_ms, state, previous)), \
+             updated as (update \"{table}_streams\" t set (delivered, missing, first_seq, last_seq, duplicates_removed, \
+                 order_violations, last_at, state, version) \
+               = (c.delivered, c.missing, c.first_seq, c.last_seq, c.twice, c.late, c.last_at, c.state, $13::bigint) \
+               from changed c where (t.subscription, t.lane, t.stream, t.version) = ($1, $2, c.stream, c.previous) \
+               returning 1), \
+             added as (insert into \"{table}_streams\" \
+               select $1, $2, stream, delivered, missing, first_seq, last_seq, twice, late, last_at, state, $13 \
+               from changed where previous is null on conflict do nothing returning 1) \
+             select (select count(*) from updated) + (select count(*) from added)"
         );
-        let head =
-            format!("select state from \"{table}_streams\" where subscription = $1 and lane = $2 and stream = ''");
         Ok(Self {
-            head: client.prepare(&head).await?,
             store: client.prepare(&store).await?,
             copy: client.prepare(&copy).await?,
             merge: client.prepare(&take_over).await?,
@@ -154,28 +160,32 @@ async fn unique_key(client: &Client, table: &str) -> Result<String, Error> {
     found.map_or_else(|| Ok("node, run, lane, seq".to_owned()), |row| row.try_get(0))
 }
 
-/// Acquires the advisory lock that makes this session the only writer of the lane. Waits for up to `lock_timeout`.
-pub async fn lock_lane(client: &Client, table: &str, subscription: &str, lane: &str) -> Result<(), Error> {
-    let name = format!("{table} {subscription} {lane}");
-    client.execute("select pg_advisory_lock(hashtextextended($1, 0))", &[&name]).await.map(|_| ())
+/// Takes the lane's advisory lock, which the sessions that read from one Pulsar `service` share. Returns `false` if
+/// those of another service have it, whose positions mean other events.
+pub async fn lock_lane(client: &Client, lane: &str, service: &str) -> Result<bool, Error> {
+    let [lane, service] = [lane, service].map(|name| (crc32fast::hash(name.as_bytes()) >> 1).max(1));
+    let query = format!(
+        "select pg_advisory_xact_lock({lane}, 0); \
+         select pg_advisory_lock_shared({lane}, {service}) where not exists (select from pg_locks \
+           where locktype = 'advisory' and classid = {lane} and objid not in (0, {service}) and objsubid = 2 \
+           and database = (select oid from pg_database where datname = current_database()))"
+    );
+    let answers = client.simple_query(&query).await?;
+    Ok(matches!(answers.last(), Some(SimpleQueryMessage::CommandComplete(1))))
 }
 
-/// Loads the last saved checkpoint of `lane`. Returns its serialized header and the serialized state of each event
-/// stream.
-pub async fn load_checkpoint(
+/// Reads the rows of the lane's partitions, and those of its streams that are newer than `seen`.
+pub async fn read_checkpoint(
     client: &Client,
     table: &str,
-    subscription: &str,
-    lane: &str,
-) -> Result<Option<(Vec<u8>, Vec<Vec<u8>>)>, Error> {
-    let query = format!("select stream = '', state from \"{table}_streams\" where subscription = $1 and lane = $2");
-    let (mut head, mut streams) = (None, Vec::new());
-    for row in client.query(&query, &[&subscription, &lane]).await? {
-        let state = row.try_get(1)?;
-        match row.try_get(0)? {
-            true => head = Some(state),
-            false => streams.push(state),
-        }
-    }
-    Ok(head.map(|head| (head, streams)))
+    [subscription, lane]: [&str; 2],
+    seen: &[i64],
+) -> Result<Vec<Row>, Error> {
+    let query = format!(
+        "select stream, version, state from \"{table}_streams\" \
+         left join unnest($3::bigint[]) seen on seen % {WRITERS} = version % {WRITERS} \
+         where subscription = $1 and lane = $2 and (stream like '#%' or version > coalesce(seen, -1))"
+    );
+    let rows = client.query(&query, &[&subscription, &lane, &seen]).await?;
+    rows.iter().map(|row| Ok(Row { name: row.try_get(0)?, version: row.try_get(1)?, state: row.try_get(2)? })).collect()
 }

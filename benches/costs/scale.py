@@ -1,0 +1,170 @@
+"""Measures how the cloud's costs grow with the fleet: a start, a commit, and the gain from a second process.
+
+    sudo TIDEGATE=PROGRAM python3 -B scale.py start BEFORE | commit BEFORE | share
+
+BEFORE is a program to compare with. `start` and `commit` need the packages pulsar-client and cryptography, and `share`
+needs PostgreSQL and the control group `cpu`.
+"""
+
+import base64
+import contextlib
+import glob
+import json
+import os
+import re
+import statistics
+import sys
+import time
+
+from rig import TIDEGATE, Cloud, Gateway, Host, at_exit, consumer, ports, read, reading, request, run, sandbox
+from rig import start, table, usage, wait, wait_stored, write
+
+NO_HISTORY = {"enabled": False}
+# One gateway for each of four partitions.
+NAMES = ("gw-0", "gw-15", "gw-4", "gw-1")
+REPORT_TYPE = b"application/vnd.tidegate.report.v1+json"
+
+
+def producer(cloud, topic, **options):
+    import pulsar
+
+    client = pulsar.Client(cloud.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    at_exit.callback(client.close)
+    return client.create_producer(f"persistent://tidegate/{topic}", block_if_queue_full=True, **options)
+
+
+def report(node, key, count):
+    """Returns a signed heartbeat of a gateway that has delivered `count` events."""
+    runs = [{"id": "00ff00ff00ff00ff", "first": 1, "last": count}]
+    present = {"uptime_s": count, "next_s": 60, "lanes": [{"name": "telemetry", "events": 0, "bytes": 0}]}
+    fields = {"node": node, "incarnation": "00ff00ff00ff00ff", "process": "ff00ff00ff00ff00", "software": "0.3.0"}
+    fields |= {"committed": {"number": 0}, "progress": [{"lane": "telemetry", "confirmed": count, "runs": runs}]}
+    line = json.dumps(fields | {"what": {"present": present}}).encode()
+    signature = key.sign(b"DSSEv1 %d %s %d %s" % (len(REPORT_TYPE), REPORT_TYPE, len(line), line))
+    public, signature = (base64.b64encode(raw).decode() for raw in (key.public_key().public_bytes_raw(), signature))
+    return line + b"\n" + json.dumps({"key": f"tidegate-pub-ed25519:{public}", "sig": signature}).encode()
+
+
+def restart(program, cloud, port, last_node, count):
+    """Returns a process once it has read all reports, and the seconds of processor time that this took."""
+    _, process = consumer(program, cloud, port, history=NO_HISTORY)
+    wait(port, "/v1/status", lambda status: not status["control"]["reading"])
+    seconds = usage(process)[0]
+    assert json.loads(request(port, f"/v1/nodes/{last_node}"))["uptime_s"] == count
+    return process, seconds
+
+
+def start_cost(cloud, before):
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    keys = {f"gw-{n}": Ed25519PrivateKey.generate() for n in range(int(os.environ.get("GATEWAYS", 2000)))}
+    reports, last = producer(cloud, "reports/nodes"), list(keys)[-1]
+    (port, process), sent, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
+    for count in map(int, os.environ.get("EACH", "10 100").split()):
+        for sent in range(sent + 1, count + 1):
+            for node, key in keys.items():
+                reports.send_async(report(node, key, sent), None, partition_key=node)
+        reports.flush()
+        wait(port, f"/v1/nodes/{last}", lambda node: node["uptime_s"] == count)
+        time.sleep(10)  # a fleet's reports are spread over a minute, so a snapshot that is due has been saved
+        # The worst case: almost the next snapshot's worth of reports has arrived since.
+        for node in list(keys)[1:]:
+            reports.send_async(report(node, keys[node], count), None, partition_key=node)
+        process.kill()
+        process.wait()
+        reports.flush()
+        earlier, old = restart(before, cloud, next(ports), last, count)
+        earlier.kill()
+        process, new = restart(TIDEGATE, cloud, port, last, count)
+        time.sleep(5)
+        peak = int(read(f"/proc/{process.pid}/status").split("VmHWM:")[1].split()[0])
+        rows.append([len(keys), len(keys) * count, f"{old:.2f}", f"{new:.2f}", f"{new / old:.3f}", peak // 1000])
+    table(["Gateways", "Reports", "Processor seconds before", "now", "ratio", "peak resident MB"], rows)
+
+
+def commit_cost(cloud, before):
+    events, sent, rows = producer(cloud, "telemetry/telemetry-partition-0", batching_enabled=True), 0, []
+
+    def send(node, seq):
+        events.send_async(b"{}", None, properties={"tg_stream": f"gw-{node}.00ff00ff00ff00ff.telemetry", "tg_seq": str(seq)})
+
+    def written(process):
+        return int(read(f"/proc/{process.pid}/io").split("wchar:")[1].split()[0])
+
+    consumers = [consumer(program, cloud, history=NO_HISTORY) for program in (before, TIDEGATE)]
+    for known in (1, 100_000):
+        for node in range(1, known):
+            send(node, 1)
+        costs = []
+        for _ in range(11):
+            begun, sent = [written(process) for _, process in consumers], sent + 1
+            send(0, sent)
+            events.flush()
+            for port, _ in consumers:
+                wait(port, "/v1/audit?node=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
+            costs.append([written(process) - at for (_, process), at in zip(consumers, begun)])
+        rows.append([known, *(round(statistics.mean(cost)) for cost in zip(*costs[1:]))])
+    table(["Known streams", "Bytes written per commit before", "now"], rows)
+
+
+@contextlib.contextmanager
+def quarter_core(process):
+    is_v1 = os.path.isdir("/sys/fs/cgroup/cpu")
+    group = f"/sys/fs/cgroup/{'cpu/' * is_v1}tidegate-{process.pid}"
+    os.mkdir(group)
+    try:
+        write(f"{group}/cpu.cfs_quota_us", "25000") if is_v1 else write(f"{group}/cpu.max", "25000 100000")
+        write(f"{group}/cgroup.procs", str(process.pid))
+        yield
+    finally:
+        process.kill()
+        process.wait()
+        os.rmdir(group)
+
+
+def share(cloud):
+    programs, port, as_postgres = max(glob.glob("/usr/lib/postgresql/*/bin")), next(ports), {"user": "postgres"}
+    os.mkdir("database")
+    run("chown", "postgres", "database")
+    run(f"{programs}/initdb", "--auth=trust", "--encoding=UTF8", "database", **as_postgres)
+    start("postgres", f"{programs}/postgres", "-D", "database", "-p", str(port), "-k", "", **as_postgres)
+    gateways, events = [Gateway(name, Host(), name, cloud) for name in NAMES], int(os.environ.get("EVENTS", 1_000_000))
+    for gateway in gateways:
+        wait(gateway.http, "/v1/status", bool)
+        for first in range(0, events // len(gateways), 500):
+            head = '"specversion":"1.0","source":"/plant","type":"reading"'
+            event = lambda n: f'{{{head},"id":"{n}","subject":"dev-{n % 20}","data":{reading(n % 20).decode()}}}'
+            request(gateway.http, "/v1/events", f"[{','.join(map(event, range(first, first + 500)))}]")
+    wait_stored(cloud.http, events)
+
+    def measure(processes):
+        name = f"run{next(ports)}"
+        sink = [{"kind": "postgres", "url": f"postgres://postgres@127.0.0.1:{port}/postgres", "table": name}]
+        sections = {"pulsar": {"service": cloud.url, "subscription": name}, "sink": sink, "history": NO_HISTORY}
+        with contextlib.ExitStack() as limits:
+            started = [consumer(TIDEGATE, cloud, **sections) for _ in range(processes)]
+            for http, process in started:
+                limits.enter_context(quarter_core(process))
+            for http, _ in started:
+                wait(http, "/v1/status", bool)
+
+            def reach(share):
+                stored = lambda http: re.findall(rb"(?m)^tidegate_cloud_stored_total.* (\d+)$", request(http, "/metrics"))
+                while (count := sum(int(n) for http, _ in started for n in stored(http))) < share * events:
+                    time.sleep(0.2)
+                return count, time.monotonic()
+
+            (first, begun), (last, ended) = reach(0.15), reach(0.85)
+            wait_stored(started[0][0], events)
+        sql = lambda query: run(f"{programs}/psql", "-h", "127.0.0.1", "-p", port, "-U", "postgres", "-Atc", query)
+        assert int(sql(f"select count(*) from {name}")) == events
+        sql(f"drop table {name}")
+        return (last - first) / (ended - begun)
+
+    rounds = [(measure(1), measure(2)) for _ in range(3)]
+    table(["Events/s of one process", "of two", "ratio"], [[f"{a:.0f}", f"{b:.0f}", f"{b / a:.2f}"] for a, b in rounds])
+
+
+others = list(map(os.path.abspath, sys.argv[2:]))
+with sandbox():
+    {"start": start_cost, "commit": commit_cost, "share": share}[sys.argv[1]](Cloud(), *others)

@@ -1,0 +1,145 @@
+//! Saves what the reports have told this process, so that a start verifies only the reports after that.
+//!
+//! The file is a cache. A process reads all retained reports if it is missing or damaged, or if the broker no longer
+//! has what it was made from.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter};
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use super::keys::KeyConflict;
+use super::registry::ReportedState;
+use super::rollout::NodeId;
+use super::state::ControlState;
+use super::{Control, REPORTS, SharedState};
+use crate::topics::Bookmark;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::files;
+use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::artifact::request::AnswerPart;
+
+/// The file's name in `models.dir`. Its number is the version of the format.
+pub const FILE: &str = "reports-1.json.zst";
+
+/// A snapshot is due after as many reports as there are gateways, but at least this many. Saving then costs about a
+/// tenth of what verifying them has.
+const REPORTS_MIN: usize = 1000;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The last report that it covers.
+    pub last_report: Bookmark,
+    /// The ID and length of the rollout log, and the number of records in the keys topic, at that time.
+    log: Option<String>,
+    log_index: u64,
+    records: u64,
+    since_ms: Option<u64>,
+    nodes: Vec<Node>,
+    answers: Vec<(NodeId, String, AnswerPart)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Node {
+    name: NodeId,
+    /// The key that has signed its reports.
+    key: PublicKey,
+    conflict: Option<KeyConflict>,
+    reported: ReportedState,
+}
+
+impl Snapshot {
+    fn of(state: &ControlState, last_report: Bookmark) -> Self {
+        let node = |(name, reported): (&NodeId, &ReportedState)| {
+            let (key, conflict) = (state.keys.of(&state.members, name)?.clone(), state.keys.conflict(name).cloned());
+            Some(Node { name: name.clone(), key, conflict, reported: reported.clone() })
+        };
+        Self {
+            last_report,
+            log: state.rollouts.log().map(str::to_owned),
+            log_index: state.rollouts.index(),
+            records: state.records,
+            since_ms: state.fleet.since_ms(),
+            nodes: state.fleet.after(None).filter_map(node).collect(),
+            answers: state.answers.all(),
+        }
+    }
+
+    /// Returns whether the rollout log and the keys in `state` continue those that the snapshot was made with.
+    pub fn fits(&self, state: &ControlState) -> bool {
+        let is_same_log = self.log.is_none() || self.log.as_deref() == state.rollouts.log();
+        is_same_log && self.log_index <= state.rollouts.index() && self.records <= state.records
+    }
+
+    /// Adds the gateways whose keys still count to `state`, and queues their progress for the audit.
+    pub fn restore(self, state: &mut ControlState) {
+        let mut nodes = Vec::new();
+        for Node { name, key, conflict, reported } in self.nodes {
+            let is_same = state.excluded_at.get(&name).is_none_or(|record| *record <= self.records)
+                && state.keys.of(&state.members, &name).is_none_or(|known| *known == key);
+            if is_same && state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
+                conflict.into_iter().for_each(|conflict| state.keys.restore_conflict(name.clone(), conflict));
+                state.progress.extend(reported.progress.iter().map(|lane| (name.to_string(), lane.clone())));
+                nodes.push((name, reported));
+            }
+        }
+        state.fleet.restore(nodes, self.since_ms);
+        for (node, id, part) in self.answers.into_iter().filter(|(node, ..)| state.fleet.get(node).is_some()) {
+            state.answers.add(node, id, part);
+        }
+    }
+
+    /// Blocks on disk I/O.
+    pub fn load(path: &Path) -> Option<Self> {
+        let read =
+            || Ok::<_, io::Error>(serde_json::from_reader(BufReader::new(zstd::Decoder::new(File::open(path)?)?))?);
+        match read() {
+            Ok(snapshot) => return Some(snapshot),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(file = %path.display(), %error, "ignoring the snapshot of the reports"),
+        }
+        None
+    }
+
+    /// The file is private, because answers hold the logs of gateways.
+    fn save(&self, path: &Path) -> io::Result<()> {
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+        encoder.include_checksum(true)?;
+        let mut json = BufWriter::new(encoder);
+        serde_json::to_writer(&mut json, self)?;
+        path.parent().map_or(Ok(()), files::create_dir_durable)?;
+        files::replace_private(path, &json.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?, 0o600)
+    }
+}
+
+/// Saves a snapshot whenever one is due, until `stop` is canceled.
+pub async fn run(control: Control, stop: CancellationToken) {
+    let log = LogThrottle::default();
+    while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        let Some(snapshot) = take_if_due(&mut control.lock()) else { continue };
+        let path = control.0.snapshot_file.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || snapshot.save(&path)).await
+            && log.should_log("")
+        {
+            let file = control.0.snapshot_file.display();
+            tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check models.dir");
+        }
+    }
+}
+
+fn take_if_due(shared: &mut SharedState) -> Option<Snapshot> {
+    let (reports, last) = shared.unsaved_reports?;
+    // A process that cannot read the log or the keys has misjudged reports.
+    let is_sound = shared.state.unknown_event.is_none() && shared.state.newer_record.is_none();
+    if !is_sound || !shared.topics[REPORTS].is_read || reports < REPORTS_MIN.max(shared.state.fleet.len()) {
+        return None;
+    }
+    shared.unsaved_reports = None;
+    Some(Snapshot::of(&shared.state, last))
+}
