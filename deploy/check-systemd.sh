@@ -73,7 +73,7 @@ rm -rf "$root"
 # life STAGE UNTIL: boots the VM, cuts its power once it prints UNTIL, and shows its results.
 life() {
   : >"$work/log"
-  qemu-system-x86_64 -accel tcg,thread=multi -cpu max -smp 2 -m 768 -display none -nodefaults -no-reboot -serial "file:$work/log" \
+  qemu-system-x86_64 -accel tcg,thread=single -cpu max -smp 2 -m 768 -display none -nodefaults -no-reboot -serial "file:$work/log" \
     -kernel "$kernel" -append "root=/dev/nvme0n1 rw console=ttyS0 quiet net.ifnames=0 check=$1" \
     -drive "file=$work/root.img,format=raw,if=none,id=root" -device nvme,drive=root,serial=root \
     -drive "file=$work/data.img,format=raw,if=none,id=data" -device nvme,drive=data,serial=data &

@@ -100,9 +100,10 @@ def commit_cost(cloud, before):
             begun, sent = [written(process) for _, process in consumers], sent + 1
             send(0, sent)
             events.flush()
+            time.sleep(2)  # the answers to polling would count too
+            costs.append([written(process) - at for (_, process), at in zip(consumers, begun)])
             for port, _ in consumers:
                 wait(port, "/v1/audit?node=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
-            costs.append([written(process) - at for (_, process), at in zip(consumers, begun)])
         rows.append([known, *(round(statistics.mean(cost)) for cost in zip(*costs[1:]))])
     table(["Known streams", "Bytes written per commit before", "now"], rows)
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -17,9 +18,9 @@ use crate::support::cloud::{Cloud, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
-use crate::support::process::{Tidegate, run};
+use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
-use crate::support::setup;
+use crate::support::{eventually, setup};
 use tidegate_pulsar::murmur;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -223,6 +224,30 @@ async fn process_of_another_cluster_stands_by_for_the_same_table() {
     let [mut first, mut second] = [0, 1].map(start);
     first.kill9();
     second.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
+async fn process_that_is_paused_in_the_middle_of_a_commit_loses_its_locks() {
+    const STREAM: &str = "press-1.00ff00ff00ff00ff.telemetry";
+    let (broker, database, dir) = (Broker::shared(), Postgres::start(), tempfile::tempdir().unwrap());
+    broker.create_namespace("paused/telemetry");
+    broker.create_partitioned_topic("paused/telemetry/telemetry", PARTITIONS);
+    let mut cloud = Cloud::start_second(&broker, "paused", &["telemetry"], dir.path(), &(database.sink() + NO_HISTORY));
+    let mut gateway = LaneProducer::connect(&broker, "paused", "telemetry").await;
+    gateway.send(STREAM, 1).await;
+    gateway.flush().await;
+    cloud.wait_delivered(1);
+    let mut psql = database.command("psql");
+    psql.arg(database.url() + "?application_name=tidegate").stdin(Stdio::piped()).stdout(Stdio::null());
+    let commands = ["-c", "begin", "-c", "update events_streams set missing = 0", "-c", "copy events from stdin"];
+    let _paused = Running(psql.args(commands).spawn().unwrap());
+    let copies = || database.sql("select count(*) from pg_stat_activity where query = 'copy events from stdin'");
+    eventually("the paused commit", Duration::from_secs(60), copies, |count| count == "1").await;
+    gateway.send(STREAM, 2).await;
+    gateway.flush().await;
+    eventually("the end of its session", Duration::from_secs(180), copies, |count| count == "0").await;
+    cloud.wait_delivered(2);
 }
 
 /// Starts a process for `service` and `lane` whose file sink uses the shared directory.

@@ -75,7 +75,7 @@ impl Postgres {
         postgres
     }
 
-    fn command(&self, program: &str) -> Command {
+    pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.current_dir(self.dir.path()).env("PGPASSWORD", PASSWORD).stdin(Stdio::null());
         if let Some((uid, gid)) = self.user {

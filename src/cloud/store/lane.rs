@@ -49,9 +49,10 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 /// Failure-free run time after which the sink writer's restart backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Number of conflicts in a row after which this process leaves its partitions to the others, and for how long. A
+/// After this many conflicts without a calm period, this process leaves its partitions to the others for a while. A
 /// stream whose events arrive in the partitions of two processes could otherwise keep one of them from ever committing.
 const CONFLICTS_MAX: u32 = 4;
+const CONFLICT_FREE_MIN: Duration = Duration::from_secs(10);
 const STEP_BACK: Duration = Duration::from_secs(600);
 
 #[derive(Clone)]
@@ -198,25 +199,24 @@ fn store(
     mut chunks: mpsc::Receiver<MessageChunk>,
     runtime: &Handle,
 ) -> Result<LaneExit, LaneError> {
-    let partition_consumer::LaneContext { monitor, metrics, .. } = &setup.consume;
+    let partition_consumer::LaneContext { monitor, .. } = &setup.consume;
     let (mut opened, mut conflicts) = (Some(opened), 0);
     while let Some(writer) = open_writer(setup, runtime).map_err(LaneError::Opening)? {
         if let Some(opened) = opened.take() {
             let _ = opened.send(writer.through().clone());
         }
-        let (started, acknowledged) = (Instant::now(), metrics.acknowledged.get());
+        let started = Instant::now();
         match writer.run(&mut chunks, runtime) {
             Err(e) if e.is_overtaken() && sinks::is_shared(&setup.sink) => {
                 tracing::info!(lane = &**monitor.lane(), sink = setup.sink.name(), "{e}");
             }
             ended => return ended.map(|()| LaneExit::Finished).map_err(LaneError::Storing),
         }
-        let has_worked = metrics.acknowledged.get() > acknowledged || started.elapsed() >= STABLE_AFTER;
-        conflicts = if has_worked { 1 } else { conflicts + 1 };
+        conflicts = if started.elapsed() >= CONFLICT_FREE_MIN { 1 } else { conflicts + 1 };
         if conflicts >= CONFLICTS_MAX {
             monitor.record_warning(format!(
-                "the events of one gateway arrive in the partitions of two processes, so this one leaves its \
-                 partitions to the others for {} minutes",
+                "commits keep conflicting, as when a gateway's events arrive in the partitions of two processes; this \
+                 process leaves its partitions to the others for {} minutes",
                 STEP_BACK.as_secs() / 60
             ));
             return Ok(LaneExit::Outrun);

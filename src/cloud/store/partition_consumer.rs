@@ -492,6 +492,13 @@ impl PartitionConsumer {
         let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, range).await?;
         let (mut count, opened) = (0, Instant::now());
         while let Some(entry) = gap.next().await? {
+            if !*consumer.is_active.borrow() {
+                self.release();
+            }
+            // Whoever claims the partition next reads the rest.
+            if self.claim.is_cancelled() {
+                return Ok(true);
+            }
             count += self.send_entry(entry, opened, consumer).await?;
         }
         if count > 0 {

@@ -196,6 +196,12 @@ impl Table {
         if self.shared.is_restored(&rows) { Err(self.overtaken()) } else { Ok(rows) }
     }
 
+    /// Returns the newest version in the table. Fails if it was restored, or a row of `changes` has changed.
+    fn check(&self, changes: &[RowChange]) -> Result<i64, ClickHouseError> {
+        let rows = self.read_checkpoint(0)?;
+        if SharedCheckpoint::conflicts(&rows, changes) { Err(self.overtaken()) } else { Ok(self.shared.newest(&rows)) }
+    }
+
     fn overtaken(&self) -> ClickHouseError {
         let ClickHouseSink { url, table, .. } = &self.server.config;
         ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
@@ -257,9 +263,9 @@ impl Table {
         Ok(())
     }
 
-    /// Stores `changes`, unless another process has changed one of their rows. `rows` were read without a conflict.
-    fn store_checkpoint(&mut self, changes: &[RowChange], rows: &[Row]) -> Result<(), ClickHouseError> {
-        let (mut newest, mut repeats) = (self.shared.newest(rows), 0);
+    /// Stores `changes`, unless another process has changed one of their rows.
+    fn store_checkpoint(&mut self, changes: &[RowChange]) -> Result<(), ClickHouseError> {
+        let (mut newest, mut repeats) = (self.check(changes)?, 0);
         for attempt in 1..=CHECKPOINT_ATTEMPTS {
             // The server still knows the tokens of commits that a restore has removed. All writers skip them alike.
             let turn = if attempt == CHECKPOINT_ATTEMPTS { random::hex16() } else { repeats.to_string() };
@@ -331,13 +337,11 @@ impl LaneSink for Table {
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
-        let (rows, changes) = (self.read_checkpoint(0)?, self.shared.take_changes(checkpoint));
-        if SharedCheckpoint::conflicts(&rows, &changes) {
-            return Err(self.overtaken().into());
-        }
+        let changes = self.shared.take_changes(checkpoint);
+        self.check(&changes)?;
         let rejected = self.store()?;
         if !changes.is_empty() {
-            self.store_checkpoint(&changes, &rows)?;
+            self.store_checkpoint(&changes)?;
         }
         let bytes = self.lines.len() as u64;
         self.lines.clear();

@@ -39,8 +39,12 @@ pub use self::queries::{RowSelection, expire, scan};
 const LOCK_ATTEMPTS: u32 = 20;
 const LOCK_PAUSE: Duration = Duration::from_millis(500);
 
-/// A paused process must not keep the rows of its transaction locked.
-const WRITER_SETTINGS: &str = "set idle_in_transaction_session_timeout = '30s'";
+/// A paused process must not keep the rows of its transaction locked. No timeout of PostgreSQL 15 applies while a `COPY`
+/// waits for its client, so a writer that starts ends such sessions.
+const WRITER_SETTINGS: &str = "set idle_in_transaction_session_timeout = '30s'; \
+    select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'tidegate' \
+    and usename = current_user and datname = current_database() and state = 'active' and wait_event = 'ClientRead' \
+    and query like 'copy %' and query_start < now() - interval '30s'";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
