@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the benchmarks against real servers and prints their ratios. See benches/README.md for how to read them.
 # usage: deploy/bench.sh [http_ingest|drain|cloud|broker|footprint] [-- benchmark options]    (default: the first two)
+#        deploy/bench.sh fleet N [--help]    simulates N gateways on a Pulsar with two brokers
 # For `broker`, TIDEGATE_BIN names a program that is already built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -12,6 +13,13 @@ if [ "${1:-}" = footprint ]; then
   exec python3 benches/footprint.py "$@"
 fi
 need_rust
+if [ "${1:-}" = fleet ]; then
+  need protoc=protobuf-compiler cc=build-essential python3=python3
+  shift
+  case " $* " in '  ' | *' -h '* | *' --help '*) exec python3 -B benches/fleet/run.py "$@" ;; esac
+  cargo build --release --locked -p tidegate -p tidegate-fleet-simulator --bins
+  exec python3 -B benches/fleet/run.py --programs "${CARGO_TARGET_DIR:-target}/release" "$@"
+fi
 need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go
 which=${1:-all}
 [ $# -gt 0 ] && shift

@@ -61,6 +61,13 @@ YAML
   [ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
   [ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
   ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
+  helm template tidegate $chart --set cloud.replicas=3 >"$work/refused" 2>&1 && exit 1
+  grep -q 'needs sinks that processes can share' "$work/refused"
+  printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
+  helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
+  [ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
+  "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k 1.25.0 "$work/replicas.yml"
+  ok "several replicas need shared sinks, and each gets a volume"
   # wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
   wins() {
     printf '[http]\n%s\n' "$2" >"$work/http"

@@ -1,9 +1,9 @@
-"""Measures how the cloud's costs grow with the fleet: a start, a commit, and the gain from a second process.
+"""Measures how the cloud's costs grow with the fleet: a start, a commit, a second process, and memory.
 
-    sudo TIDEGATE=PROGRAM python3 -B scale.py start BEFORE | commit BEFORE | share
+    sudo TIDEGATE=PROGRAM python3 -B scale.py start [BEFORE] | commit BEFORE | share | memory
 
-BEFORE is a program to compare with. `start` and `commit` need the packages pulsar-client and cryptography, and `share`
-needs PostgreSQL and the control group `cpu`.
+BEFORE is a program to compare with. `share` needs PostgreSQL and the control group `cpu`, and the others need the
+packages pulsar-client and cryptography.
 """
 
 import base64
@@ -54,7 +54,7 @@ def restart(program, cloud, port, last_node, count):
     return process, seconds
 
 
-def start_cost(cloud, before):
+def start_cost(cloud, before=None):
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     keys = {f"gw-{n}": Ed25519PrivateKey.generate() for n in range(int(os.environ.get("GATEWAYS", 2000)))}
@@ -73,8 +73,10 @@ def start_cost(cloud, before):
         process.kill()
         process.wait()
         reports.flush()
-        earlier, old = restart(before, cloud, next(ports), last, count)
-        earlier.kill()
+        old = float("nan")
+        if before:
+            earlier, old = restart(before, cloud, next(ports), last, count)
+            earlier.kill()
         process, new = restart(TIDEGATE, cloud, port, last, count)
         time.sleep(5)
         peak = int(read(f"/proc/{process.pid}/status").split("VmHWM:")[1].split()[0])
@@ -106,6 +108,40 @@ def commit_cost(cloud, before):
                 wait(port, "/v1/audit?node=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
         rows.append([known, *(round(statistics.mean(cost)) for cost in zip(*costs[1:]))])
     table(["Known streams", "Bytes written per commit before", "now"], rows)
+
+
+def memory(cloud):
+    """Each gateway has a key, a report, a stream, and as many pushes as a node's history holds."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    reports = producer(cloud, "reports/nodes")
+    events, log = producer(cloud, "telemetry/telemetry-partition-0", batching_enabled=True), producer(cloud, "rollouts/config")
+    resident = lambda process, kind: int(read(f"/proc/{process.pid}/status").split(kind)[1].split()[0]) // 1000
+    (port, process), known, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
+    # Neither process is the leader, because the embedded broker cannot hold that many inboxes.
+
+    def append(**what):
+        log.send(json.dumps({"at_ms": 1, "by": {"operator": {"name": "bench"}}, "what": what}).encode())
+
+    def page_ms():
+        begun = time.monotonic()
+        assert len(json.loads(request(port, f"/v1/nodes?limit=100&after=gw-{known // 2:06}"))["items"]) == 100
+        return (time.monotonic() - begun) * 1000
+
+    for size in (1000, 100_000):
+        names, known = [f"gw-{n:06}" for n in range(known, size)], size
+        for node in names:
+            reports.send_async(report(node, Ed25519PrivateKey.generate(), 1), None, partition_key=node)
+            events.send_async(b"{}", None, properties={"tg_stream": f"{node}.00ff00ff00ff00ff.telemetry", "tg_seq": "1"})
+        for push in range(8):
+            for first in range(0, len(names), 1000):
+                append(assigned={"nodes": names[first : first + 1000], "target": {"layers": [["fleet", f"{push:064}"]]}})
+        wait(port, f"/v1/nodes/{names[-1]}", lambda node: node["present"] and node["assignment"]["number"] >= size // 125)
+        wait(port, f"/v1/audit?node={names[-1]}", lambda audit: audit["totals"]["delivered"] == 1)
+        time.sleep(10)
+        page = statistics.median(page_ms() for _ in range(200))
+        rows.append([size, resident(process, "VmRSS:"), resident(process, "VmHWM:"), f"{page:.2f}"])
+    table(["Gateways", "Resident MB", "Peak MB", "ms for a page of 100 nodes"], rows)
 
 
 @contextlib.contextmanager
@@ -168,4 +204,4 @@ def share(cloud):
 
 others = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
-    {"start": start_cost, "commit": commit_cost, "share": share}[sys.argv[1]](Cloud(), *others)
+    {"start": start_cost, "commit": commit_cost, "share": share, "memory": memory}[sys.argv[1]](Cloud(), *others)

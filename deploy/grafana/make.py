@@ -53,7 +53,7 @@ EDGE = [
 CLOUD = [
     "Event storage",
     ("Processes storing each lane", "0 means that no process is storing the lane.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_storing{$select})", "{{lane}} ({{sink}})")]),
-    ("Missing events", "Sequence numbers that have not arrived. Events in flight count briefly.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_missing{$select})", "{{lane}} ({{sink}})")]),
+    ("Missing events", "Sequence numbers that have not arrived. Events in flight count briefly.", "short", 6, [("max by (lane, sink) (tidegate_cloud_missing{$select})", "{{lane}} ({{sink}})")]),
     ("Received and stored", "Messages from Pulsar, including duplicates, and events stored.", "short", 6, [(rate("tidegate_cloud_received_total", "lane, sink"), "received {{lane}} ({{sink}})"), (rate("tidegate_cloud_stored_total", "lane, sink"), "stored {{lane}} ({{sink}})")]),
     ("Duplicates removed", "Events that a gateway sent twice or Pulsar redelivered.", "short", 6, [(rate("tidegate_cloud_duplicates_total", "lane, sink"), "duplicate {{lane}} ({{sink}})"), (rate("tidegate_cloud_redelivered_total", "lane, sink"), "redelivered {{lane}} ({{sink}})")]),
     ("Failures", "Sink failures, events rejected by the sink, consumer restarts and undecodable messages.", "short", 8, [(rate("tidegate_cloud_sink_failures_total", "lane, sink"), "store {{lane}} ({{sink}})"), (rate("tidegate_cloud_refused_total", "lane, sink"), "rejected {{lane}} ({{sink}})"), (rate("tidegate_cloud_consumer_restarts_total", "lane, sink"), "consumers {{lane}} ({{sink}})"), (rate("tidegate_cloud_undecodable_total", "lane, sink"), "decode {{lane}} ({{sink}})")]),

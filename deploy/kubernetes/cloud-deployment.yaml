@@ -128,8 +128,8 @@ spec:
     - {name: http, port: 8900, targetPort: http}
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
-# Only one node can mount the volume, so only one process runs, even during an update. In the meantime, events wait in
-# Pulsar. If a database is the only sink, several replicas can run (docs/reference/sinks.md).
+# A single process stops before its successor starts, because only one node can mount the volume. Events wait in Pulsar
+# meanwhile. Several processes each have a volume for their snapshots, and are replaced one by one.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -96,9 +96,9 @@ groups:
       # window in case the cloud was down at that time, and a sum because a replacement pod is a new instance.
       - alert: TidegateCloudMissing
         expr: >-
-          sum without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing) > 0
-          unless sum without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)
-          <= max_over_time(sum without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)[6h:5m] offset 1d)
+          max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing) > 0
+          unless max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)
+          <= max_over_time(max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)[6h:5m] offset 1d)
         for: 15m
         labels: {severity: critical}
         annotations:

@@ -44,6 +44,8 @@ services:
       PULSAR_PREFIX_allowAutoTopicCreation: "false"
       PULSAR_PREFIX_allowAutoSubscriptionCreation: "true"
       PULSAR_PREFIX_brokerDeleteInactiveTopicsEnabled: "false"
+      PULSAR_PREFIX_authorizationAllowWildcardsMatching: "true"
+      PULSAR_PREFIX_managedLedgerCacheEvictionIntervalMs: "1000"
       PULSAR_PREFIX_forceDeleteTenantAllowed: "true"
       PULSAR_PREFIX_forceDeleteNamespaceAllowed: "true"
       PULSAR_PREFIX_webSocketServiceEnabled: "false"

@@ -17,7 +17,7 @@ use_version() {
 use_version $VERSION_DEFAULT
 
 # Before 2.11, a standalone Pulsar keeps its metadata in ZooKeeper. Later versions use RocksDB.
-needs_zookeeper() { [[ $1 == 2.10.* ]]; }
+needs_zookeeper() { [[ $1 == 2.10.* || -n ${opt[zookeeper-port]} ]]; }
 
 # A start takes 5 to 15 s; recovery after a kill under load on a slow disk takes longer.
 readonly READY_SECONDS_DEFAULT=120
@@ -55,6 +55,8 @@ start options (saved in DIR: a later start or restart needs only --name or --dir
   --port N            binary protocol (default: 6650)
   --web-port N        admin REST (default: 8080)
   --bookie-port N     bookie port (default: 3181)
+  --zookeeper-port N  keep the metadata in ZooKeeper on this port, so that other brokers can join
+  --join N            run only a broker, in the cluster whose ZooKeeper has port N; give it the same --name
   --conf KEY=VALUE    a broker or bookie setting, on top of broker.conf; may be repeated
   --heap SIZE         size of the Java heap, and of direct memory (default: 512m)
   --tls-port N, --tls-web-port N, --tls-cert FILE, --tls-key FILE, --tls-ca FILE
@@ -99,7 +101,7 @@ die() {
 name='' dir='' fresh=no wait_seconds=$READY_SECONDS_DEFAULT via='' install=yes lines=60 follow=no with_archive=yes
 # Options saved per instance. An empty value means the saved value, or else the default.
 declare -A opt=()
-readonly REMEMBERED="name version port web-port bookie-port heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
+readonly REMEMBERED="name version port web-port bookie-port zookeeper-port join heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
 declare -A defaults=([port]=6650 [web-port]=8080 [bookie-port]=3181 [heap]=512m [log-level]=info)
 given_conf=() conf=()
 
@@ -122,7 +124,7 @@ set_option() {
       [[ $value != *$'\n'* ]] || die $EXIT_USAGE "--conf requires one line: ${value%%=*}"
       given_conf+=("$value")
       ;;
-    --port | --web-port | --bookie-port | --tls-port | --tls-web-port)
+    --port | --web-port | --bookie-port | --zookeeper-port | --join | --tls-port | --tls-web-port)
       check_number "$1" "$value"
       opt[$key]=$value
       ;;
@@ -158,7 +160,7 @@ parse() {
       --no-archive) with_archive=no && shift ;;
       -f | --follow) follow=yes && shift ;;
       --*=*) set_option "${1%%=*}" "${1#*=}" && shift ;;
-      --name | --dir | --version | --conf | --port | --web-port | --bookie-port | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
+      --name | --dir | --version | --conf | --port | --web-port | --bookie-port | --zookeeper-port | --join | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
         (($# >= 2)) || die $EXIT_USAGE "$1 requires a value (pulsar.sh --help)"
         set_option "$1" "$2" && shift 2
         ;;
@@ -198,7 +200,7 @@ recall() {
   name=${opt[name]}
   use_version "${opt[version]:-$VERSION_DEFAULT}"
   if [[ $fresh == no && -d $dir/data/$(needs_zookeeper "$version" && echo metadata || echo zookeeper) ]]; then
-    die $EXIT_USAGE "Pulsar $version cannot read the metadata in $dir, because only 2.10 uses ZooKeeper; use a different --dir or start --fresh"
+    die $EXIT_USAGE "Pulsar $version cannot read the metadata in $dir, because only 2.10 and --zookeeper-port use ZooKeeper; use a different --dir or start --fresh"
   fi
   # The bookie's port is part of its identity, written into every ledger's metadata.
   if [[ -d $dir/data && $fresh == no && -n ${remembered[bookie-port]:-} && ${remembered[bookie-port]} != "${opt[bookie-port]}" ]]; then
@@ -257,7 +259,7 @@ running_pid() {
   [[ -f $dir/pid ]] || return 1
   pid=$(<"$dir/pid")
   [[ $pid =~ ^[0-9]+$ ]] || return 1
-  alive "$pid" && ps -ww -o args= -p "$pid" 2>/dev/null | grep -qF -- "--config $dir/generated.conf" || return 1
+  alive "$pid" && ps -ww -o args= -p "$pid" 2>/dev/null | grep -qF -- " $dir/generated.conf" || return 1
   printf '%s\n' "$pid"
 }
 
@@ -466,14 +468,18 @@ get_pulsar() {
 
 # Merges broker.conf, the instance's settings and --conf. Each key must occur once: the bookie uses the first, the broker the last.
 write_conf() {
+  # A standalone broker answers a lookup with "stay with me" if the owner has a loopback address, even if the owner is
+  # another broker. 0.0.0.0 reaches the same ports.
+  local advertised=127.0.0.1
+  [[ -z ${opt[zookeeper-port]}${opt[join]} ]] || advertised=0.0.0.0
   {
     cat "$here/broker.conf"
     cat <<CONF
 clusterName=$name
-metadataStoreUrl=
-configurationMetadataStoreUrl=
+metadataStoreUrl=${opt[join]:+zk:127.0.0.1:${opt[join]}}
+configurationMetadataStoreUrl=${opt[join]:+zk:127.0.0.1:${opt[join]}}
 bindAddress=127.0.0.1
-advertisedAddress=127.0.0.1
+advertisedAddress=$advertised
 listeningInterface=$(loopback)
 brokerServicePort=${opt[port]}
 webServicePort=${opt[web-port]}
@@ -500,6 +506,8 @@ java_arguments() {
   args=(-Xms128m "-Xmx${opt[heap]}" "-XX:MaxDirectMemorySize=${opt[heap]}" "-XX:+Use${gc}GC" -XX:+ExitOnOutOfMemoryError
     # Threads and their buffers grow with the cores; a large machine must not need a larger --heap.
     "-XX:ActiveProcessorCount=$((cpus > 8 ? 8 : cpus))"
+    # With two cores, Java would start a thread for each asynchronous task.
+    "-Djava.util.concurrent.ForkJoinPool.common.parallelism=$((cpus > 8 ? 7 : cpus > 2 ? cpus - 1 : 2))"
     -Dio.netty.tryReflectionSetAccessible=true -Djava.net.preferIPv4Stack=true
     -Dio.netty.leakDetection.level=disabled
     "-Dlog4j2.configurationFile=$dir/log4j2.xml" "-Dtidegate.pulsar.logs=$dir/logs" "-Dtidegate.pulsar.level=${opt[log-level]}"
@@ -513,11 +521,16 @@ java_arguments() {
   for module in java.base/{java.lang,java.util,sun.net,java.nio,jdk.internal.misc,jdk.internal.loader,java.util.zip,jdk.internal.platform} java.management/sun.management; do
     args+=(--add-opens "$module=ALL-UNNAMED")
   done
+  if [[ -n ${opt[join]} ]]; then
+    args+=(-cp "$libs/*" org.apache.pulsar.PulsarBrokerStarter --broker-conf "$dir/generated.conf")
+    return
+  fi
   args+=(-cp "$libs/*" org.apache.pulsar.PulsarStandaloneStarter --config "$dir/generated.conf" --no-functions-worker --no-stream-storage
     --bookkeeper-dir "$dir/data/bookkeeper" --bookkeeper-port "${opt[bookie-port]}")
   if needs_zookeeper "$version"; then
-    # Only the process itself connects to ZooKeeper, so the port may differ at every start.
-    args+=(--zookeeper-dir "$dir/data/zookeeper" --zookeeper-port "$(free_port)")
+    # Unless other brokers connect to ZooKeeper, the port may differ at every start.
+    args+=(--zookeeper-dir "$dir/data/zookeeper" --zookeeper-port "${opt[zookeeper-port]:-$(free_port)}")
+    export PULSAR_STANDALONE_USE_ZOOKEEPER=1
   else
     args+=(--metadata-dir "$dir/data/metadata")
   fi
@@ -528,7 +541,7 @@ in_container() { # the engine's options, then --, then the arguments of java
   local options=()
   while [[ $1 != -- ]]; do options+=("$1") && shift; done
   shift
-  "$engine" run "${options[@]}" --network host --user "$(id -u):$(id -g)" -v "$dir:$dir" -w "$dir" --entrypoint java "$image" "$@"
+  "$engine" run "${options[@]}" --network host -e PULSAR_STANDALONE_USE_ZOOKEEPER --user "$(id -u):$(id -g)" -v "$dir:$dir" -w "$dir" --entrypoint java "$image" "$@"
 }
 
 # An unclean shutdown leaves the old bookie's registration in the metadata store. The new bookie deletes it while registering.
@@ -582,7 +595,7 @@ check_ports() { # seconds to wait for them
   local key port who end=$((SECONDS + $1))
   for key in port web-port bookie-port tls-port tls-web-port; do
     port=${opt[$key]}
-    [[ -n $port ]] || continue
+    [[ -n $port && ($key != bookie-port || -z ${opt[join]}) ]] || continue
     while port_taken "$port" && ((SECONDS < end)); do sleep 0.1; done
     port_taken "$port" || continue
     who=$(ss -Hltnp "sport = :$port" 2>/dev/null | sed -n 's/.*users:(("\([^"]*\)",pid=\([0-9]*\).*/ by \1, process \2/p' | head -n 1)

@@ -88,12 +88,14 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
     };
     let config = embedded::load_cloud_config(who.config.as_deref())?;
     let role = who.role.as_ref().unwrap_or(&who.node);
+    let failure = |e| CliError { code: provision_exit_code(&e), message: e.to_string() };
+    let gateway = (access::find_shard(&config, &who.node).map_err(failure)?, who.node.as_str());
     let (done, words) = match command {
-        AccessCommand::Grant { dry_run: true, .. } => (access::grant(&config, &who.node, role, true), WOULD),
-        AccessCommand::Grant { .. } => (access::grant(&config, &who.node, role, false), GRANTED),
-        _ => (access::revoke(&config, &who.node, role), REVOKED),
+        AccessCommand::Grant { dry_run: true, .. } => (access::grant(&config, gateway, role, true), WOULD),
+        AccessCommand::Grant { .. } => (access::grant(&config, gateway, role, false), GRANTED),
+        _ => (access::revoke(&config, gateway, role), REVOKED),
     };
-    print(&render(&done.map_err(|e| CliError { code: provision_exit_code(&e), message: e.to_string() })?, role, words));
+    print(&render(&done.map_err(failure)?, role, words));
     Ok(())
 }
 

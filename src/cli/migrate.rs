@@ -149,7 +149,7 @@ fn migrate(
         migration.check_target_is_empty()?;
     }
     let at_target = CloudConfig { pulsar: target.clone(), clusters: Vec::new(), is_embedded: false, ..config.clone() };
-    let how = ProvisionArgs { config: None, dry_run: false, wait: 0 };
+    let how = ProvisionArgs::default();
     provision::run(&how, &at_target, &mut io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
     migration.check_target_accepts(&topics.to_copy)?;
@@ -174,7 +174,7 @@ fn migrate(
     }
     migration.move_stored_positions(&stored)?;
 
-    let inbox = names::inbox_topic(&config.pulsar.tenant, "");
+    let inbox = names::Shard::FIRST.inbox_topic(&config.pulsar.tenant, "");
     let gateways: Vec<String> =
         topics.to_copy.iter().filter_map(|t| Some(t.strip_prefix(&inbox)?.to_owned())).collect();
     let outcome = Outcome { gateways, left_behind: topics.left_behind };

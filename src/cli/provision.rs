@@ -15,6 +15,9 @@ use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, 
 /// Largest accepted value of `--wait` (one day). A larger value was probably given in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
 
+/// Largest accepted value of `--gateways`. The audit of a lane and a rollout both end there.
+const GATEWAYS_MAX: i64 = 100_000;
+
 pub const AFTER: &str = "\
 Creates the tenant, namespaces, topics and subscriptions, and the settings that keep events safe. The command compares
 Pulsar with the configuration, applies what is missing, and checks again, so it is safe to repeat. It raises settings
@@ -23,15 +26,23 @@ with each other and sets up replication.
 
   tidegate provision --config cloud.toml --dry-run    shows the plan
   tidegate provision --config cloud.toml
+  tidegate provision --config cloud.toml --gateways 20000
+
+With more than 1,000 gateways, it adds namespaces and partitions, and names the broker settings that are too low. Later
+runs keep that size. If the broker matches wildcards, all joined gateways share one permission on the lanes, so a revoked
+one can send until its token expires. The cloud sets those events aside. See docs/how-to/large-fleets.md.
 
 Exit codes: 0 fully provisioned; 64 the configuration, token or cluster must be fixed first; 75 the cluster is
 unreachable, or a step failed temporarily (try again).";
 
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct ProvisionArgs {
     /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used
     #[arg(long, short, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     pub config: Option<PathBuf>,
+    /// Size Pulsar for a fleet of this many gateways [default: its present size, at least 1000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=GATEWAYS_MAX))]
+    pub gateways: Option<u32>,
     /// Print the plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -61,7 +72,8 @@ impl RunError {
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
     let started = Instant::now();
     let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
-    let summary = provision(config, args.dry_run, Duration::from_secs(args.wait), &mut report);
+    let gateways = args.gateways.unwrap_or(0) as usize;
+    let summary = provision(config, gateways, args.dry_run, Duration::from_secs(args.wait), &mut report);
     let ProgressPrinter { out, error, .. } = report;
     let summary = summary.inspect_err(|_| {
         let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error
@@ -144,6 +156,11 @@ impl Progress for ProgressPrinter<'_> {
 /// Loads the configuration and provisions its clusters, with the progress on standard output.
 pub(crate) fn load_and_run(args: &ProvisionArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
+    if config.is_embedded && args.gateways.is_some() {
+        return Err(CliError::usage(
+            "the embedded broker needs no sizing; leave out --gateways, or move to Pulsar with \"tidegate migrate\"",
+        ));
+    }
     run(args, &config, &mut std::io::stdout()).map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 

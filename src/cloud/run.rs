@@ -146,7 +146,6 @@ pub fn start(
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
                 purpose: Purpose::of(sink),
                 consumer_name: format!("tidegate-{}", random::hex16()),
-                has_separate_dirs: matches!(sink, Sink::Files(files) if files.separate_dirs),
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
                 monitor,
                 metrics: cloud_metrics.of((&*lane.name, sink.name())),

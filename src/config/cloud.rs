@@ -223,14 +223,14 @@ section! {
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
         /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
         level: i32 = 3, key(Count(1, 19));
-        /// Whether several cloud processes store this sink, each in a directory of its own. A process then skips the
-        /// events that another one has stored, so a restored directory does not catch up by itself. See
-        /// docs/reference/sinks.md.
-        separate_dirs: bool = false, key(Flag);
         /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
         /// Completed files are uploaded there and then deleted locally. See docs/reference/sinks.md.
         bucket: Option<String> = None,
             key(Optional(BucketUrl)).example("\"https://s3.eu-central-1.amazonaws.com/plant-events/tidegate\"");
+        /// Whether several cloud processes share this sink through its `bucket`, which then also holds the checkpoint.
+        /// Each commit becomes one object, after `rotate_after` or at most 30 s. The server must support conditional
+        /// writes. See docs/reference/sinks.md.
+        shared: bool = false, key(Flag);
         /// AWS region of the bucket. Most S3-compatible servers accept any value.
         region: String = "us-east-1".into(), key(REGION);
         /// Access key ID for the bucket. If not set, the environment variable AWS_ACCESS_KEY_ID is used.

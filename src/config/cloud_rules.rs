@@ -242,6 +242,10 @@ fn bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
         let text = "would lose the files that keep_for or max_bytes deletes; use the bucket's lifecycle rules instead";
         reader.error(KeyPath::in_table::<FilesSink>(index, "bucket"), text);
     }
+    if files.shared && files.bucket.is_none() {
+        let text = "needs a bucket for its checkpoint; set bucket, or use a database";
+        reader.error(KeyPath::in_table::<FilesSink>(index, "shared"), text);
+    }
     if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
         let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";
         reader.error(KeyPath::in_table::<FilesSink>(index, "rotate_bytes"), text);

@@ -101,6 +101,9 @@ pub struct EdgeConfig {
     pub joined: Option<Joined>,
 }
 
+/// Upper limit of `uplink.retry_min`.
+pub const RETRY_MIN_MAX: Duration = Duration::from_secs(300);
+
 section! {
     /// `[node]`: the gateway's name and data directory.
     "node" => Node {
@@ -367,6 +370,9 @@ section! {
         /// disk and takes a new name. Keep it above twice the brokers' `keepAliveIntervalSeconds`.
         busy_timeout: Duration = Duration::from_secs(90),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
+        /// Time over which the first attempt to reconnect is spread, and the shortest delay between attempts. A gateway
+        /// that has joined gets about 1 s per 1,000 gateways from its cloud. A change of the network ends the delay.
+        retry_min: Duration = Duration::from_millis(800), key(Time(Duration::from_millis(800), RETRY_MIN_MAX));
         /// Maximum delay between connection attempts. Below it, the delay is at most a tenth of the outage so far.
         retry_max: Duration = Duration::from_secs(300),
             key(Time(Duration::from_millis(10), Duration::from_secs(3600)));

@@ -181,7 +181,7 @@ impl CloudConfig {
     /// Returns the first sink that keeps all its events in local files. History reads that one.
     pub fn local_files(&self) -> Option<&FilesSink> {
         self.sinks.iter().find_map(|sink| match sink {
-            Sink::Files(files) if files.bucket.is_none() && !files.separate_dirs => Some(files),
+            Sink::Files(files) if files.bucket.is_none() => Some(files),
             _ => None,
         })
     }

@@ -40,6 +40,9 @@ pub struct Joined {
     pub tenant: String,
     pub cluster: String,
     pub standby: Vec<String>,
+    pub shard: u16,
+    /// The value of `uplink.retry_min` in milliseconds, or 0.
+    pub retry_min_ms: u64,
     pub has_token: bool,
     pub has_ca: bool,
     pub root_keys: Vec<String>,
@@ -83,6 +86,7 @@ impl Joined {
             ("uplink", "tenant") => self.tenant.clone(),
             ("uplink", "cluster") => self.cluster.clone(),
             ("uplink", "standby") => self.standby.join(","),
+            ("uplink", "retry_min") if self.retry_min_ms > 0 => format!("{}ms", self.retry_min_ms),
             ("uplink", "token_file") if self.has_token => file(TOKEN_FILE),
             ("uplink", "ca_file") if self.has_ca => file(CA_FILE),
             ("downlink", "root_keys") => self.root_keys.join(","),

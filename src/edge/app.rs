@@ -315,6 +315,7 @@ fn agent_context(mut edge: RunningEdge, source: &ConfigInput, gateway: &HttpCont
     let health = Box::new(move || health::check(&gateway));
     let multiplexer = edge.uplink.multiplexer(&edge.uplink_tasks);
     let link = Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
+    link.0.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
     let link_use = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));

@@ -1,7 +1,6 @@
 //! A blocking client for the admin REST API of one Pulsar cluster.
 //!
-//! Provisioning and the command line use it. On the event path, only the cloud's `gap_reader` does, for what the
-//! binary protocol does not provide.
+//! Provisioning, the command line and the control plane use it. No event depends on it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -83,6 +82,11 @@ impl Admin {
             .build()
             .new_agent();
         Ok(Self { base, agent, authorization: authorization(credentials)? })
+    }
+
+    /// Creates a client for `pulsar.admin`.
+    pub fn of(pulsar: &tidegate_config::cloud::Pulsar) -> Result<Self, AdminError> {
+        Self::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref())
     }
 
     /// Returns the base URL without a trailing slash.

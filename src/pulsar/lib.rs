@@ -8,5 +8,6 @@ pub mod locked;
 pub mod murmur;
 pub mod names;
 pub mod provision;
+pub mod shard;
 pub mod token;
 pub mod wire;

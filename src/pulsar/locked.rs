@@ -13,7 +13,8 @@ use serde::Deserialize;
 
 use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
-use crate::names;
+use crate::names::{self, Shard};
+use crate::shard;
 use tidegate_config::CloudConfig;
 
 /// Omits the lists of clients, which have an entry for each gateway.
@@ -71,8 +72,10 @@ pub fn find(admin: &Admin, config: &CloudConfig) -> Result<Vec<LockedTopic>, Adm
         let request = format!("partitioned-stats?perPartition=true&{SUMS_ONLY}");
         topics.extend(stats(admin, &names::lane_topic(tenant, &lane.name), &request)?.partitions);
     }
-    let reports = names::reports_topic(tenant);
-    topics.insert(reports.clone(), stats(admin, &reports, &format!("stats?{SUMS_ONLY}"))?);
+    let last = Shard::last_in(&admin.get::<Vec<String>>(&format!("namespaces/{tenant}"))?.unwrap_or_default());
+    for reports in (0..=last.reports_partition()).map(|partition| shard::reports_topic(tenant, partition)) {
+        topics.insert(reports.clone(), stats(admin, &reports, &format!("stats?{SUMS_ONLY}"))?);
+    }
     let check = |(topic, sums): (String, Stats)| {
         let listed = sums.topic_epoch.and_then(|_| holder(admin, tenant, &topic));
         let holder = listed.or((sums.waiting_publishers > 0).then_some(Holder::Waiting))?;
@@ -90,7 +93,7 @@ fn holder(admin: &Admin, tenant: &str, topic: &str) -> Option<Holder> {
     let producer = listed.publishers.into_iter().find(is_exclusive)?;
     // The name only says where to look. The proof is a consumer on the same connection, such as a gateway has.
     let claimed = producer.producer_name.as_deref().and_then(|name| name.split('.').next()).unwrap_or_default();
-    let inbox = stats(admin, &names::inbox_topic(tenant, &encode(claimed)), "stats").unwrap_or_default();
+    let inbox = stats(admin, &Shard::FIRST.inbox_topic(tenant, &encode(claimed)), "stats").unwrap_or_default();
     let mut consumers = inbox.subscriptions.into_values().flat_map(|subscription| subscription.consumers);
     let consumer = consumers.find(|c| c.address == producer.address && inbox.owner_broker == listed.owner_broker);
     let role = consumer.and_then(|consumer| consumer.app_id);

@@ -1,9 +1,12 @@
 //! The names that Tidegate uses in Pulsar: namespaces, topics, producers and message properties. [pure]
 
+pub use crate::shard::Shard;
+
 /// The Pulsar namespace for the topics to which gateways send device events.
 pub const TELEMETRY: &str = "telemetry";
 
-/// The Pulsar namespace for configuration updates and device commands, written by the cloud and read by gateways.
+/// The Pulsar namespace for configuration updates and device commands, written by the cloud and read by gateways. A
+/// large fleet has one per [`Shard`].
 pub const CONTROL: &str = "control";
 
 /// The Pulsar namespace for status reports that gateways send to the cloud.
@@ -63,27 +66,14 @@ pub fn dead_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}-dead")
 }
 
-/// Returns the topic that carries configuration and model updates from the cloud to one gateway.
-///
-/// Each message supersedes all earlier ones.
-pub fn inbox_topic(tenant: &str, node: &str) -> String {
-    format!("persistent://{tenant}/{CONTROL}/inbox-{node}")
-}
-
-/// Returns the topic with commands for a node's devices. Each command is pending until the node accepts it or it
-/// expires.
-pub fn commands_topic(tenant: &str, node: &str) -> String {
-    format!("persistent://{tenant}/{CONTROL}/commands-{node}")
-}
-
-/// Returns the topic on which all nodes report their state, keyed by node.
-pub fn reports_topic(tenant: &str) -> String {
-    format!("persistent://{tenant}/{REPORTS}/nodes")
-}
-
 /// Returns the topic with the log of configuration rollouts. Its order is authoritative, and no entry may be lost.
 pub fn rollouts_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/config")
+}
+
+/// Returns the topic with the snapshots of the rollout log.
+pub fn snapshots_topic(tenant: &str) -> String {
+    format!("persistent://{tenant}/{ROLLOUTS}/snapshots")
 }
 
 /// Returns the topic that stores the gateways' public keys. The cloud uses them to verify signed status reports.
@@ -136,6 +126,9 @@ pub fn results_topic(tenant: &str) -> String {
 pub fn gateway_role(node: &str, key: impl std::fmt::Display) -> String {
     format!("gw.{node}.{key}")
 }
+
+/// The wildcard that matches every [`gateway_role`], on a broker with `authorizationAllowWildcardsMatching`.
+pub const GATEWAY_ROLES: &str = "gw.*";
 
 /// Returns the name of the gateway in a [`gateway_role`], or `None` for any other role.
 pub fn node_of_role(role: &str) -> Option<&str> {

@@ -233,7 +233,7 @@ impl Server {
     fn refuses_a_target_with_data(&self, pulsar: &Broker) {
         pulsar.create_namespace(&format!("{TENANT}/control"));
         pulsar.admin("PUT", &format!("persistent/{TENANT}/control/inbox-stranger"), "");
-        topic::send(&pulsar.service_url(), &names::inbox_topic(TENANT, "stranger"), "", &["hello"]);
+        topic::send(&pulsar.service_url(), &names::Shard::FIRST.inbox_topic(TENANT, "stranger"), "", &["hello"]);
         let refusal = self.migrate(pulsar).unwrap_err();
         assert!(refusal.contains("other data in persistent://plant/control/inbox-stranger"), "{refusal}");
         assert!(!self.dir.path().join("broker/migrated").exists(), "the embedded broker can still be used");

@@ -33,7 +33,8 @@ fn second_provisioning_run_changes_nothing() {
     assert_eq!(before["topics"]["persistent://twice/telemetry/alarms-dead"], json!(["tidegate-cloud"]));
     assert_eq!(before["namespaces"]["twice/telemetry"]["retention_policies"]["retentionTimeInMinutes"], 7 * 1440);
     for namespace in ["telemetry", "control", "reports", "rollouts", "models", "cloud"] {
-        assert_eq!(api.namespace_deduplication("twice", namespace).unwrap(), Some(true), "{namespace}");
+        let is_on = !["control", "reports"].contains(&namespace);
+        assert_eq!(api.namespace_deduplication("twice", namespace).unwrap(), Some(is_on), "{namespace}");
     }
     // The log has unlimited retention, reports do not; auto-created topics are not partitioned.
     let policies = |namespace: &str| before["namespaces"][format!("twice/{namespace}")].clone();
@@ -241,7 +242,7 @@ fn provisioning_waits_for_unreachable_cluster_until_timeout() {
     let mut config = tidegate_config::CloudConfig::default();
     let mut out = Vec::new();
     config.pulsar.admin = "http://127.0.0.1:1".into();
-    let args = ProvisionArgs { config: None, dry_run: true, wait: 2 };
+    let args = ProvisionArgs { config: None, gateways: None, dry_run: true, wait: 2 };
     let begun = std::time::Instant::now();
     let error = run(&args, &config, &mut out).unwrap_err();
     assert!(begun.elapsed() >= Duration::from_secs(2), "gave up early");
@@ -365,7 +366,7 @@ fn provisioning_waits_for_freshly_started_cluster_to_initialize() {
     let (error, code) = failure(&config);
     assert!(code == 64 && error.contains("Clusters do not exist"), "{code} {error}");
     config.pulsar.admin = just_starting(&broker.admin_url(), 2);
-    let args = ProvisionArgs { config: None, dry_run: false, wait: 60 };
+    let args = ProvisionArgs { config: None, gateways: None, dry_run: false, wait: 60 };
     let mut out = Vec::new();
     run(&args, &config, &mut out).unwrap();
     let out = String::from_utf8(out).unwrap();

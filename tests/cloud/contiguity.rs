@@ -3,11 +3,10 @@
 //! Pulsar then skips messages (see `ContiguityTracker`). The skipped events must not be lost or stored out of order,
 //! and foreign messages in the topic must not block them.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
-use crate::support::cloud::{Cloud, files_in};
+use crate::support::cloud::Cloud;
 use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::raw_producer::{Checksum, RawProducer, connect};
 use prost::Message as _;
@@ -155,7 +154,7 @@ async fn message_with_non_utf8_metadata_is_skipped_without_blocking_lane() {
 }
 
 /// Sends a message that brokers store, but cannot parse and therefore skip.
-async fn send_unreadable(broker: &Broker, topic: &str) {
+pub async fn send_unreadable(broker: &Broker, topic: &str) {
     let mut producer = RawProducer::open(broker, topic).await;
     producer.send(Checksum::Right, b"\xff\xff", b"x").await;
     producer.finish().await;
@@ -189,35 +188,6 @@ async fn cloud_stores_preceding_events_when_last_pulsar_message_is_unreadable() 
     cloud.wait_delivered(3);
     cloud.stop();
     assert_eq!(cloud.stored("telemetry").len(), 3);
-}
-
-/// Each process has its own directory, so only Pulsar knows what the other one has stored.
-#[tokio::test(flavor = "multi_thread")]
-async fn cloud_takeover_stores_no_duplicates_when_last_pulsar_message_is_unreadable() {
-    let broker = Broker::shared();
-    broker.create_namespace("own/telemetry");
-    broker.create_partitioned_topic("own/telemetry/telemetry", PARTITIONS);
-    let mut gateway = LaneProducer::connect(&broker, "own", "telemetry").await;
-    let pulsar = format!("service = \"{}\"\nadmin = \"{}\"", broker.service_url(), broker.admin_url());
-    let sink = |dir: &Path| files_in(&dir.join("events")) + "separate_dirs = true\n";
-    let start = |dir: &Path| Cloud::start_at(&pulsar, "own", &["telemetry"], dir, &sink(dir));
-    for seq in [4, 8] {
-        gateway.send("oven.00ff00ff00ff00ff.telemetry", seq).await;
-        gateway.flush().await;
-    }
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let mut first = start(dirs[0].path());
-    first.wait_delivered(2);
-    first.stop();
-
-    gateway.send("oven.00ff00ff00ff00ff.telemetry", 12).await;
-    gateway.flush().await;
-    send_unreadable(&broker, "persistent://own/telemetry/telemetry-partition-0").await;
-    let mut second = start(dirs[1].path());
-    second.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64() > Some(0));
-    second.stop();
-    let stored: Vec<u64> = second.stored("telemetry").into_iter().map(|((_, seq), _)| seq).collect();
-    assert_eq!(stored, [12]);
 }
 
 /// Every gateway may write to every lane.

@@ -62,7 +62,7 @@ fn numbered(range: std::ops::Range<usize>) -> Vec<(String, String)> {
 }
 
 async fn write(client: &Client, topic: &str, range: std::ops::Range<usize>) {
-    // Deduplication is on in this namespace: each producer counts from 0 again, and needs a name of its own.
+    // Deduplication may be on in this namespace: each producer counts from 0 again, and needs a name of its own.
     let name = format!("cloud-{}", uuid::Uuid::new_v4());
     send(client, topic, &name, &numbered(range)).await;
 }

@@ -228,7 +228,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     post(&edge);
     edge.wait_for("to report the lock", WITHIN, |edge| edge.log().contains("another client has locked this topic"));
 
-    let inbox = names::inbox_topic("tidegate", "thief");
+    let inbox = names::Shard::FIRST.inbox_topic("tidegate", "thief");
     thief.send(requests::reader(&inbox, "reader".to_owned(), 3, 3, requests::Start::Latest)).unwrap();
     thief.send(requests::producer(LANE, 4, 4, "thief.x", ProducerAccessMode::ExclusiveWithFencing)).unwrap();
     let named = format!("the role gw.thief.1 has locked {LANE}");

@@ -31,11 +31,12 @@ pub struct InProcessLink {
 /// Settings for `node` at the broker of `url`.
 pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
     Settings {
+        shard: Default::default(),
         addresses: vec![Address::parse(url).unwrap()],
         connector: Connector::default(),
         tenant: tenant.to_owned(),
         node: node.to_owned(),
-        retry: RetrySchedule::with_max(Duration::from_millis(800)),
+        retry: RetrySchedule::between(Duration::ZERO, Duration::from_millis(800)),
     }
 }
 

@@ -57,9 +57,10 @@ impl FakeCloud {
         config.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
         tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
         // Create the topics explicitly, independent of the namespace's auto-creation policy.
-        let mine =
-            nodes.iter().flat_map(|node| [names::inbox_topic(tenant, node), names::commands_topic(tenant, node)]);
-        for topic in mine.chain([names::reports_topic(tenant)]) {
+        let mine = nodes.iter().flat_map(|node| {
+            [names::Shard::FIRST.inbox_topic(tenant, node), names::Shard::FIRST.commands_topic(tenant, node)]
+        });
+        for topic in mine.chain([names::Shard::FIRST.reports_topic(tenant)]) {
             broker.admin("PUT", &topic.replace("persistent://", "persistent/"), "");
         }
         let client = client(&broker.service_url()).await;
@@ -67,7 +68,7 @@ impl FakeCloud {
         let options = pulsar::ConsumerOptions::default().with_initial_position(InitialPosition::Earliest);
         let mut reports: pulsar::Consumer<Vec<u8>, _> = client
             .consumer()
-            .with_topic(names::reports_topic(tenant))
+            .with_topic(names::Shard::FIRST.reports_topic(tenant))
             .with_subscription("fake-cloud")
             .with_subscription_type(pulsar::SubType::Exclusive)
             .with_options(options)
@@ -166,7 +167,7 @@ impl FakeCloud {
 
     /// Writes `message` to the inbox of `node` without validating it.
     pub async fn send(&self, node: &str, message: String) {
-        self.put(&names::inbox_topic(&self.tenant, node), node, message).await;
+        self.put(&names::Shard::FIRST.inbox_topic(&self.tenant, node), node, message).await;
     }
 
     /// Returns a valid keyring that revokes these keys.
@@ -186,7 +187,7 @@ impl FakeCloud {
     /// Sends a command, signed by `key`.
     pub async fn command(&self, command: &Command, key: &SecretKey) {
         let envelope = command.to_envelope().signed_by(key);
-        let topic = names::commands_topic(&self.tenant, &command.node);
+        let topic = names::Shard::FIRST.commands_topic(&self.tenant, &command.node);
         self.put(&topic, &command.node, envelope.encode()).await;
     }
 

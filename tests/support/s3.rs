@@ -56,6 +56,9 @@ impl S3 {
         assert!(self.server.is_none(), "the server still runs");
         let log = output_file(&self.dir.path().join("log"));
         let mut command = Command::new("java");
+        let logging = self.dir.path().join("logback.xml");
+        std::fs::write(&logging, "<configuration><root level=\"WARN\"/></configuration>").unwrap();
+        command.arg(format!("-Dlogback.configurationFile={}", logging.display())).arg("-XX:TieredStopAtLevel=1");
         command.arg("-cp").arg(jars().join("*")).args(["org.gaul.s3proxy.Main", "--properties"]);
         command.arg(self.dir.path().join("properties")).stdin(Stdio::null());
         self.server = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
@@ -96,7 +99,9 @@ impl Drop for S3 {
 
 /// Returns the directory of the server's JAR files, downloading them on first use.
 fn jars() -> PathBuf {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("s3proxy");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("s3proxy-4.1.0");
+    let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
     if !dir.join("complete").exists() {
         let pom = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/s3/pom.xml");
         let mut maven = Command::new("mvn");

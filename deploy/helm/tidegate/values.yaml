@@ -62,6 +62,9 @@ edge:
 
 cloud:
   enabled: true
+  # The processes divide each lane's partitions, so more than there are partitions add no throughput. Above 1, every
+  # sink must be PostgreSQL, ClickHouse, or files with a bucket and `shared = true`. See docs/how-to/large-fleets.md.
+  replicas: 1
   config: |
     [pulsar]
     service = "pulsar://pulsar.example:6650"
@@ -89,7 +92,7 @@ cloud:
   # token_file, controller_key, password_file and certificate_file.
   secret: ""
   storage:
-    size: 50Gi
+    size: 50Gi # per replica; with several, it holds only snapshots and model uploads
     className: "" # the cluster's default
   resources:
     requests: {cpu: 200m, memory: 256Mi, ephemeral-storage: 16Mi}

@@ -54,7 +54,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
     let (settings, here) = (config.pulsar.clone(), clock.clone());
     checks.push(Check::blocking("clock", move || {
-        match Admin::new(&settings.admin, &Credentials::from(&settings), settings.ca_file.as_deref()) {
+        match Admin::of(&settings) {
             Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
             // The other checks report the reason.
             Err(_) => clock::check(&here, &written, &[settings.admin]),
@@ -194,7 +194,7 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
 /// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.
 fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
     let pulsar = &config.pulsar;
-    let admin = Admin::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref());
+    let admin = Admin::of(pulsar);
     let locked = admin.and_then(|admin| locked::find(&admin, config)).unwrap_or_default();
     let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
     locked.iter().map(|topic| Finding::from_error("topics", topic, why, "")).collect()
@@ -204,7 +204,7 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
-    match provision(config, true, Duration::ZERO, &mut seen) {
+    match provision(config, 0, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
             let why = "Pulsar does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
@@ -247,7 +247,7 @@ impl Progress for PlanCollector {
             Finding::warning(
                 "provisioned",
                 format!("{}: {what}", remark.cluster),
-                "events may be lost or duplicated",
+                "events may be lost, duplicated or delayed",
                 remedy,
             )
         }));

@@ -49,7 +49,7 @@ pub fn provision(config: &CloudConfig, service: &Address, clock: &Clock) -> Resu
     check_connection(config, service, clock)?;
     eprintln!("provisioning {} …", config.pulsar.admin);
     let mut out = Vec::new();
-    let done = provision::run(&ProvisionArgs { config: None, dry_run: false, wait: 0 }, config, &mut out);
+    let done = provision::run(&ProvisionArgs::default(), config, &mut out);
     let out = String::from_utf8_lossy(&out);
     out.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| eprintln!("tidegate: {line}"));
     done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })

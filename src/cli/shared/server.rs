@@ -65,7 +65,7 @@ impl Server {
 async fn start_broker(config: &CloudConfig, shared: SharedPort) -> Result<RunningBroker, AppError> {
     let broker = tidegate_broker::start_sharing(config, &Clock::system(), Some(shared)).await?;
     let config = config.clone();
-    let provision = move || provision::provision(&config, false, Duration::ZERO, &mut ProgressLog);
+    let provision = move || provision::provision(&config, 0, false, Duration::ZERO, &mut ProgressLog);
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
     broker.stop().await;
     let text = format!("cannot provision the embedded broker: {e}");

@@ -40,6 +40,9 @@ pub const OTHERS: &str = "(others)";
 /// Maximum number of runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get one.
 const RUNS_MAX: usize = 1 << 20;
 
+/// Number of finished runs that a stream keeps once the lane comes close to [`RUNS_MAX`].
+const RUNS_FAIR: usize = 6;
+
 /// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
 ///
 /// A producer can leave a gap after every event, and 100,000 such events take only a few kilobytes on the wire.
@@ -83,6 +86,8 @@ pub enum AuditAction {
     Accept,
     /// Accepts also the events that wait on the gateway, and removes the stream from the audit.
     Close,
+    /// Closes the stream only if nothing of it is missing, waiting or unchecked.
+    CloseIfComplete,
 }
 
 /// Counts of the events of one stream by their fate.
@@ -285,7 +290,10 @@ impl LaneAudit {
         self.mark_changed(index);
         let stream = &mut self.streams[index];
         let (before, was_closed) = (stream.size(), stream.closed);
-        let result = change(stream, self.runs < RUNS_MAX || before.0 == 0);
+        if self.runs >= RUNS_MAX / 4 * 3 {
+            stream.retire_beyond(RUNS_FAIR);
+        }
+        let result = change(stream, self.runs < RUNS_MAX || stream.runs.len() < before.0.max(1));
         let after = stream.size();
         (self.runs, self.intervals) = (self.runs + after.0 - before.0, self.intervals + after.1 - before.1);
         self.open = self.open + usize::from(was_closed) - usize::from(stream.closed);

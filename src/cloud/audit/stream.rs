@@ -135,7 +135,11 @@ impl StreamAudit {
 
     /// Shrinks the old runs that have ended and are complete to their totals.
     fn retire(&mut self) {
-        let old = self.runs.len().saturating_sub(RUNS_KEPT);
+        self.retire_beyond(RUNS_KEPT);
+    }
+
+    pub fn retire_beyond(&mut self, kept: usize) {
+        let old = self.runs.len().saturating_sub(kept);
         if old > 0 {
             let has_ended = |run: &RunAudit| run.closed || run.succeeded_at > 0;
             self.retire_if(|at, run| at < old && has_ended(run) && run.losses.is_empty());
@@ -152,6 +156,10 @@ impl StreamAudit {
 
     /// Carries out an operator's action, and returns the number of events that are no longer expected or unchecked.
     pub fn apply(&mut self, action: AuditAction) -> u64 {
+        if action == AuditAction::CloseIfComplete {
+            let Summary { missing, waiting, unchecked, .. } = self.summary();
+            return if [missing, waiting, unchecked] == [0; 3] { self.apply(AuditAction::Close) } else { 0 };
+        }
         if action == AuditAction::Close {
             (self.closed, self.disk) = (true, None);
         }

@@ -20,7 +20,6 @@ use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, SecretKey, TrustStore};
-use tidegate_pulsar::names;
 
 /// Default lifetime of a command, the same as on a gateway.
 const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
@@ -174,7 +173,7 @@ impl Control {
     async fn enqueue(&self, node: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message =
             OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
-        let topic = names::commands_topic(&self.0.tenant, node);
+        let topic = self.shard(&node.into()).commands_topic(&self.0.tenant, node);
         let turn = node.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
         let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
         self.0.inboxes.send(&topic, &message, || true).await.map_err(|why| RequestError::Unavailable(why.to_string()))

@@ -263,17 +263,18 @@ impl Control {
     fn due_events(&self, watch: &mut ControllerMemory, lead_ms: UnixMs) -> Vec<EventKind> {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
+        let reports = shared.progress(REPORTS);
         let SharedState { state, topics, .. } = &mut *shared;
         let timeout = REJECTION_TIMEOUT.min(self.0.config.absent_after);
         // Until the reports are read, the fleet may include gateways that were removed later.
-        let is_read = topics[REPORTS].is_read && topics[DOCUMENTS].is_read;
+        let is_read = reports.is_read && topics[DOCUMENTS].is_read;
         let mut due = if is_read { process_reports(state, watch, timeout) } else { Vec::new() };
-        let reports_current = topics[REPORTS].is_current;
+        let reports_current = reports.is_current;
         due.extend(state.decide(lead_ms, reports_current));
         if reports_current {
             let current_since = *watch.reports_since.get_or_insert_with(Instant::now);
             // Mark nodes absent only after watching the reports long enough to notice an absence.
-            let since = topics[REPORTS].since.unwrap_or(current_since);
+            let since = reports.since.unwrap_or(current_since);
             let patience = self.0.config.absent_after;
             let is_seen = since.elapsed() >= patience && current_since.elapsed() >= patience.min(REPORT_GAP_GRACE);
             let recently_checked = watch.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);

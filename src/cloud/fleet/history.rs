@@ -1,7 +1,10 @@
 //! Keeps the newest rollout log events and each node's newest assignments, so that operators can see who changed what
 //! and when. [pure]
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
 
 use super::rollout::{
     Assignment, Author, Event, EventKind, EventRejection, NodeId, RolloutId, Rollouts, Stack, TargetDigest, UnixMs,
@@ -10,7 +13,7 @@ use super::rollout::{
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
-/// Maximum number of history entries in memory. The rollout log has all of them.
+/// Maximum number of history entries that are kept.
 pub const LINES_MAX: usize = 10_000;
 
 /// Maximum number of past configuration changes remembered per gateway, for finding a version to roll back to.
@@ -21,14 +24,14 @@ pub const CHANGES_MAX: usize = 8;
 const NAMED_MAX: usize = 20;
 
 /// One entry of the rollout history: a change made by an operator, or an automatic decision of the rollout controller.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// Index of the event in the rollout log.
     pub index: u64,
     pub at_ms: UnixMs,
     pub by: String,
     /// The event kind, as one word.
-    pub what: &'static str,
+    pub what: Cow<'static, str>,
     pub rollout: Option<RolloutId>,
     /// SHA-256 of the configuration document that the event refers to, if any.
     pub target: Option<TargetDigest>,
@@ -44,7 +47,7 @@ pub struct HistoryEntry {
 }
 
 /// One configuration change on a gateway and its outcome. Used to find a version to roll back to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     pub number: u64,
     pub at_ms: UnixMs,
@@ -59,13 +62,13 @@ pub struct Change {
 }
 
 /// Recent rollout log events and each node's recent assignments.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History {
     lines: VecDeque<HistoryEntry>,
     nodes: BTreeMap<NodeId, Changes>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Changes {
     /// The node's recent assignments, oldest first.
     known: VecDeque<Change>,
@@ -138,7 +141,7 @@ impl History {
         })
     }
 
-    /// Returns whether older history entries were dropped from memory and remain only in Pulsar.
+    /// Returns whether older history entries were dropped.
     pub fn is_truncated(&self) -> bool {
         self.lines.len() >= LINES_MAX
     }
@@ -207,7 +210,7 @@ impl HistoryEntry {
     }
 
     fn describe(&mut self, what: &EventKind) {
-        let mut name = |word, rollout: Option<&RolloutId>| (self.what, self.rollout) = (word, rollout.cloned());
+        let mut name = |word, id: Option<&RolloutId>| (self.what, self.rollout) = (Cow::Borrowed(word), id.cloned());
         match what {
             EventKind::Begun { .. } => name("begun", None),
             EventKind::Claimed => name("claimed", None),

@@ -37,7 +37,7 @@ impl Control {
         let nodes = {
             let shared = self.lock();
             // Until the reports are read, a key may be from before a mark.
-            if !(shared.is_leader && shared.topics[KEYS].is_read && shared.topics[REPORTS].is_read) {
+            if !(shared.is_leader && shared.topics[KEYS].is_read && shared.progress(REPORTS).is_read) {
                 return Ok(());
             }
             shared.state.keys.to_pin(&shared.state.members)

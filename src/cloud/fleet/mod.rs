@@ -5,7 +5,7 @@
 //!  operators ─ api ──► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, History)
 //!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)     ▲ every process
 //!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)       │ has all state
-//!                                            reports/nodes ──────► reader ─► state (Fleet)         ▼
+//!                                            reports/nodes-… ────► reader ─► state (Fleet)         ▼
 //!                                                                              │
 //!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
 //!                             └► sender: signs assignments ─► control/inbox-… ◄┘
@@ -37,6 +37,7 @@ pub(crate) mod joining;
 mod key_pinning;
 pub mod keys;
 mod layers;
+mod log_snapshot;
 pub mod membership;
 mod metrics;
 pub(crate) mod model_assignment;
@@ -49,6 +50,7 @@ pub(crate) mod operator_requests;
 mod permissions;
 pub mod policy;
 pub mod processes;
+mod readers;
 pub mod registry;
 pub mod reports;
 pub mod rollout;
@@ -58,7 +60,7 @@ pub mod state;
 mod trust_check;
 pub mod views;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -66,28 +68,25 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::documents::UploadInfo;
 use self::joining::Joining;
+use self::log_snapshot::UnsavedEvents;
 use self::membership::Refused;
-use self::membership::record::{Record, RecordError};
 use self::metrics::{ControlMetrics, GatewayCollector};
 use self::permissions::Permissions;
-use self::reports::ReportRejection;
 use self::rollout::{Author, Event, EventKind};
-use self::snapshot::Snapshot;
 use self::state::{ApplyResult, ControlState};
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::senders::Senders;
 use crate::topics::{
-    self, Bookmark, Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX,
-    ReadBackWriter, TopicError, TopicEvent, WriteError, Writer,
+    Bookmark, Cluster, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, ReadBackWriter,
+    TopicError, WriteError, Writer,
 };
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, random};
-use tidegate_config::CloudConfig;
 use tidegate_config::edge::Downlink;
+use tidegate_config::{CloudConfig, cloud};
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artifact::{KeyError, SecretKey, TrustStore};
 use tidegate_pulsar::names;
@@ -95,9 +94,6 @@ use tidegate_pulsar::names;
 /// Number of locks that serialize device commands. Gateways are hashed onto them, so a stuck write blocks only 1 in 64
 /// gateways.
 const COMMAND_LOCKS: usize = 64;
-
-/// Minimum interval between log lines about reports that were rejected for the same reason.
-const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval between updates of the gauges that are computed from the state.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
@@ -132,7 +128,9 @@ struct Inner {
     /// Random name that identifies this process in the rollout log. Changes with every start.
     name: String,
     key: Option<SecretKey>,
-    snapshot_file: PathBuf,
+    /// The directory with the snapshots of the reports.
+    snapshot_dir: PathBuf,
+    pulsar: cloud::Pulsar,
     metrics: ControlMetrics,
     state: Mutex<SharedState>,
     /// Per-lane delivery monitors, which are notified when a gateway reports that it lost events.
@@ -155,9 +153,10 @@ struct Inner {
 #[derive(Default)]
 struct SharedState {
     state: ControlState,
-    topics: [TopicProgress; 4],
-    /// The number of reports since the last snapshot, and the last of them.
-    unsaved_reports: Option<(usize, Bookmark)>,
+    topics: Vec<TopicProgress>,
+    /// For each partition of the reports, their number since its last snapshot, and the last of them.
+    unsaved_reports: BTreeMap<usize, (usize, Bookmark)>,
+    unsaved_events: UnsavedEvents,
     is_leader: bool,
     term: Option<LeaderTerm>,
     election_problem: Option<String>,
@@ -195,8 +194,9 @@ pub(crate) enum TopicState {
 /// Index of the rollout log's topic in `SharedState::topics`. The next constants index the other control topics.
 pub(crate) const LOG: usize = 0;
 pub(crate) const DOCUMENTS: usize = 1;
-pub(crate) const REPORTS: usize = 2;
-const KEYS: usize = 3;
+const KEYS: usize = 2;
+/// The first partition of the reports. The others follow.
+pub(crate) const REPORTS: usize = 3;
 
 /// Error from appending an event to the rollout log. The event was either not applied or not confirmed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -238,7 +238,7 @@ impl Control {
         let (log, log_work) = writer(names::rollouts_topic(&tenant));
         let (documents, documents_work) = writer(names::documents_topic(&tenant));
         let (keys, keys_work) = writer(names::keys_topic(&tenant));
-        let (release_marks, marks_work) = writer(names::reports_topic(&tenant));
+        let (release_marks, marks_work) = writer(names::Shard::FIRST.reports_topic(&tenant));
         tasks.spawn_contained("control keys", keys_work);
         tasks.spawn_contained("control release marks", marks_work);
         tasks.spawn_contained("control log", log_work);
@@ -253,7 +253,8 @@ impl Control {
             clock: clock.clone(),
             name: random::hex16(),
             key,
-            snapshot_file: config.models.dir.join(snapshot::FILE),
+            snapshot_dir: config.models.dir.clone(),
+            pulsar: config.pulsar.clone(),
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
@@ -275,68 +276,6 @@ impl Control {
         tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
-    }
-
-    /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the
-    /// broker has lost what was read.
-    async fn read_topics(self, trust: TrustStore, stop: CancellationToken) {
-        let path = self.0.snapshot_file.clone();
-        let mut snapshot = tokio::task::spawn_blocking(move || Snapshot::load(&path)).await.unwrap_or_default();
-        loop {
-            self.read_until_rewound(snapshot.take(), stop.child_token()).await;
-            if stop.is_cancelled() {
-                return;
-            }
-            *self.lock() = SharedState::new(&trust, self.0.is_join_required);
-            // Otherwise the next start finds out again.
-            let _ = files::remove_if_exists(&self.0.snapshot_file);
-        }
-    }
-
-    async fn read_until_rewound(&self, snapshot: Option<Snapshot>, stop: CancellationToken) {
-        let tenant = &self.0.tenant;
-        let [log_is_read, keys_are_read] = [(); 2].map(|()| CancellationToken::new());
-        let follow = |topic: String, which: usize, take: fn(&Self, Entry), mut snapshot: Option<Snapshot>| {
-            let (this, log_is_read, keys_are_read) = (self.clone(), log_is_read.clone(), keys_are_read.clone());
-            let (rewound, last) = (stop.clone(), snapshot.as_ref().map(|snapshot| snapshot.last_report));
-            let heard = move |heard| {
-                if let Some(found) =
-                    snapshot.take_if(|_| matches!(heard, TopicEvent::Message(_) | TopicEvent::CaughtUp))
-                {
-                    found.restore(&mut this.lock().state);
-                    this.forward_progress();
-                }
-                match heard {
-                    TopicEvent::Rewound => rewound.cancel(),
-                    TopicEvent::Message(entry) => take(&this, entry),
-                    TopicEvent::CaughtUp => {
-                        this.caught_up(which);
-                        match which {
-                            LOG => log_is_read.cancel(),
-                            KEYS => {
-                                keys_are_read.cancel();
-                                this.0.permissions.changed.notify_one();
-                            }
-                            _ => {}
-                        }
-                    }
-                    TopicEvent::Problem(why) => this.set_problem(which, why),
-                }
-            };
-            topics::tail_after(self.0.cluster.clone(), topic, last, stop.clone(), heard)
-        };
-        let log = follow(names::rollouts_topic(tenant), LOG, Self::handle_event, None);
-        let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::handle_document, None);
-        let keys = follow(names::keys_topic(tenant), KEYS, Self::handle_keys, None);
-        // Reports are checked against the log and the pinned keys, so read those first.
-        let reports = async {
-            let both = async { tokio::join!(log_is_read.cancelled(), keys_are_read.cancelled()) };
-            if stop.run_until_cancelled(both).await.is_some() {
-                let snapshot = snapshot.filter(|snapshot| self.with(|state| snapshot.fits(state)));
-                follow(names::reports_topic(tenant), REPORTS, Self::handle_report, snapshot).await;
-            }
-        };
-        tokio::join!(Box::pin(keys), Box::pin(log), Box::pin(documents), Box::pin(reports));
     }
 
     /// Periodically forgets silent nodes and updates the gauges that are computed from the state.
@@ -390,6 +329,7 @@ impl Control {
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control device lists", device_lists::run(self.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control log snapshots", log_snapshot::run(self.clone(), tasks.clone()));
         tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
     }
 
@@ -413,10 +353,10 @@ impl Control {
     }
 
     pub(crate) fn topic_state(&self, which: usize) -> TopicState {
-        match self.lock().topics.get(which) {
-            Some(TopicProgress { is_read: true, .. }) | None => TopicState::Read,
-            Some(TopicProgress { problem: Some(why), .. }) => TopicState::Problem(why.clone()),
-            Some(_) => TopicState::Reading,
+        match self.lock().progress(which) {
+            TopicProgress { is_read: true, .. } => TopicState::Read,
+            TopicProgress { problem: Some(why), .. } => TopicState::Problem(why),
+            _ => TopicState::Reading,
         }
     }
 
@@ -434,131 +374,6 @@ impl Control {
 
     fn now_ms(&self) -> u64 {
         self.0.clock.unix_ms_or_zero()
-    }
-
-    fn caught_up(&self, which: usize) {
-        let mut shared = self.lock();
-        let rollouts = &shared.state.rollouts;
-        let is_headless = which == LOG && rollouts.index() > 0 && rollouts.log().is_none();
-        let Some(topic) = shared.topics.get_mut(which) else { return };
-        let since = topic.since.or_else(|| Some(Instant::now()));
-        let now = TopicProgress { is_read: true, is_current: true, since, problem: None };
-        let was_read = std::mem::replace(topic, now).is_read;
-        if is_headless && !was_read {
-            tracing::warn!(
-                "the oldest events of the rollout log are missing, possibly deleted by Pulsar's retention; gateways may \
-                 reject new configurations as outdated, so check them with `tidegate nodes`"
-            );
-        }
-    }
-
-    fn set_problem(&self, which: usize, why: String) {
-        let mut shared = self.lock();
-        let Some(topic) = shared.topics.get_mut(which) else { return };
-        topic.is_current = false;
-        // Log each distinct reason once, because the reader retries every few seconds.
-        if topic.problem.as_ref() != Some(&why) {
-            tracing::warn!(reason = why, "cannot read a control topic; retrying");
-            topic.problem = Some(why);
-        }
-    }
-
-    fn handle_event(&self, entry: Entry) {
-        let mut shared = self.lock();
-        shared.topics[LOG].problem = None;
-        let previous_unknown = shared.state.unknown_event;
-        let applied = shared.state.apply_event(entry.payload.as_deref());
-        if shared.state.unknown_event != previous_unknown {
-            tracing::error!(
-                index = applied.index,
-                "the rollout log has an event from a newer Tidegate version, so this process cannot manage rollouts; \
-                 upgrade it"
-            );
-        }
-        if !shared.is_leader {
-            // A new leader sends all outstanding assignments anyway.
-            shared.state.to_send.clear();
-        }
-        self.0.log.notify(&entry, applied);
-    }
-
-    fn handle_document(&self, entry: Entry) {
-        let mut shared = self.lock();
-        shared.topics[DOCUMENTS].problem = None;
-        let by = entry.property(BY).unwrap_or_default().to_owned();
-        let origin = UploadInfo { position: entry.position, by, at_ms: entry.published_ms };
-        let stored = shared.state.apply_document(entry.payload.as_deref(), origin);
-        if shared.topics[LOG].is_read {
-            shared.state.trim_documents();
-        }
-        if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "skipping an invalid document, device list or keyring read from Pulsar");
-        }
-        if !shared.is_leader {
-            shared.state.to_send.clear();
-        }
-        self.0.documents.notify(&entry, stored.map(|_| ()).map_err(|refusal| refusal.to_string()));
-    }
-
-    fn handle_keys(&self, entry: Entry) {
-        let mut shared = self.lock();
-        shared.topics[KEYS].problem = None;
-        match Record::decode(entry.payload.as_deref().unwrap_or_default()) {
-            Ok(record) => {
-                let state = &mut shared.state;
-                let applied = state.apply_record(record);
-                for node in applied.iter().flatten() {
-                    match state.members.get(node).and_then(|gateway| gateway.sender(self.0.is_join_required)) {
-                        Some(sender) => self.0.senders.set(node.as_str(), sender),
-                        None => self.0.senders.remove(node.as_str()),
-                    }
-                }
-                if !state.members.cleanups().is_empty() {
-                    self.0.permissions.changed.notify_one();
-                }
-                self.0.keys.notify(&entry, applied.map(drop));
-            }
-            Err(newer @ RecordError::Newer(_)) => {
-                tracing::error!("{newer}");
-                shared.state.newer_record = Some(newer.to_string());
-            }
-            Err(reason) => tracing::warn!(%reason, "skipping a message"),
-        }
-        // An incomplete table would make genuine events look forged.
-        if shared.state.newer_record.is_none() {
-            self.0.senders.set_read_through(entry.position);
-        }
-    }
-
-    fn handle_report(&self, entry: Entry) {
-        let mut shared = self.lock();
-        shared.topics[REPORTS].problem = None;
-        shared.unsaved_reports = Some((shared.unsaved_reports.map_or(1, |(reports, _)| reports + 1), entry.bookmark()));
-        if let Some(mark) = entry.property(RELEASE_MARK) {
-            return shared.state.apply_release_mark(mark);
-        }
-        let now = self.now_ms();
-        // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
-        let received_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
-        shared.state.fleet.is_live = shared.topics[REPORTS].is_current;
-        if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), received_ms) {
-            // Reports from before this process started were counted and logged when they arrived.
-            if shared.topics[REPORTS].is_read {
-                self.0.metrics.dropped(dropped.code());
-                shared.log_rejected_report(entry.key.as_deref(), &dropped);
-            }
-        }
-        drop(shared);
-        self.forward_progress();
-    }
-
-    /// Passes the progress that gateways have reported to the audits.
-    fn forward_progress(&self) {
-        let progress = std::mem::take(&mut self.lock().state.progress);
-        for (node, progress) in progress {
-            let lanes = self.0.lanes.iter().filter(|lane| **lane.lane() == *progress.lane);
-            lanes.for_each(|lane| lane.report(&node, progress.clone()));
-        }
     }
 
     /// Appends an event to the rollout log and waits until it has been read back and applied.
@@ -585,16 +400,17 @@ impl SharedState {
     fn new(trust: &TrustStore, is_join_required: bool) -> Self {
         let mut state = ControlState::new(trust.clone());
         state.keys.is_join_required = is_join_required;
-        Self { state, ..Self::default() }
+        Self { state, topics: vec![TopicProgress::default(); REPORTS + 1], ..Self::default() }
     }
 
-    fn log_rejected_report(&mut self, key: Option<&str>, dropped: &ReportRejection) {
-        let now = Instant::now();
-        let logged_at = self.rejection_logged_at.get(dropped.code());
-        if logged_at.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
-            self.rejection_logged_at.insert(dropped.code(), now);
-            tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further rejections for the same \
-                 reason are counted but not logged");
+    /// Returns the progress of a topic. That of [`REPORTS`] covers all partitions.
+    fn progress(&self, which: usize) -> TopicProgress {
+        let all = || self.topics.iter().skip(which).take(if which == REPORTS { usize::MAX } else { 1 });
+        TopicProgress {
+            is_read: all().all(|topic| topic.is_read),
+            is_current: all().all(|topic| topic.is_current),
+            since: all().map(|topic| topic.since).max().flatten(),
+            problem: all().find_map(|topic| topic.problem.clone()),
         }
     }
 }

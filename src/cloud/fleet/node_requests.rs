@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::joining::{JoinError, Joining};
@@ -12,6 +13,8 @@ use super::operator_requests::RequestError;
 use super::rollout::{EventKind, NodeId};
 use super::views::time;
 use super::{AppendError, Control, KEYS, RELEASE_MARK};
+use crate::audit::AuditAction;
+use crate::store::lane_monitor::NodePattern;
 use crate::topics::{Cut, OutgoingMessage};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
@@ -27,6 +30,9 @@ const EXPIRES_IN_MAX: Duration = DAY.saturating_mul(3650);
 
 /// Time for which a request waits for the broker. The work then goes on in the background.
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Time for which a removal waits until the sinks have closed the gateway's streams.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Request body of `POST /v1/join-tokens`.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -249,7 +255,12 @@ impl Control {
 
     pub async fn remove_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {
         self.catch_up_with_keys().await?;
-        self.exclude(node, ExclusionKind::Remove, by).await
+        let change = self.exclude(node, ExclusionKind::Remove, by).await?;
+        // A stream that stays open shows in the audit, where the operator can close it.
+        let lanes = self.0.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
+        let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, NodePattern(node.to_string())));
+        let _ = tokio::time::timeout(CLOSE_WAIT_MAX, join_all(closed)).await;
+        Ok(change)
     }
 
     pub async fn replace(&self, node: &NodeId, request: &ReplaceRequest, by: &str) -> Result<NodeChange, RequestError> {

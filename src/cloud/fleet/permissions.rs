@@ -7,7 +7,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
@@ -20,12 +21,15 @@ use super::{Control, LOG};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::ErrorClass;
-use tidegate_pulsar::names;
+use tidegate_pulsar::names::{self, Shard};
 use tidegate_pulsar::provision::{ProvisionError, access};
 
 /// Number of gateways whose permissions are read at the same time. A change takes all turns, because Pulsar keeps the
-/// permissions of a namespace in one record.
-const TURNS: u32 = 4;
+/// permissions of a namespace in one record. Only a grant that changes nothing but a later shard takes one.
+const TURNS: u32 = 8;
+
+/// Time for which the number of shards is remembered.
+const SHARDS_TTL: Duration = Duration::from_secs(5);
 
 /// Time that the process which wrote a record gets to do its work alone.
 const HEAD_START: Duration = Duration::from_secs(2);
@@ -43,6 +47,7 @@ pub struct Permissions {
     /// Whether the cloud creates broker tokens, and so grants permissions itself.
     is_granting: bool,
     cleaning: Mutex<()>,
+    last_shard: Mutex<Option<(Instant, Shard)>>,
     /// Notified when the keys topic has been read, or has new work.
     pub changed: Notify,
 }
@@ -53,6 +58,8 @@ struct ClusterAdmin {
     turns: Arc<Semaphore>,
     /// The roles that this process has granted. A concurrent withdrawal can leave any part of their permissions.
     granted: Mutex<BTreeSet<String>>,
+    /// Whether the last grant changed no shared permission.
+    has_wildcard: AtomicBool,
 }
 
 pub struct GrantFailure {
@@ -78,9 +85,27 @@ impl Permissions {
             config: Arc::new(config),
             turns: Arc::new(Semaphore::new(TURNS as usize)),
             granted: Mutex::default(),
+            has_wildcard: AtomicBool::new(false),
         };
         let clusters = access::split_by_cluster(config).into_iter().map(admin).collect();
-        Self { clusters, is_granting, cleaning: Mutex::default(), changed: Notify::new() }
+        let (cleaning, last_shard) = Default::default();
+        Self { clusters, is_granting, cleaning, last_shard, changed: Notify::new() }
+    }
+
+    /// Returns the last shard of the cloud's own cluster. Permissions that are granted by hand are in the first.
+    pub async fn last_shard(&self) -> Result<Shard, PermissionError> {
+        if !self.is_granting {
+            return Ok(Shard::FIRST);
+        }
+        let (mut known, own) = (self.last_shard.lock().await, &self.clusters[0]);
+        if let Some((_, last)) = known.filter(|(at, _)| at.elapsed() < SHARDS_TTL) {
+            return Ok(last);
+        }
+        let last = match own.call(own.turn(0).await?, access::last_shard).await {
+            Ok(last) => last,
+            Err(e) => known.map(|(_, last)| last).ok_or(e)?,
+        };
+        Ok(known.insert((Instant::now(), last)).1)
     }
 }
 
@@ -157,9 +182,10 @@ impl Control {
         role: &str,
         is_new: bool,
     ) -> Result<(), PermissionError> {
+        let shard = self.shard(node);
         let grant = |dry_run| {
             let (node, role) = (node.clone(), role.to_owned());
-            move |config: &CloudConfig| access::grant(config, node.as_str(), &role, dry_run)
+            move |config: &CloudConfig| access::grant(config, (shard, node.as_str()), &role, dry_run)
         };
         if !is_new {
             let missing = cluster.call(cluster.turn(1).await?, grant(true)).await?;
@@ -167,11 +193,15 @@ impl Control {
                 return Ok(());
             }
         }
-        let turn = cluster.turn(TURNS).await?;
+        let is_apart = shard != Shard::FIRST && cluster.has_wildcard.load(Relaxed);
+        let turn = cluster.turn(if is_apart { 1 } else { TURNS }).await?;
         // This comes before the check, so that a revocation after the check finds the role.
         cluster.granted.lock().await.insert(role.to_owned());
         if !self.is_stale(node, role) {
-            cluster.call(turn, grant(false)).await?;
+            let done = cluster.call(turn, grant(false)).await?;
+            cluster
+                .has_wildcard
+                .store(done.iter().all(|cluster| cluster.changed.iter().all(|own| !own.is_shared)), Relaxed);
         }
         Ok(())
     }
@@ -204,10 +234,12 @@ impl Control {
             }
             let result = match cleanup.clone() {
                 Cleanup::Withdraw { node, role } => {
-                    cluster.call(turn, move |config| withdraw(config, node.as_str(), &role)).await
+                    let shard = self.shard(&node);
+                    cluster.call(turn, move |config| withdraw(config, (shard, node.as_str()), &role)).await
                 }
                 Cleanup::DeleteTopics(node) => {
-                    cluster.call(turn, move |config| access::delete_topics(config, node.as_str())).await
+                    let shard = self.shard(&node);
+                    cluster.call(turn, move |config| access::delete_topics(config, (shard, node.as_str()))).await
                 }
                 Cleanup::LeaveRollouts(node) => {
                     drop(turn);
@@ -251,8 +283,8 @@ impl Control {
         for role in roles.union(&granted) {
             let Some(node) = names::node_of_role(role).map(NodeId::from) else { continue };
             if self.is_stale(&node, role) {
-                let (turn, stale) = (cluster.turn(TURNS).await?, role.clone());
-                cluster.call(turn, move |config| withdraw(config, node.as_str(), &stale)).await?;
+                let (turn, stale, shard) = (cluster.turn(TURNS).await?, role.clone(), self.shard(&node));
+                cluster.call(turn, move |config| withdraw(config, (shard, node.as_str()), &stale)).await?;
                 cluster.granted.lock().await.remove(role);
                 if roles.contains(role) {
                     tracing::info!(role, "withdrew the permissions of a key that does not have its name");
@@ -262,6 +294,10 @@ impl Control {
         Ok(())
     }
 
+    pub(super) fn shard(&self, node: &NodeId) -> Shard {
+        self.with(|state| state.members.shard(node))
+    }
+
     /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
     fn is_stale(&self, node: &NodeId, role: &str) -> bool {
         self.with(|state| state.members.get(node).is_some_and(|gateway| gateway.role(node).as_deref() != Some(role)))
@@ -269,9 +305,11 @@ impl Control {
 }
 
 /// A gateway that was set up by hand chooses its name, which may be that of a role with other duties.
-fn withdraw(config: &CloudConfig, node: &str, role: &str) -> Result<(), ProvisionError> {
-    if role != node || access::is_gateway_role(config, node, role)? {
-        access::revoke(config, node, role)?;
+fn withdraw(config: &CloudConfig, (shard, node): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
+    if role != node {
+        access::revoke(config, (shard, node), role)?;
+    } else if access::is_gateway_role(config, node, role)? {
+        access::revoke(config, (Shard::FIRST, node), role)?;
     }
     Ok(())
 }

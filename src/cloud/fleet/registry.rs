@@ -240,10 +240,13 @@ impl Fleet {
 
     /// Adds the nodes of a snapshot, whose oldest report was from `since_ms`.
     pub fn restore(&mut self, nodes: Vec<(NodeId, ReportedState)>, since_ms: Option<u64>) {
-        self.nodes.extend(nodes);
-        self.bytes = self.nodes.values().map(|seen| seen.counted_bytes).sum();
-        self.since_ms = since_ms;
-        self.mark_all_fresh();
+        for (node, seen) in nodes {
+            self.forget(&node);
+            self.bytes += seen.counted_bytes;
+            self.fresh.insert(node.clone());
+            self.nodes.insert(node, seen);
+        }
+        self.since_ms = self.since_ms.max(since_ms);
     }
 
     /// Removes and returns the gateways that have not reported for a long time, except those with an assigned

@@ -160,7 +160,7 @@ impl InboxWriter {
             self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
         let Some((number, message)) = self.message(node).await.map_err(SendError::Topic)? else { return Ok(()) };
         drop(reservation.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
-        let topic = names::inbox_topic(&self.control.0.tenant, node.as_str());
+        let topic = self.control.shard(node).inbox_topic(&self.control.0.tenant, node.as_str());
         let is_due = || {
             let shared = self.control.lock();
             let now = shared.state.rollouts.assignment(node).map(|assigned| assigned.number);

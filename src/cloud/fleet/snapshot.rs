@@ -1,13 +1,14 @@
 //! Saves what the reports have told this process, so that a start verifies only the reports after that.
 //!
-//! The file is a cache. A process reads all retained reports if it is missing or damaged, or if the broker no longer
-//! has what it was made from.
+//! Each partition of the reports has a file, which is a cache. A process reads all retained reports if it is missing or
+//! damaged, or if the broker no longer has what it was made from.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -23,10 +24,7 @@ use tidegate_common::sys::files;
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::request::AnswerPart;
 
-/// The file's name in `models.dir`. Its number is the version of the format.
-pub const FILE: &str = "reports-1.json.zst";
-
-/// A snapshot is due after as many reports as there are gateways, but at least this many. Saving then costs about a
+/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about a
 /// tenth of what verifying them has.
 const REPORTS_MIN: usize = 1000;
 
@@ -55,7 +53,8 @@ struct Node {
 }
 
 impl Snapshot {
-    fn of(state: &ControlState, last_report: Bookmark) -> Self {
+    fn of(state: &ControlState, partition: usize, last_report: Bookmark) -> Self {
+        let is_own = |name: &NodeId| state.members.shard(name).reports_partition() == partition;
         let node = |(name, reported): (&NodeId, &ReportedState)| {
             let (key, conflict) = (state.keys.of(&state.members, name)?.clone(), state.keys.conflict(name).cloned());
             Some(Node { name: name.clone(), key, conflict, reported: reported.clone() })
@@ -66,8 +65,8 @@ impl Snapshot {
             log_index: state.rollouts.index(),
             records: state.records,
             since_ms: state.fleet.since_ms(),
-            nodes: state.fleet.after(None).filter_map(node).collect(),
-            answers: state.answers.all(),
+            nodes: state.fleet.after(None).filter(|(name, _)| is_own(name)).filter_map(node).collect(),
+            answers: state.answers.all().into_iter().filter(|(name, ..)| is_own(name)).collect(),
         }
     }
 
@@ -97,9 +96,7 @@ impl Snapshot {
 
     /// Blocks on disk I/O.
     pub fn load(path: &Path) -> Option<Self> {
-        let read =
-            || Ok::<_, io::Error>(serde_json::from_reader(BufReader::new(zstd::Decoder::new(File::open(path)?)?))?);
-        match read() {
+        match File::open(path).and_then(decode) {
             Ok(snapshot) => return Some(snapshot),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(file = %path.display(), %error, "ignoring the snapshot of the reports"),
@@ -109,37 +106,54 @@ impl Snapshot {
 
     /// The file is private, because answers hold the logs of gateways.
     fn save(&self, path: &Path) -> io::Result<()> {
-        let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
-        encoder.include_checksum(true)?;
-        let mut json = BufWriter::new(encoder);
-        serde_json::to_writer(&mut json, self)?;
         path.parent().map_or(Ok(()), files::create_dir_durable)?;
-        files::replace_private(path, &json.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?, 0o600)
+        files::replace_private(path, &encode(self)?, 0o600)
     }
+}
+
+/// Returns the file of a partition. The first number in its name is the version of the format.
+pub fn path(dir: &Path, partition: usize) -> PathBuf {
+    dir.join(format!("reports-1.{partition}.json.zst"))
+}
+
+/// Returns compressed JSON with a checksum.
+pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+    encoder.include_checksum(true)?;
+    let mut json = BufWriter::new(encoder);
+    serde_json::to_writer(&mut json, value)?;
+    json.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
+}
+
+pub fn decode<T: DeserializeOwned>(bytes: impl io::Read) -> io::Result<T> {
+    Ok(serde_json::from_reader(BufReader::new(zstd::Decoder::new(bytes)?))?)
 }
 
 /// Saves a snapshot whenever one is due, until `stop` is canceled.
 pub async fn run(control: Control, stop: CancellationToken) {
     let log = LogThrottle::default();
     while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-        let Some(snapshot) = take_if_due(&mut control.lock()) else { continue };
-        let path = control.0.snapshot_file.clone();
+        let Some((partition, snapshot)) = take_if_due(&mut control.lock()) else { continue };
+        let file = path(&control.0.snapshot_dir, partition);
+        let path = file.clone();
         if let Ok(Err(error)) = spawn_blocking(move || snapshot.save(&path)).await
             && log.should_log("")
         {
-            let file = control.0.snapshot_file.display();
+            let file = file.display();
             tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check models.dir");
         }
     }
 }
 
-fn take_if_due(shared: &mut SharedState) -> Option<Snapshot> {
-    let (reports, last) = shared.unsaved_reports?;
+/// Takes a snapshot of the partition with the most unsaved reports.
+fn take_if_due(shared: &mut SharedState) -> Option<(usize, Snapshot)> {
+    let (&partition, &(reports, last)) = shared.unsaved_reports.iter().max_by_key(|(_, (reports, _))| reports)?;
     // A process that cannot read the log or the keys has misjudged reports.
     let is_sound = shared.state.unknown_event.is_none() && shared.state.newer_record.is_none();
-    if !is_sound || !shared.topics[REPORTS].is_read || reports < REPORTS_MIN.max(shared.state.fleet.len()) {
+    let gateways = shared.state.fleet.len() / (shared.topics.len() - REPORTS - 1).max(1);
+    if !is_sound || !shared.progress(REPORTS).is_read || reports < REPORTS_MIN.max(gateways) {
         return None;
     }
-    shared.unsaved_reports = None;
-    Some(Snapshot::of(&shared.state, last))
+    shared.unsaved_reports.remove(&partition);
+    Some((partition, Snapshot::of(&shared.state, partition, last)))
 }

@@ -17,6 +17,7 @@ use super::rollout::{Audience, Author, Event, EventKind, EventRejection, NodeId,
 use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, TrustStore};
 use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
+use tidegate_pulsar::names::Shard;
 
 /// The control plane's state, as read from the control topics.
 #[derive(Default)]
@@ -132,7 +133,14 @@ impl ControlState {
         {
             self.keys.expect_mark(mark.clone(), exclusion.node.clone());
         }
+        let is_admission =
+            matches!(record.change, Change::Joined(_) | Change::Approved { .. } | Change::ClaimApproved { .. });
         let effects = self.members.apply(record)?;
+        // An earlier assignment is in the inbox of the first shard.
+        let has_moved = |node: &&NodeId| {
+            is_admission && self.members.shard(node) != Shard::FIRST && self.rollouts.assignment(node).is_some()
+        };
+        self.to_send.extend(effects.changed.iter().filter(has_moved).cloned());
         for node in &effects.excluded {
             self.forget_reports(node);
             self.excluded_at.insert(node.clone(), self.records);
@@ -151,7 +159,7 @@ impl ControlState {
 
     /// Discards what a gateway reported before an operator replaced or removed it.
     pub fn apply_release_mark(&mut self, mark: &str) {
-        if let Some(node) = self.keys.take_mark(mark) {
+        if let Some(node) = self.keys.take_mark(mark).filter(|node| self.members.shard(node) == Shard::FIRST) {
             self.forget_reports(&node);
         }
     }

@@ -169,7 +169,7 @@ pub struct HistoryEntryView {
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
     by: String,
-    what: &'static str,
+    what: String,
     rollout: Option<String>,
     document: Option<NamedDocument>,
     wave: Option<usize>,
@@ -365,7 +365,7 @@ impl Control {
                 number: line.index,
                 at: time(line.at_ms),
                 by: line.by.clone(),
-                what: line.what,
+                what: line.what.to_string(),
                 rollout: line.rollout.clone().map(String::from),
                 document: line.target.map(|target| NamedDocument::of(state, Some(target))),
                 wave: line.wave,

@@ -27,7 +27,6 @@ use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink};
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
-use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 
 /// The namespaces in the order of copying.
@@ -157,7 +156,7 @@ impl Migration {
             subscriptions.push(Subscription::new(name, position.unwrap_or(EntryId { ledger: 0, entry: 0 }), stored));
         }
         let from = subscriptions.iter().map(|each| each.unacknowledged).min().filter(|_| self.is_queue(topic));
-        let expires = topic == names::reports_topic(&self.config.pulsar.tenant);
+        let expires = topic == names::Shard::FIRST.reports_topic(&self.config.pulsar.tenant);
         let copy = TopicCopy { source, target, topic, from, expires, subscriptions: &mut subscriptions };
         let copied = self.runtime.block_on(Box::pin(copy.run(progress)))?;
         positions.0.insert(topic.to_owned(), subscriptions.into_iter().map(|s| (s.name, s.acknowledge)).collect());
@@ -226,14 +225,14 @@ impl Migration {
     fn is_queue(&self, topic: &str) -> bool {
         let tenant = &self.config.pulsar.tenant;
         self.is_lane(topic)
-            || topic.starts_with(&names::commands_topic(tenant, ""))
+            || topic.starts_with(&names::Shard::FIRST.commands_topic(tenant, ""))
             || topic == names::updates_topic(tenant)
     }
 }
 
 impl Endpoint {
     fn new(pulsar: &cloud::Pulsar) -> Result<Self, MigrateError> {
-        let admin = Admin::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref())?;
+        let admin = Admin::of(pulsar)?;
         Ok(Self { cluster: Cluster::of(pulsar)?, admin })
     }
 

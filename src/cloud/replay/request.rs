@@ -173,7 +173,8 @@ fn qualify_topic(name: &str) -> Result<String, String> {
 
 /// Returns whether `topic` holds secrets or control state. The tenant is ignored, because fleets can share a cluster.
 fn is_control_topic(topic: &str) -> bool {
-    topic.rsplit('/').nth(1).is_some_and(|of| [names::CONTROL, names::REPORTS, names::ROLLOUTS].contains(&of))
+    let is_control = |of| [names::REPORTS, names::ROLLOUTS].contains(&of) || names::Shard::of_namespace(of).is_some();
+    topic.rsplit('/').nth(1).is_some_and(is_control)
 }
 
 fn replayable_topic(name: &str) -> Result<String, String> {
@@ -247,6 +248,7 @@ mod tests {
             (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "t/replays"),
             (r#"{"topic":"t/rollouts/keys"}"#, "secrets"),
             (r#"{"topic":"persistent://other/control/inbox-a"}"#, "secrets"),
+            (r#"{"topic":"persistent://other/control-7/inbox-a"}"#, "secrets"),
             (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
             (r#"{"lane":"alarms","from":""}"#, "`from` is empty"),
             (r#"{"lane":"alarms","device":""}"#, "`device` is empty"),

@@ -143,7 +143,7 @@ pub struct LaneStatus {
     pub partitions: Option<u32>,
     /// Number of partitions that are being consumed.
     pub connected: usize,
-    /// Number of those that Pulsar has assigned to other processes, which share a database with this one.
+    /// Number of those that Pulsar has assigned to other processes, which share the sink with this one.
     pub elsewhere: usize,
     pub problems: BTreeMap<String, Problem>,
     /// The most recent problem, even if it has been resolved.

@@ -22,7 +22,7 @@
 //! - The entries that a commit acknowledges are fixed when it starts, because the next commit is filled meanwhile.
 //! - A checkpoint's position counts only while the topic has an entry with that ID and fingerprint.
 
-pub(crate) mod checkpoint;
+pub mod checkpoint;
 mod contiguity;
 pub(crate) mod dead_letters;
 pub(crate) mod gap_reader;

@@ -4,7 +4,7 @@
 //! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
 //!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
 //! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
-//!   priority level, in the order of their names. Processes that share a database have the same level. With files,
+//!   priority level, in the order of their names. Processes that share a sink have the same level. With a directory,
 //!   each picks a random one, so that one process gets all partitions.
 //! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
 //!   The lane writer removes the duplicates.
@@ -91,8 +91,6 @@ pub struct LaneContext {
     pub purpose: Purpose,
     /// The name of this process's consumers, which is the same for all partitions.
     pub consumer_name: String,
-    /// Whether other processes store acknowledged entries in directories of their own, so that this sink must skip them.
-    pub has_separate_dirs: bool,
     pub topic: String,
     pub monitor: LaneMonitor,
     pub metrics: LaneMetrics,
@@ -393,7 +391,7 @@ impl PartitionConsumer {
 
     /// Reads the acknowledged entries that the sink lacks. An idle lane has no later entry that would reveal the gap.
     async fn catch_up(&mut self, consumer: &mut Consumer) -> Result<(), ConsumeError> {
-        if self.is_storing() && !self.lane.has_separate_dirs {
+        if self.is_storing() {
             let pulsar = &self.lane.pulsar;
             let to = unacknowledged(&Cluster::of(pulsar)?, &self.topic, &pulsar.subscription).await?;
             self.read_gap(self.contiguity.next()..to.unwrap_or(UNNAMED), consumer).await?;
@@ -474,13 +472,7 @@ impl PartitionConsumer {
     /// `ahead`.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let (to, payload) = ahead;
-        let mut from = self.contiguity.next();
-        if self.lane.has_separate_dirs {
-            // If the position is unavailable, duplicates are better than loss.
-            from =
-                from.max(gap_reader::first_unacknowledged(&self.lane.pulsar, &self.topic, to).await?.unwrap_or(from));
-        }
-        if !self.read_gap(from..to, consumer).await? {
+        if !self.read_gap(self.contiguity.next()..to, consumer).await? {
             return Err(ConsumeError::TopicTooShort { topic: self.topic.clone(), to });
         }
         self.send_entry((to, payload), Instant::now(), consumer).await.map(drop)

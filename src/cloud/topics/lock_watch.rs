@@ -12,7 +12,6 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::ErrorClass;
-use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::locked;
 
 const CHECK_EVERY: Duration = Duration::from_secs(30);
@@ -40,7 +39,7 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<String>>, cou
         let config = config.clone();
         let checking = tokio::task::spawn_blocking(move || {
             let pulsar = &config.pulsar;
-            locked::find(&Admin::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref())?, &config)
+            locked::find(&Admin::of(pulsar)?, &config)
         });
         match checking.await {
             Ok(Ok(locked)) => {

@@ -15,7 +15,7 @@ use tidegate_common::sys::random;
 pub const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Message property with a random ID, by which the writer recognizes its message when reading it back.
-const ID: &str = "tg_id";
+pub(super) const ID: &str = "tg_id";
 
 /// A topic writer that waits until this process has consumed and applied each message it writes.
 ///
@@ -51,7 +51,7 @@ impl<T> ReadBackWriter<T> {
     }
 
     pub fn notify(&self, entry: &Entry, result: T) {
-        if let Some(waiting) = entry.property(ID).and_then(|id| self.waiting().remove(id)) {
+        if let Some(waiting) = entry.id().and_then(|id| self.waiting().remove(id)) {
             let _ = waiting.send(result);
         }
     }

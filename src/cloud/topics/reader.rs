@@ -70,6 +70,26 @@ pub struct Entry {
 }
 
 impl Entry {
+    pub fn new(position: EntryId, payload: Payload) -> Self {
+        // A batch of one is still a batch: its payload starts with per-message metadata.
+        let is_batch = payload.metadata.num_messages_in_batch.is_some();
+        let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
+        let Payload { metadata, data } = payload;
+        Self {
+            position,
+            key: metadata.partition_key,
+            properties: metadata.properties.into_iter().map(|p| (p.key, p.value)).collect(),
+            published_ms: metadata.publish_time,
+            sequence_id: metadata.sequence_id,
+            payload: is_plain.then(|| data.into()),
+        }
+    }
+
+    /// Returns the random ID that a [`ReadBackWriter`](super::ReadBackWriter) has given the message.
+    pub fn id(&self) -> Option<&str> {
+        self.property(super::read_back::ID)
+    }
+
     pub fn bookmark(&self) -> Bookmark {
         Bookmark { position: self.position, origin: Some((self.published_ms, self.sequence_id)) }
     }
@@ -190,7 +210,7 @@ pub enum TopicEvent {
 /// Identifies the last entry that was read. A restored broker gives the same positions to other entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bookmark {
-    position: EntryId,
+    pub position: EntryId,
     /// The publish time and the sequence ID, or `None` if the entry is unreadable.
     origin: Option<(u64, u64)>,
 }
@@ -258,7 +278,7 @@ async fn read(
                 *last = Some(bookmark);
                 // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
-                    take(TopicEvent::Message(entry(position, payload)));
+                    take(TopicEvent::Message(Entry::new(position, payload)));
                 }
             }
             backoff.reset();
@@ -292,7 +312,7 @@ pub async fn listen(cluster: &Cluster, topic: &str, mut take: impl FnMut(Entry) 
                 if let Some((position, Ok(payload))) = entries.next().await?
                     && Some(position) > newest
                 {
-                    take(entry(position, payload));
+                    take(Entry::new(position, payload));
                 }
                 backoff.reset();
             }
@@ -309,25 +329,10 @@ pub async fn fetch(cluster: &Cluster, topic: &str, position: EntryId) -> Result<
     let started = Instant::now();
     while started.elapsed() < SLOW_AFTER {
         if let Some((found, payload)) = entries.next().await? {
-            return Ok(payload.ok().filter(|_| found == position).map(|payload| entry(position, payload)));
+            return Ok(payload.ok().filter(|_| found == position).map(|payload| Entry::new(position, payload)));
         }
     }
     Ok(None)
-}
-
-pub(super) fn entry(position: EntryId, payload: Payload) -> Entry {
-    // A batch of one is still a batch: its payload starts with per-message metadata.
-    let is_batch = payload.metadata.num_messages_in_batch.is_some();
-    let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
-    let Payload { metadata, data } = payload;
-    Entry {
-        position,
-        key: metadata.partition_key,
-        properties: metadata.properties.into_iter().map(|p| (p.key, p.value)).collect(),
-        published_ms: metadata.publish_time,
-        sequence_id: metadata.sequence_id,
-        payload: is_plain.then(|| data.into()),
-    }
 }
 
 /// Creates a non-durable subscription at `start`, which ends with the connection.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::entry_id::EntryId;
-use super::reader::{Entry, EntryReader, SILENT_MAX, Start, entry};
+use super::reader::{Entry, EntryReader, SILENT_MAX, Start};
 use super::topic::{Cluster, RawEntry, TopicError};
 use tidegate_pulsar::wire::Payload;
 
@@ -39,9 +39,23 @@ pub async fn read_all(
     let entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
     let mut range = TopicRange::of(entries).await?;
     while let Some((position, payload)) = range.next().await? {
-        if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) {
+        if payload.is_ok_and(|payload| take(Entry::new(position, payload)).is_break()) {
             break;
         }
+    }
+    Ok(())
+}
+
+/// Calls `take` for each message currently in `topic`, from `start` on.
+pub async fn read_from(
+    cluster: &Cluster,
+    topic: &str,
+    start: Start,
+    mut take: impl FnMut(Entry),
+) -> Result<(), TopicError> {
+    let mut range = TopicRange::open(cluster, topic, start).await?;
+    while let Some((position, payload)) = range.next().await? {
+        payload.into_iter().for_each(|payload| take(Entry::new(position, payload)));
     }
     Ok(())
 }

@@ -39,11 +39,11 @@ impl Changes {
 }
 
 impl RetrySchedule {
-    /// Returns the schedule that all links of this process have in common, with waits of at most `max`.
-    pub fn with_max(max: Duration) -> Self {
+    /// Returns the schedule that all links of this process have in common, with waits from `min` to `max`.
+    pub fn between(min: Duration, max: Duration) -> Self {
         static START: LazyLock<(Instant, Duration)> =
             LazyLock::new(|| (Instant::now(), Duration::from_millis(random::bits() >> 32)));
-        Self { max, origin: START.0, phase: START.1 }
+        Self { min, max, origin: START.0, phase: START.1 }
     }
 }
 

@@ -25,6 +25,8 @@ const HURRY_EARNED_EVERY: Duration = Duration::from_secs(300);
 /// The times at which a gateway's links may retry after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetrySchedule {
+    /// Lower limit of the wait, unless the network has just changed. A large fleet needs it to spread its reconnects.
+    pub min: Duration,
     /// Upper limit of the wait between two attempts.
     pub max: Duration,
     /// Attempts start when the time since `origin`, plus `phase`, is a multiple of the wait.
@@ -66,7 +68,8 @@ impl Outage {
         let lasted = now.saturating_duration_since(*self.since.get_or_insert(now));
         let is_short = failure == Failure::Unreachable && (lasted < SHORT_OUTAGE || self.is_hurried(now));
         let doublings = if is_short { 0 } else { (lasted.as_millis() / 10 / WAIT_MIN.as_millis()).max(1).ilog2() };
-        let wait = WAIT_MIN.saturating_mul(1 << doublings.min(31)).min(self.schedule.max);
+        let min = if is_short && self.is_hurried(now) { Duration::ZERO } else { self.schedule.min };
+        let wait = WAIT_MIN.saturating_mul(1 << doublings.min(31)).max(min).min(self.schedule.max);
         let position = now.saturating_duration_since(self.schedule.origin) + self.schedule.phase;
         now + wait - Duration::from_nanos((position.as_nanos() % wait.as_nanos().max(1)) as u64)
     }
@@ -105,7 +108,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn schedule(phase_ms: u64) -> RetrySchedule {
-        RetrySchedule { max: MAX, origin: Instant::now(), phase: Duration::from_millis(phase_ms) }
+        RetrySchedule { min: WAIT_MIN, max: MAX, origin: Instant::now(), phase: Duration::from_millis(phase_ms) }
     }
 
     /// Returns the times of the attempts during an outage that starts at `from` and lasts for `length`.
@@ -167,5 +170,17 @@ mod tests {
         outage.failed(Failure::Unreachable, schedule.origin);
         let changes = (0..360).map(|n| schedule.origin + n * Duration::from_secs(10));
         assert_eq!(changes.filter(|at| outage.hurry(*at)).count(), 10 + 11);
+    }
+
+    #[test]
+    fn large_fleet_spreads_its_first_attempts_unless_the_network_has_changed() {
+        let (now, mut per_second) = (Instant::now(), [0; 21]);
+        for gateway in 0..20_000 {
+            let schedule = RetrySchedule { min: Duration::from_secs(20), origin: now, ..schedule(gateway * 7919) };
+            let mut outage = Outage::new(schedule);
+            per_second[(outage.failed(Failure::Unreachable, now) - now).as_secs() as usize] += 1;
+            assert!(outage.hurry(now) && outage.failed(Failure::Unreachable, now) <= now + WAIT_MIN);
+        }
+        assert_eq!(per_second.iter().max(), Some(&1000));
     }
 }

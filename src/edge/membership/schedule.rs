@@ -146,7 +146,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     fn retry(origin: Instant) -> RetrySchedule {
-        RetrySchedule { max: 5 * MINUTE, origin, phase: Duration::ZERO }
+        RetrySchedule { min: Duration::ZERO, max: 5 * MINUTE, origin, phase: Duration::ZERO }
     }
 
     /// Counts the contacts on the second day, while a lane reports `failure` every five minutes.

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use tidegate_common::observe::status::MembershipStatus;
 use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
-use tidegate_config::edge::Downlink;
+use tidegate_config::edge::{Downlink, RETRY_MIN_MAX, Uplink};
 use tidegate_config::joined::{Joined, LocalNames};
 use tidegate_config::{node_id, to_node_id};
 use tidegate_fleet::artifact::{
@@ -61,6 +62,10 @@ struct Grant {
     receipt: String,
     has_token: bool,
     is_clone: bool,
+    #[serde(default)]
+    shard: u16,
+    #[serde(default)]
+    retry_min_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -302,11 +307,14 @@ impl State {
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
-        let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone } = credentials;
+        let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone, shard, retry_min_ms } = credentials;
         self.former = self.tag_secrets();
         self.former.remove(&node);
         let key = self.successor.take().map_or_else(|| self.identity.key.clone(), |(successor, _)| successor.key);
-        let grant = Some(Grant { tag_secret, receipt, has_token: token.is_some(), is_clone });
+        // A value outside the key's range would make the configuration invalid.
+        let (min, max) = (millis(Uplink::default().retry_min), millis(RETRY_MIN_MAX));
+        let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
+        let grant = Some(Grant { tag_secret, receipt, has_token: token.is_some(), is_clone, shard, retry_min_ms });
         (self.identity, self.standing, self.application) = (Identity { node, key, grant }, Standing::Joined, None);
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
@@ -355,7 +363,8 @@ impl State {
             node,
             key,
             is_admitted: self.standing == Standing::Joined,
-
+            shard: self.identity.grant.as_ref().map_or(0, |grant| grant.shard),
+            retry_min_ms: self.identity.grant.as_ref().map_or(0, |grant| grant.retry_min_ms),
             tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
             ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()

@@ -55,7 +55,10 @@ impl Membership {
         let task = Task {
             local: local.clone(),
             changed: handle.changed.clone(),
-            schedule: Schedule::new(RetrySchedule::with_max(local.config().uplink.retry_max), Instant::now()),
+            schedule: Schedule::new(
+                RetrySchedule::between(local.config().uplink.retry_min, local.config().uplink.retry_max),
+                Instant::now(),
+            ),
             outbox,
             links,
             traffic,
@@ -152,6 +155,10 @@ struct Task {
 impl Task {
     async fn run(mut self, mut reloads: watch::Receiver<Option<LocalConfig>>) {
         let mut failures = self.links.failures();
+        // A power cut ends for a whole region at once. The old token usually still works.
+        let config = self.local.config();
+        let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
+        tokio::time::sleep(spread / 1000 * (random::bits() % 1000) as u32).await;
         loop {
             self.step().await;
             // Those failures had the old credentials. A lane that still fails reports it again.
@@ -242,7 +249,7 @@ impl Task {
             state.is_none_or(|state| !state.has_joined() && !state.is_refused() && !state.delivers_untagged());
         let is_down =
             self.links.snapshot().values().any(|link| matches!(link.state, LinkState::Down | LinkState::Connecting));
-        let retry = RetrySchedule::with_max(config.uplink.retry_max);
+        let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
         self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
         let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
         let is_admitted =

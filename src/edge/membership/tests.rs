@@ -63,7 +63,17 @@ fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
 
 fn granted(node: &str, secret: u8) -> JoinReply {
     let (node, tag_secret, receipt) = (node.to_owned(), SharedSecret::new([secret; 32]), "receipt".to_owned());
-    JoinReply::Granted(Credentials { node, token: None, tag_secret, receipt, renew_in_s: 60, is_clone: false })
+    let (shard, retry_min_ms) = (7, u64::MAX);
+    JoinReply::Granted(Credentials {
+        node,
+        token: None,
+        tag_secret,
+        receipt,
+        renew_in_s: 60,
+        is_clone: false,
+        shard,
+        retry_min_ms,
+    })
 }
 
 fn refused(reason: JoinRefusal) -> JoinReply {
@@ -277,4 +287,11 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let mut state = apply(None, &token, NameChoice::Generated);
     assert!(tokio::join!(contact.run(&mut state), impostor()).0.unwrap_err().is_untrusted);
     assert!(state.fleet.is_none(), "the task saves the state also after an error");
+}
+
+#[test]
+fn cloud_sets_the_shard_and_a_valid_spread() {
+    let settings = joined().settings();
+    assert_eq!((settings.shard, settings.retry_min_ms), (7, 300_000));
+    assert_eq!(settings.check(), Ok(()));
 }

@@ -301,7 +301,7 @@ impl Uplink {
             busy_timeout: uplink.busy_timeout,
             failover_resend: uplink.resend_window(),
             cluster_changed: self.cluster_changed,
-            retry: RetrySchedule::with_max(uplink.retry_max),
+            retry: RetrySchedule::between(uplink.retry_min, uplink.retry_max),
             bulk: Default::default(),
             schedule,
             lingers: self.lingers.clone(),

@@ -113,6 +113,12 @@ pub struct Credentials {
     /// Whether the key was registered on other hardware, so that this machine is a clone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
+    /// The shard that has the gateway's inbox, commands and reports.
+    #[serde(default)]
+    pub shard: u16,
+    /// The time over which the fleet spreads its reconnects, in milliseconds, or 0 if it is too small for that.
+    #[serde(default)]
+    pub retry_min_ms: u64,
 }
 
 impl JoinRequest {

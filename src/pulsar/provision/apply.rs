@@ -9,6 +9,7 @@ use super::plan::{ProvisionPlan, Step, plan};
 use crate::admin::Admin;
 use crate::admin_error::{AdminError, ErrorClass};
 use crate::credentials::Credentials;
+use crate::names::Shard;
 use tidegate_config::{CloudConfig, cloud};
 
 /// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
@@ -86,19 +87,27 @@ impl ProvisionError {
 
 /// Brings every cluster in `config` to the state that Tidegate needs, or only plans the steps if `dry_run` is set.
 ///
-/// A cluster that is unreachable or still starting is retried for up to `wait`.
+/// The clusters are sized for `gateways`, unless one of them already is for more. A cluster that is unreachable or still
+/// starting is retried for up to `wait`.
 pub fn provision(
     config: &CloudConfig,
+    gateways: usize,
     dry_run: bool,
     wait: Duration,
     progress: &mut dyn Progress,
 ) -> Result<Summary, ProvisionError> {
     let started = Instant::now();
     let desired = DesiredSetup::from_config(config)?;
-    let clusters = Clusters { desired: &desired, admins: connect(&desired.clusters, &config.pulsar)? };
+    let mut clusters = Clusters { admins: connect(&desired.clusters, &config.pulsar)?, desired };
     let mut summary = Summary::default();
     let mut observed = clusters.observe_all(wait, progress)?;
-    let mut next = plan(&desired, &observed).map_err(ProvisionError::Conflicts)?;
+    let last = observed.iter().map(|cluster| cluster.last_shard).fold(Shard::last_for(gateways), Shard::max);
+    if last != Shard::FIRST {
+        clusters.desired.grow_to(last);
+        observed = clusters.observe_all(wait, progress)?;
+    }
+    let desired = &clusters.desired;
+    let mut next = plan(desired, &observed).map_err(ProvisionError::Conflicts)?;
     progress.planned(&desired.clusters, &next);
     summary.warnings = next.warnings.len();
     if dry_run {
@@ -123,7 +132,7 @@ pub fn provision(
         }
         converging_since = converging_since.or_else(|| Some(Instant::now()));
         observed = clusters.observe_all(Duration::ZERO, progress)?;
-        next = plan(&desired, &observed).map_err(ProvisionError::Conflicts)?;
+        next = plan(desired, &observed).map_err(ProvisionError::Conflicts)?;
     }
     Ok(summary)
 }
@@ -147,19 +156,19 @@ fn describe_remaining(plan: ProvisionPlan) -> Vec<String> {
     steps.chain(plan.waiting.into_iter().map(|r| format!("{}: {}", r.cluster, r.text))).collect()
 }
 
-struct Clusters<'a> {
-    desired: &'a DesiredSetup,
+struct Clusters {
+    desired: DesiredSetup,
     admins: Vec<Admin>,
 }
 
-impl Clusters<'_> {
+impl Clusters {
     /// Reads the current state of all clusters, before any of them is changed.
     fn observe_all(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
         let started = Instant::now();
         let mut all = Vec::with_capacity(self.admins.len());
         for (endpoint, admin) in self.desired.clusters.iter().zip(&self.admins) {
             let observed = loop {
-                match observe(admin, self.desired) {
+                match observe(admin, &self.desired) {
                     Ok(observed) => break observed,
                     Err(e) if e.class() == ErrorClass::Retry && started.elapsed() < wait => {
                         progress.retrying(&endpoint.name, &e);

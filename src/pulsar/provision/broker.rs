@@ -28,6 +28,12 @@ pub struct BrokerSettings {
     pub subscription_minutes: Option<i64>,
     /// Whether the broker drops the oldest messages when a backlog exceeds its quota.
     pub evicts_backlog: bool,
+    /// Whether a wildcard in a permission matches roles, or `None` if the broker checks no permissions.
+    pub matches_wildcards: Option<bool>,
+    /// Maximum number of connections per broker, if there is a limit.
+    pub connections_max: Option<i64>,
+    /// Milliseconds between two passes of the cache eviction, which visits every topic.
+    pub eviction_ms: Option<i64>,
 }
 
 impl BrokerSettings {
@@ -43,6 +49,10 @@ impl BrokerSettings {
             producers_max: number("brokerDeduplicationMaxNumberOfProducers"),
             ttl_seconds: number("ttlDurationDefaultInSeconds"),
             subscription_minutes: number("subscriptionExpirationTimeMinutes"),
+            matches_wildcards: (text("authorizationEnabled") == Some("true"))
+                .then(|| text("authorizationAllowWildcardsMatching") == Some("true")),
+            connections_max: number("brokerMaxConnections").filter(|max| *max > 0),
+            eviction_ms: number("managedLedgerCacheEvictionIntervalMs"),
             evicts_backlog: text("backlogQuotaDefaultRetentionPolicy") == Some("consumer_backlog_eviction")
                 && (limited("backlogQuotaDefaultLimitBytes") || limited("backlogQuotaDefaultLimitSecond")),
         }

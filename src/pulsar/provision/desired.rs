@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::names;
+use super::access::Permission;
+use crate::names::{self, Shard};
+use crate::shard;
 use tidegate_config::CloudConfig;
 
 /// Maximum retention in minutes or megabytes. Pulsar stores both as Java ints.
@@ -16,7 +18,7 @@ const RETENTION_MAX: i64 = i32::MAX as i64;
 /// the topic was reloaded). The limit must therefore exceed the size of one ledger, which by default spans 4 hours,
 /// with at most one 1 MiB message per minute. At one 10 KB push per day, reaching the limit takes 280 years.
 const CONTROL_MB: i64 = 1024;
-/// Initial number of bundles in the `control` namespace, enough for 30,000 gateways without a split.
+/// Initial number of bundles in the `control` namespace, which also has all gateways that were set up by hand.
 ///
 /// Pulsar moves topics between brokers in bundles, starts with 4, and splits a bundle at 1,000 topics. Each gateway has
 /// two topics.
@@ -26,11 +28,14 @@ const CONTROL_BUNDLES: u32 = 64;
 ///
 /// A gateway repeats any outcome that the controller missed.
 const REPORTS_MINUTES: i64 = 3 * 1440;
-/// Retention of gateway reports in MiB. A cloud process reads all of them at startup.
+/// Retention of each reports topic in MiB. A cloud process without a snapshot reads all reports at startup.
 ///
 /// At one report of about 600 bytes per minute, including signature and Pulsar's overhead, 2 GiB last three days for
-/// 800 gateways and half an hour for 100,000.
+/// 800 gateways and 15 hours for 4,000.
 const REPORTS_MB: i64 = 2048;
+/// Number of shards for which a lane gets one partition. Pulsar's deduplication saves the list of a partition's
+/// producers after every 1,000 entries.
+const SHARDS_PER_PARTITION: u32 = 50;
 
 /// The tenant, namespaces and topics that should exist on every cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +48,7 @@ pub struct DesiredSetup {
     pub namespaces: Vec<Namespace>,
     /// The lane and dead letter topics in the `telemetry` namespace.
     pub topics: Vec<Topic>,
+    pub last_shard: Shard,
 }
 
 pub type ClusterEndpoint = tidegate_config::cloud::Cluster;
@@ -61,6 +67,9 @@ pub struct Namespace {
     /// An automatically created topic would lack the right partitions and the cloud's subscription, and Pulsar would
     /// delete events that it had confirmed.
     pub auto_topics: bool,
+    /// Off where each producer is new and a repeated message does no harm. It would cost a cursor per topic, and a list
+    /// of all producers.
+    pub deduplication: bool,
 }
 
 /// A retention policy in Pulsar's units. A value of -1 means unlimited, and 0 in both fields retains nothing.
@@ -117,24 +126,67 @@ impl DesiredSetup {
             retention,
             bundles: None,
             auto_topics,
+            deduplication: true,
         };
-        let control = namespace(names::CONTROL, Retention { minutes: -1, megabytes: CONTROL_MB }, true);
+        let reports = namespace(names::REPORTS, Retention { minutes: REPORTS_MINUTES, megabytes: REPORTS_MB }, true);
         Ok(Self {
             tenant: pulsar.tenant.clone(),
             clusters,
             names,
             namespaces: vec![
                 namespace(names::TELEMETRY, retention, false),
-                Namespace { bundles: Some(CONTROL_BUNDLES), ..control },
-                namespace(names::REPORTS, Retention { minutes: REPORTS_MINUTES, megabytes: REPORTS_MB }, true),
-                // An assignment's number is its position in the log, so trimming the log would change every number.
+                Namespace::of_shard(Shard::FIRST),
+                Namespace { deduplication: false, ..reports },
+                // The cloud limits the rollout log's own retention once a snapshot covers it.
                 namespace(names::ROLLOUTS, Retention { minutes: -1, megabytes: -1 }, true),
-                // A partly trimmed pack is useless. Packs are deleted whole when their version is retired.
+                // A partly trimmed pack is useless. The cloud deletes a pack whole once no version needs it.
                 namespace(names::MODELS, Retention { minutes: -1, megabytes: -1 }, true),
                 namespace(names::CLOUD, Retention { minutes: 1, megabytes: 64 }, true),
             ],
             topics: topics(config)?,
+            last_shard: Shard::FIRST,
         })
+    }
+
+    /// Adds the shards up to `last`, and the partitions that their gateways need.
+    pub fn grow_to(&mut self, last: Shard) {
+        self.namespaces.extend(last.and_earlier().filter(|shard| *shard > self.last_shard).map(Namespace::of_shard));
+        self.last_shard = self.last_shard.max(last);
+        for partitions in self.topics.iter_mut().filter_map(|topic| topic.partitions.as_mut()) {
+            *partitions = u32::from(last.0).div_ceil(SHARDS_PER_PARTITION).max(*partitions);
+        }
+    }
+
+    /// Returns the permissions that all joined gateways of a large fleet get through one wildcard.
+    ///
+    /// A wildcard on a partitioned topic does not reach its partitions (`PulsarAuthorizationProvider`). The first lane
+    /// comes last, because the cloud takes it as the sign that all others are there.
+    pub fn shared_permissions(&self) -> Vec<Permission> {
+        if self.last_shard == Shard::FIRST {
+            return Vec::new();
+        }
+        let mut topics: Vec<_> =
+            (0..=self.last_shard.reports_partition()).map(|n| shard::reports_topic(&self.tenant, n)).collect();
+        for (lane, partitions) in self.topics.iter().rev().filter_map(|topic| Some((&topic.lane, topic.partitions?))) {
+            let topic = names::lane_topic(&self.tenant, lane);
+            topics.extend((0..partitions).map(|index| names::partition(&topic, index)));
+            topics.push(topic);
+        }
+        let produce = topics.iter().map(|topic| Permission::produce(topic));
+        std::iter::once(Permission::models(&self.tenant)).chain(produce).collect()
+    }
+}
+
+impl Namespace {
+    /// A later shard has one bundle, so that a gateway finds its inbox and its commands on the same broker.
+    fn of_shard(shard: Shard) -> Self {
+        Self {
+            name: shard.namespace(),
+            retention: Retention { minutes: -1, megabytes: CONTROL_MB },
+            bundles: Some(if shard == Shard::FIRST { CONTROL_BUNDLES } else { 1 }),
+            auto_topics: true,
+            deduplication: false,
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! - Settings stronger than configured are kept and noted (longer retention, more allowed or replication clusters,
 //!   other subscriptions and topics, permissions). Use Pulsar's own tools to lower a setting.
 //! - Configuring fewer partitions than exist fails before anything is changed, because Pulsar cannot remove partitions.
+//! - A cluster that was provisioned for a large fleet keeps that size, which its namespaces show.
 //! - Nothing is ever deleted.
 //!
 //! The `access` module is separate, and manages the permissions of one gateway's role.
@@ -15,6 +16,7 @@
 pub mod access;
 pub mod apply;
 pub mod broker;
+mod capacity;
 pub mod conflict;
 pub mod desired;
 pub mod observe;

@@ -6,11 +6,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use super::access::Roles;
 use super::broker::BrokerSettings;
 use super::desired::{DesiredSetup, Retention};
 use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
-use crate::names;
+use crate::names::{self, Shard};
 
 /// Maximum number of partitions that an inspected topic may have. Each partition takes its own admin request, so a
 /// higher count is treated as an error.
@@ -36,6 +37,9 @@ pub struct Observed {
     pub scalable: Vec<String>,
     /// Whether the cluster sends its clients to another one (blue/green migration).
     pub is_migrated: bool,
+    pub last_shard: Shard,
+    /// The number of inboxes in each required shard, from the first on.
+    pub gateways: Vec<usize>,
 }
 
 impl Observed {
@@ -74,6 +78,17 @@ pub struct Policies {
     pub subscription_expiration_time_minutes: Option<i64>,
     /// Backlog quotas by quota type.
     pub backlog_quota_map: BTreeMap<String, BacklogQuota>,
+    pub auth_policies: AuthPolicies,
+}
+
+/// The permissions on a namespace, and on each of its topics by the topic's full name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct AuthPolicies {
+    #[serde(rename = "namespace_auth")]
+    pub namespace: Roles,
+    #[serde(rename = "destination_auth")]
+    pub topics: BTreeMap<String, Roles>,
 }
 
 /// A namespace's policy for creating topics automatically on first use.
@@ -131,6 +146,11 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
     if observed.tenant.is_none() {
         return Ok(observed);
     }
+    observed.last_shard = last_shard(admin, &desired.tenant)?;
+    for shard in desired.last_shard.min(observed.last_shard).and_earlier() {
+        let topics = optional::<Vec<String>>(admin, &format!("persistent/{tenant}/{}", shard.namespace()));
+        observed.gateways.push(topics.iter().flatten().filter(|topic| topic.contains("/inbox-")).count());
+    }
     for namespace in &desired.namespaces {
         if let Some(policies) = admin.get(&format!("namespaces/{tenant}/{}", encode(&namespace.name)))? {
             observed.namespaces.insert(namespace.name.clone(), policies);
@@ -150,6 +170,10 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
         }
     }
     Ok(observed)
+}
+
+pub(super) fn last_shard(admin: &Admin, tenant: &str) -> Result<Shard, AdminError> {
+    Ok(Shard::last_in(&admin.get::<Vec<String>>(&format!("namespaces/{}", encode(tenant)))?.unwrap_or_default()))
 }
 
 fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> Result<Option<Topic>, AdminError> {

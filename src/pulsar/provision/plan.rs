@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::access::Roles;
+use super::capacity;
 use super::conflict::{Conflict, conflicts};
 use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Topic};
 use super::observe::{Observed, Policies};
@@ -68,6 +70,7 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
             planner.at_each_cluster(|planner, observed| planner.subscription(observed, topic, subscription));
         }
     }
+    planner.at_each_cluster(Planner::wildcards);
     planner.at_each_cluster(Planner::replicators);
     planner.at_each_cluster(Planner::broker);
     let Planner { mut plan, last, .. } = planner;
@@ -159,7 +162,7 @@ impl<'a> Planner<'a> {
         let Some(existing) = observed.namespaces.get(&expected.name) else {
             let mut body = json!({
                 "replication_clusters": self.desired.names,
-                "deduplicationEnabled": true,
+                "deduplicationEnabled": expected.deduplication,
                 "retention_policies": expected.retention,
                 "inactive_topic_policies": inactive_json(None),
             });
@@ -167,8 +170,8 @@ impl<'a> Planner<'a> {
                 body["bundles"] = json!({ "numBundles": bundles });
             }
             body["autoTopicCreationOverride"] = auto_topics_json(expected.auto_topics);
-            let mut description =
-                format!("create namespace {name}: deduplication on, retention {}", expected.retention);
+            let deduplication = if expected.deduplication { "deduplication on, " } else { "" };
+            let mut description = format!("create namespace {name}: {deduplication}retention {}", expected.retention);
             if self.desired.names.len() > 1 {
                 description += &format!(", replicated between {}", list(&self.desired.names));
             }
@@ -180,7 +183,7 @@ impl<'a> Planner<'a> {
     }
 
     fn policies(&mut self, name: &str, path: &str, existing: &Policies, expected: &Namespace) {
-        if existing.deduplication != Some(true) {
+        if expected.deduplication && existing.deduplication != Some(true) {
             let description = format!("turn deduplication on in {name}");
             self.step(description, Verb::Post, format!("{path}/deduplication"), Some(json!(true)));
         }
@@ -309,6 +312,29 @@ impl<'a> Planner<'a> {
         }
     }
 
+    fn wildcards(&mut self, observed: &Observed) {
+        if observed.broker.as_ref().and_then(|broker| broker.matches_wildcards) != Some(true) {
+            return;
+        }
+        for permission in self.desired.shared_permissions() {
+            let (resource, role) = (&permission.resource, names::GATEWAY_ROLES);
+            let namespace = resource.split('/').next().unwrap_or_default();
+            let roles = observed.namespaces.get(namespace).and_then(|policies| match permission.is_topic() {
+                true => policies.auth_policies.topics.get(&permission.path.replacen('/', "://", 1)),
+                false => Some(&policies.auth_policies.namespace),
+            });
+            if roles.is_some_and(|roles: &Roles| roles.contains_key(role)) {
+                continue;
+            }
+            if namespace == names::REPORTS {
+                self.step(format!("create topic {resource}"), Verb::Put, permission.path.clone(), None);
+            }
+            let description = format!("allow all joined gateways to {} {resource}", permission.action);
+            let path = format!("{}/permissions/{}", permission.path, encode(role));
+            self.step(description, Verb::Post, path, Some(json!([permission.action])));
+        }
+    }
+
     /// Adds the geo-replicators that Pulsar has not created yet to the list that provisioning waits for.
     ///
     /// A new replicator starts at the latest message, and Pulsar creates those of existing topics some time *after* it
@@ -348,6 +374,7 @@ impl<'a> Planner<'a> {
                     .to_owned(),
             );
         }
+        capacity::warnings(self.desired, observed).into_iter().for_each(|text| self.warn(text));
         match &observed.broker {
             Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(text)),
             None => self.note(

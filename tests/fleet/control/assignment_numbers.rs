@@ -108,7 +108,7 @@ async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_t
     let assignment = stolen.to_envelope().signed_by(&key(CONTROLLER));
     let message = InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode();
     let pulsar = client(&site.broker.service_url()).await;
-    let topic = names::inbox_topic(&site.tenant, "press-7");
+    let topic = names::Shard::FIRST.inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;
     let text = problem(&site, "which no rollout log can reach");
     assert!(text.contains("tidegate config keyring --epoch 1") && !text.contains("rollout raise-numbers"), "{text}");

@@ -105,7 +105,7 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
     let cluster = Cluster::of(&config.pulsar).unwrap();
     let (heard, hears) = std::sync::mpsc::channel();
     let tasks = Tasks::new();
-    let topic = names::commands_topic("devices", "press-7");
+    let topic = names::Shard::FIRST.commands_topic("devices", "press-7");
     let reader = tail(cluster, topic, tasks.stopping().clone(), move |h| drop(heard.send(h)));
     tasks.spawn_contained("reader", reader);
     let entry = loop {

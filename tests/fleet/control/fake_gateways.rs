@@ -69,7 +69,7 @@ impl FakeGateways {
     pub fn start(site: &Site) -> Self {
         let (cluster, tenant, trust) = (site.cluster(), &site.tenant, Keys::usual().trust_store());
         let tasks = Tasks::new();
-        let topic = names::reports_topic(tenant);
+        let topic = names::Shard::FIRST.reports_topic(tenant);
         let (writer, work) = Writer::new(cluster.clone(), topic, Clock::system(), tasks.stopping().clone());
         tasks.spawn_contained("reports", work);
         let (reports, mut sends) = mpsc::unbounded_channel::<GatewayReport>();
@@ -120,7 +120,7 @@ impl FakeGateways {
             gateway.waiting = entry.payload;
             take(gateway, &of, &trust, &reports);
         };
-        let topic = names::inbox_topic(&self.tenant, &name);
+        let topic = names::Shard::FIRST.inbox_topic(&self.tenant, &name);
         let inbox = tail(self.cluster.clone(), topic, self.tasks.stopping().clone(), heard);
         self.tasks.spawn_contained("inbox", inbox);
         let (gateways, reports, stop) = (self.gateways.clone(), self.reports.clone(), self.tasks.stopping().clone());

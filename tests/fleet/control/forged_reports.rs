@@ -40,7 +40,8 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     assert_eq!(heard["key"], json!(key_of("press-7", false).public().id().to_string()));
     let config = config_for(&site.broker, TENANT);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());
-    let (writer, work) = Writer::new(cluster, names::reports_topic(TENANT), Clock::system(), tasks.stopping().clone());
+    let (writer, work) =
+        Writer::new(cluster, names::Shard::FIRST.reports_topic(TENANT), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("evil", work);
     let send = async |payload: Vec<u8>| {
         let message = OutgoingMessage { key: "press-7".into(), properties: Vec::new(), payload: payload.into() };
@@ -117,7 +118,8 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     site.wait_ready(0);
     let config = config_for(&site.broker, tenant);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());
-    let (writer, work) = Writer::new(cluster, names::reports_topic(tenant), Clock::system(), tasks.stopping().clone());
+    let (writer, work) =
+        Writer::new(cluster, names::Shard::FIRST.reports_topic(tenant), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("talkers", work);
     let name = |n: usize| format!("{n:03}{}", "\"".repeat(80));
     let lanes: Vec<LaneBacklog> =

@@ -44,7 +44,8 @@ async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways(
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {
-        let message = move |n| (names::inbox_topic("many", &format!("node-{n}")), message(&format!("{round}-{n}")));
+        let message =
+            move |n| (names::Shard::FIRST.inbox_topic("many", &format!("node-{n}")), message(&format!("{round}-{n}")));
         (0..nodes).map(message).collect::<Vec<_>>()
     };
     for round in 0..3 {
@@ -60,10 +61,10 @@ async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways(
     assert!(matches!(&sent[0], Err(SendError::Topic(why)) if why.contains("erminated")), "{:?}", sent[0]);
     assert!(sent[1..].iter().all(Result::is_ok), "{:?}", sent[1..].iter().find(|s| s.is_err()));
 
-    let not_due = inboxes.send(&names::inbox_topic("many", "node-1"), &message("late"), || false).await;
+    let not_due = inboxes.send(&names::Shard::FIRST.inbox_topic("many", "node-1"), &message("late"), || false).await;
     assert_eq!(not_due, Err(SendError::Stale));
     for n in [1, nodes / 2, nodes - 1] {
-        let heard = reader(&tasks, &cluster, &names::inbox_topic("many", &format!("node-{n}")));
+        let heard = reader(&tasks, &cluster, &names::Shard::FIRST.inbox_topic("many", &format!("node-{n}")));
         let expected: Vec<String> = (0..4).map(|round| format!("{round}-{n}")).collect();
         assert_eq!(texts(&take(&heard, 4)), expected);
     }
@@ -77,7 +78,7 @@ async fn cloud_sends_message_to_gateway_topic_after_idle_period_or_connection_cu
     let (_, cluster) = ready(&broker, "quiet");
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster, Clock::system());
-    let topic = names::commands_topic("quiet", "press-7");
+    let topic = names::Shard::FIRST.commands_topic("quiet", "press-7");
     let send = async |text: &str| inboxes.send(&topic, &message(text), ALWAYS).await;
     assert_eq!(send("first").await, Ok(()));
     // Span several keepalives: the broker closes a connection that does not answer its pings.
@@ -95,7 +96,8 @@ async fn canceled_send_to_gateway_topic_does_not_block_the_next_send() {
     let (_, cluster) = ready(&broker, "left");
     let (tasks, written) = (Tasks::new(), Notify::new());
     let inboxes = FanoutWriter::new(&tasks, cluster, Clock::system());
-    let (topic, first, next) = (names::commands_topic("left", "press-7"), message("first"), message("next"));
+    let (topic, first, next) =
+        (names::Shard::FIRST.commands_topic("left", "press-7"), message("first"), message("next"));
     // Called when the producer is open, right before the message is written.
     let is_due = || {
         written.notify_one();
@@ -137,7 +139,7 @@ async fn unresponsive_inbox_does_not_block_other_inboxes() {
     tasks.spawn_contained("mute", async move {
         let _ = told.send(mute.send(MUTE, &message("x"), ALWAYS).await);
     });
-    let others = (0..2_000).map(|n| (names::inbox_topic("false", &format!("node-{n}")), message("x")));
+    let others = (0..2_000).map(|n| (names::Shard::FIRST.inbox_topic("false", &format!("node-{n}")), message("x")));
     let begun = Instant::now();
     let sent = send_all(&inboxes, others.collect()).await;
     println!("2000 others: {:?}", begun.elapsed());

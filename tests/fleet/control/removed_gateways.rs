@@ -23,7 +23,7 @@ const IMPOSTOR: u8 = 13;
 /// Sends one heartbeat that is signed with the key of `seed`.
 async fn report(site: &Site, node: &str, seed: u8) {
     let (tasks, cluster) = (Tasks::new(), site.cluster());
-    let topic = names::reports_topic(&site.tenant);
+    let topic = names::Shard::FIRST.reports_topic(&site.tenant);
     let (writer, work) = Writer::new(cluster, topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("reports", work);
     let mut report = decided(node, 0, Outcome::Committed);

@@ -1,12 +1,13 @@
-//! Tests what a cloud process reads at startup: the whole rollout log, and the reports after its snapshot.
+//! Tests what a cloud process reads at startup: the rollout log and the reports, each after its snapshot.
 
 use std::time::Instant;
 
 use serde_json::json;
 
 use super::fake_gateways::{FakeGateway, key_of, report};
-use super::site::start_site;
-use crate::support::site::{PATIENCE, Site};
+use super::site::{document, plan, start_site};
+use crate::support::broker::Broker;
+use crate::support::site::{CloudOptions, PATIENCE, Site};
 use crate::support::{eventually, setting};
 use tidegate_cloud::topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
@@ -58,7 +59,7 @@ async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_hist
 
 /// Sends `count` heartbeats of `node`. The last one says that it has accepted `count` events.
 async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
-    let (tasks, topic) = (Tasks::new(), names::reports_topic(&site.tenant));
+    let (tasks, topic) = (Tasks::new(), names::Shard::FIRST.reports_topic(&site.tenant));
     let (writer, work) = Writer::new(site.cluster(), topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("writer", work);
     for last in 1..=count {
@@ -81,13 +82,13 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     // Only a process that saw this report arrive knows its time, because it claims to be from 1970.
     site.wait_ready(0);
     let (tasks, what) = (Tasks::new(), ReportBody::Leaving);
-    let topic = names::reports_topic(&site.tenant);
+    let topic = names::Shard::FIRST.reports_topic(&site.tenant);
     let (writer, work) = Writer::new(site.cluster(), topic, Clock::set_to(1).0, tasks.stopping().clone());
     tasks.spawn_contained("writer", work);
     let payload = report("unset", &FakeGateway::default(), what).message(Some(&key_of("unset", false))).into();
     writer.write(OutgoingMessage { key: "unset".into(), properties: Vec::new(), payload }).await.unwrap();
     send_reports(&site, "busy", false, 1000).await;
-    let file = site.path("cloud-0/models/reports-1.json.zst");
+    let file = site.path("cloud-0/models/reports-1.0.json.zst");
     eventually("a snapshot", PATIENCE, || file.exists(), |exists| *exists).await;
     let unset = site.get(0, "/v1/nodes/unset");
     assert!(unset["last_seen_at"].is_string(), "{unset}");
@@ -113,4 +114,55 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     std::fs::write(&file, "damaged").unwrap();
     assert!(!restart(&mut site));
     tasks.stop(PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_of_all_reports_keeps_the_state() {
+    let site = start_site("expired", 1, "");
+    send_reports(&site, "old", false, 3).await;
+    site.wait(0, "/v1/nodes/old", |node| node["uptime_s"] == 3);
+    site.broker.truncate("expired/reports/nodes");
+    site.broker.unload("expired/reports/nodes");
+    send_reports(&site, "new", false, 1).await;
+    site.wait(0, "/v1/nodes/new", |node| node["uptime_s"] == 1);
+    assert!(site.clouds[0].log().contains("no longer has the last message"));
+    assert_eq!(site.get(0, "/v1/nodes/old")["uptime_s"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Pulsar"]
+async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
+    let mut site = Site::with_cloud(Broker::pulsar(), "trimmed", CloudOptions::default());
+    site.leader();
+    let nodes = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
+    let first = site.store(0, &document(1, "max_batch = 11"));
+    site.push(0, "running", Some(&first), &json!({ "nodes": nodes }), &plan(&[1, 100], 0));
+    site.clouds[0].kill9();
+    site.broker.unload("trimmed/rollouts/config");
+    site.clouds[0].restart();
+    site.leader();
+    // Nothing but the snapshot will know the first events. These only fill the next ledger.
+    let others = json!({ "nodes": Vec::from_iter((200..400).map(|n| format!("{n:064}"))) });
+    for id in (0..40).map(|n| format!("aborted-{n}")) {
+        site.push(0, &id, Some(&first), &others, &plan(&[100], 0));
+        let (status, answer) = site.request(0, "POST", &format!("/v1/rollouts/{id}/abort"), "{}");
+        assert_eq!(status, 200, "{answer:#}");
+    }
+    let retention =
+        || (site.broker.admin("GET", "persistent/trimmed/rollouts/config/retention", ""), site.clouds[0].log());
+    eventually("a limit on the log", PATIENCE, retention, |(retention, _)| retention.contains("2048")).await;
+    assert_eq!(site.request(0, "POST", "/v1/rollouts/running/pause", "{}").0, 200);
+    let view = |site: &Site| {
+        let status = site.wait_ready(0);
+        json!([status["control"]["log_id"], site.get(0, "/v1/rollouts"), site.get(0, "/v1/nodes?limit=500")])
+    };
+    let (before, length) = (view(&site), site.get(0, "/v1/status")["control"]["log"].as_u64().unwrap());
+    site.clouds[0].kill9();
+    site.broker.truncate("trimmed/rollouts/config");
+    let stats = site.broker.admin("GET", "persistent/trimmed/rollouts/config/internalStats", "");
+    assert!(serde_json::from_str::<serde_json::Value>(&stats).unwrap()["numberOfEntries"].as_u64() < Some(length));
+    site.clouds[0].restart();
+    site.leader();
+    assert_eq!(view(&site), before);
+    assert_eq!(site.get(0, "/v1/status")["control"]["log"], length + 1, "one more event names the new leader");
 }

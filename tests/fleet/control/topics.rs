@@ -123,7 +123,7 @@ async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() 
 async fn malformed_message_does_not_block_topic_reader() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "odd");
-    let topic = names::reports_topic("odd");
+    let topic = names::Shard::FIRST.reports_topic("odd");
     let tasks = Tasks::new();
     let early = reader(&tasks, &cluster, &topic);
     let mut odd = RawProducer::open(&broker, &topic).await;
@@ -153,7 +153,7 @@ async fn malformed_message_does_not_block_topic_reader() {
 async fn pulsar_topic_reader_catches_up_despite_unparsable_last_message() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "ends");
-    let topic = names::reports_topic("ends");
+    let topic = names::Shard::FIRST.reports_topic("ends");
     let tasks = Tasks::new();
     let writer = writer(&tasks, &cluster, &topic);
     for (messages, is_marker) in [(1, false), (2, true)] {

@@ -69,4 +69,52 @@ async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
 
     drop((gateways, server));
     check_forged_events(&mut Server::on_pulsar(&pulsar, "forged", &[]), "forged").await;
+    check_large_fleet(&pulsar);
+}
+
+/// A fleet outgrows its first shard, and later gateways join others.
+fn check_large_fleet(pulsar: &SecuredPulsar) {
+    let mut server = Server::on_pulsar(pulsar, "large", &[]);
+    let (token, admin) = (server.join_token(&[]), |path: &str| pulsar.broker.admin("GET", path, ""));
+    let join = |name| Gateway::builder().name(name).join(&token).start();
+    let mut early = join("early");
+    server.wait_until("/v1/nodes/early", |node| node["present"] == true);
+    assert!(server.succeed(&["provision", "--gateways", "1100"]).contains("create namespace large/control-22"));
+    assert!(server.succeed(&["provision"]).contains("nothing to do"));
+    server.stop();
+    server.restart();
+    let [mut late, mut stolen] = ["late", "stolen"].map(join);
+    let document = server.path("document.toml");
+    fs::write(&document, "[log]\nlevel = \"info\"\n").unwrap();
+    server.wait_until("/v1/status", |status| status["control"]["present"] == 3);
+    let push = ["config", "push", document.to_str().unwrap(), "--all", "--waves", "100%", "--soak", "0s", "--wait"];
+    server.succeed(&push);
+    server.succeed(&["logs", "--node", "late"]);
+    let sharded = || (1..=22).map(|shard| admin(&format!("persistent/large/control-{shard}"))).collect::<String>();
+    assert!(sharded().contains("inbox-late") && !sharded().contains("early"), "{}", sharded());
+    let roles = admin("persistent/large/telemetry/telemetry/permissions");
+    assert!(roles.contains("gw.*") && roles.contains("gw.early.") && !roles.contains("gw.late."), "{roles}");
+
+    let missing = server.succeed(&["access", "grant", "late", "--role", "other", "--dry-run"]);
+    assert!(missing.contains("reports/nodes-1") && !missing.contains("control/"), "{missing}");
+
+    // The lanes still accept a revoked gateway, so it learns from the loss of its inbox.
+    server.wait_until("/v1/audit?node=stolen", |audit| audit["totals"]["delivered"] == 1);
+    server.succeed(&["nodes", "revoke", "stolen"]);
+    stolen.wait_status("to learn of the revocation", |status| status["membership"]["state"] == "revoked");
+    server.succeed(&["nodes", "remove", "stolen"]);
+    assert!(!sharded().contains("stolen"), "{}", sharded());
+
+    server.kill9();
+    for gateway in [&mut early, &mut late] {
+        post(gateway, 10);
+        gateway.wait_drained(PATIENCE);
+    }
+    server.restart();
+    for node in ["early", "late"] {
+        server.wait_until(&format!("/v1/nodes/{node}"), |node| node["committed"]["version"].is_number());
+        server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == 11);
+    }
+    let streams = server.get("/v1/audit").unwrap()["streams"].to_string();
+    assert!(streams.contains("late") && !streams.contains("stolen"), "{streams}");
 }

@@ -114,7 +114,9 @@ impl SimulatedFleet {
 
     /// Prints the size of the shared topics.
     pub fn print_topics(&self) {
-        for topic in [names::reports_topic(TENANT), names::rollouts_topic(TENANT), names::documents_topic(TENANT)] {
+        for topic in
+            [names::Shard::FIRST.reports_topic(TENANT), names::rollouts_topic(TENANT), names::documents_topic(TENANT)]
+        {
             let path = topic.replace("persistent://", "persistent/");
             let stats: Value =
                 serde_json::from_str(&self.site.broker.admin("GET", &format!("{path}/stats"), "")).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::site::{start_site, weights};
+use super::site::{signed, start_site, weights};
 use crate::support::setting;
 use crate::support::site::Site;
 
@@ -71,4 +71,20 @@ fn publishing_a_new_model_version_sends_only_changed_parts_to_pulsar() {
     assert!(code == 0 && out.contains("press-anomaly") && out.contains('9'), "{out}");
     let (code, out, _) = site.model_cli(&["show", "press-anomaly"]);
     assert!(code == 0 && out.lines().count() == 4 && out.contains("recall=0.91"), "{out}");
+}
+
+#[test]
+fn pack_is_deleted_once_no_version_in_the_catalog_needs_it() {
+    let site = start_site("models-retiring", "");
+    // Version 3 reuses the chunks of version 1, and the catalog keeps the last 256.
+    let file = |version: u64| weights(2000, if version == 3 { 1 } else { version });
+    for version in 1..=258 {
+        let (status, answer) = site.upload("press", &signed("press", version, &file(version)), &file(version));
+        assert_eq!(status, 201, "{answer:#}");
+    }
+    let has = |version| {
+        site.broker.admin("GET", "persistent/models-retiring/models", "").contains(&format!("press-{version}\""))
+    };
+    site.wait(0, "/v1/status", |_| !has(2));
+    assert!(has(1) && site.assemble("press", 3).0 == file(3));
 }

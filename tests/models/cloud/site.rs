@@ -86,7 +86,7 @@ impl Site {
 
     /// Returns the entries of a gateway's inbox.
     pub fn inbox(&self, node: &str) -> Vec<Entry> {
-        self.read(&names::inbox_topic(&self.tenant, node))
+        self.read(&names::Shard::FIRST.inbox_topic(&self.tenant, node))
     }
 
     fn read(&self, topic: &str) -> Vec<Entry> {

@@ -1,6 +1,13 @@
 {{- if .Values.cloud.enabled }}
 {{- $who := dict "root" . "role" "cloud" }}
 {{- with .Values.cloud }}
+{{- $several := gt (int .replicas) 1 }}
+{{- $sinks := rest (regexSplit `(?m)^\s*\[\[sink\]\]` .config -1) }}
+{{- range $sinks | default (list "") }}
+{{- if and $several (not (regexMatch `(?m)^\s*(kind\s*=\s*.(postgres|clickhouse)|shared\s*=\s*true)` .)) }}
+{{- fail "cloud.replicas above 1 needs sinks that processes can share; use PostgreSQL, ClickHouse, or files with bucket and shared = true" }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -16,6 +23,7 @@ metadata:
 data:
   cloud.toml: |
     {{- .config | trim | nindent 4 }}
+{{- if not $several }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -31,17 +39,32 @@ spec:
   {{- end }}
   resources:
     requests: {storage: {{ .storage.size }}}
+{{- end }}
 ---
-# Only one node can mount the volume, so only one process runs, even during an update. In the meantime, events wait in
-# Pulsar. If a database is the only sink, several replicas can run (docs/reference/sinks.md).
+# A single process stops before its successor starts, because only one node can mount the volume. Events wait in Pulsar
+# meanwhile. Several processes each have a volume for their snapshots, and are replaced one by one.
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ ternary "StatefulSet" "Deployment" $several }}
 metadata:
   name: tidegate-cloud
   labels: {{- include "tidegate.labels" $who | nindent 4 }}
 spec:
-  replicas: 1
+  replicas: {{ .replicas }}
+  {{- if $several }}
+  serviceName: tidegate-cloud
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .storage.size }}}
+  {{- else }}
   strategy: {type: Recreate}
+  {{- end }}
   selector:
     matchLabels: {{- include "tidegate.selector" $who | nindent 6 }}
   template:
@@ -85,8 +108,10 @@ spec:
       volumes:
         - name: config
           configMap: {name: tidegate-cloud}
+        {{- if not $several }}
         - name: data
           persistentVolumeClaim: {claimName: tidegate-cloud}
+        {{- end }}
         {{- with .secret }}
         - name: secret
           secret: {secretName: {{ . }}, defaultMode: 0440} # the group is the pod's fsGroup

@@ -208,3 +208,27 @@ proptest! {
         prop_assert_eq!(merged.lost_reasons.iter().map(|(_, events)| events).sum::<u64>(), merged.lost);
     }
 }
+
+#[test]
+fn removal_closes_only_a_complete_stream() {
+    let mut audit = LaneAudit::default();
+    deliver(&mut audit, "a", [1, 2]);
+    audit.report("g", &progress(&[("a", 3)], 2, &[]));
+    audit.apply(AuditAction::CloseIfComplete, |_| true);
+    assert_eq!((summary(&audit).closed, summary(&audit).waiting), (false, 1));
+    deliver(&mut audit, "a", [3]);
+    audit.apply(AuditAction::CloseIfComplete, |_| true);
+    assert_eq!((summary(&audit).closed, summary(&audit).accepted), (true, 0));
+}
+
+#[test]
+fn lane_near_its_limit_retires_finished_runs_early() {
+    let mut audit = LaneAudit { runs: RUNS_MAX - 10, ..LaneAudit::default() };
+    for n in 1..=30 {
+        let (run, before) = (format!("r{n}"), format!("r{}", n - 1));
+        audit.start(&format!("g.{run}.l"), RunStart { first: n, after: (n > 1).then_some(&before) });
+        deliver(&mut audit, &run, [n]);
+    }
+    let Summary { delivered, missing, unchecked, .. } = audit.summary("g.l").unwrap();
+    assert_eq!((delivered, missing, unchecked), (30, 0, 0));
+}

@@ -120,10 +120,10 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
         };
         let present_ms = control.present_ms();
         let is_there = || control.with(|state| state.fleet.get(&node).unwrap().is_present(NOW_MS as u64, present_ms));
-        control.handle_report(entry.clone());
+        control.handle_report(0, entry.clone());
         assert!(!is_there(), "it was an hour ago");
         control.caught_up(REPORTS);
-        control.handle_report(entry);
+        control.handle_report(0, entry);
         assert!(is_there(), "it speaks now, and its clock is behind");
     }
 }
@@ -135,7 +135,7 @@ async fn dropped_reports_metric_ignores_gateway_reports_from_before_cloud_start(
     let (position, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());
     let entry = Entry { position, key: None, properties, published_ms: NOW_MS as u64, sequence_id: 0, payload: None };
     let counted = |count: u8| {
-        control.handle_report(entry.clone());
+        control.handle_report(0, entry.clone());
         let line = format!("tidegate_cloud_reports_dropped_total{{reason=\"unreadable\"}} {count}\n");
         metrics.text().unwrap().contains(&line)
     };

@@ -211,6 +211,8 @@ impl Control {
         if join.cut.is_some() {
             join.cut = Some(self.cut().await.map_err(unavailable)?);
         }
+        let last = self.0.permissions.last_shard().await.map_err(unavailable)?;
+        join.shard = self.with(|state| state.members.choose_shard(last, random::bits()));
         let (node, key, by_receipt) =
             (join.node.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
         let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
@@ -261,7 +263,10 @@ impl Control {
             }
             None => None,
         };
+        let (shard, gateways) = self.with(|state| (state.members.shard(&receipt.node).0, state.members.registered()));
         Ok(JoinReply::Granted(Credentials {
+            shard,
+            retry_min_ms: retry_min_ms(gateways),
             node: receipt.node.to_string(),
             token,
             receipt: joining.seal.seal_receipt(&receipt),
@@ -272,7 +277,8 @@ impl Control {
     }
 }
 
-/// Returns the registration that `request` asks for, or `None` if the keys topic has it. The cut is a placeholder.
+/// Returns the registration that `request` asks for, or `None` if the keys topic has it. Cut and shard are
+/// placeholders.
 fn admit(
     state: &ControlState,
     request: &JoinRequest,
@@ -290,7 +296,8 @@ fn admit(
         let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
         let cut = state.keys.of(members, &node).map(|_| Default::default());
         let is_assigned = state.rollouts.assignment(&node).is_some() || state.rollouts.rollout_of(&node).is_some();
-        let join = Join { node, key: key.clone(), hardware: hardware.to_owned(), tag_secret, permit, cut, is_assigned };
+        let (key, hardware, shard) = (key.clone(), hardware.to_owned(), Default::default());
+        let join = Join { node, key, hardware, tag_secret, permit, cut, is_assigned, shard };
         members.check_join(&join, now_ms).map(|()| join)
     };
     match (receipt, &request.secret) {
@@ -313,6 +320,14 @@ fn admit(
             Err(Refused::new(JoinRefusal::UnknownKey, text))
         }
     }
+}
+
+/// Returns the time in which a fleet reconnects at 500 to 1,000 gateways per second. It doubles in steps, like the
+/// waits of a gateway, so that it rarely changes.
+fn retry_min_ms(gateways: usize) -> u64 {
+    const STEP: u64 = 800;
+    let steps = (gateways as u64).div_ceil(STEP).next_power_of_two();
+    if steps > 1 { steps * STEP } else { 0 }
 }
 
 fn unavailable(reason: impl ToString) -> JoinError {

@@ -9,7 +9,7 @@ use crate::store::senders::{Sender, SenderKey};
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
-use tidegate_pulsar::names;
+use tidegate_pulsar::names::{self, Shard};
 
 /// A gateway's place in the fleet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -44,6 +44,7 @@ pub struct Gateway {
     pub since_ms: u64,
     /// The operator who last took the name from its key.
     pub excluded_by: String,
+    pub(super) shard: Shard,
     pub(super) was_pinned: bool,
     pub(super) former_keys: Vec<SenderKey>,
     pub(super) untagged_until: Option<Cut>,

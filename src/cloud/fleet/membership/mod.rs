@@ -29,7 +29,7 @@ use super::rollout::{self, NodeId};
 use crate::store::senders::SenderKey;
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_pulsar::names;
+use tidegate_pulsar::names::{self, Shard};
 
 pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
@@ -58,6 +58,8 @@ pub struct Members {
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
     cleanups: BTreeSet<Cleanup>,
+    /// The number of names that have joined each shard.
+    shards: BTreeMap<Shard, usize>,
     effects: Effects,
 }
 
@@ -106,6 +108,27 @@ impl Members {
 
     pub fn groups(&self, node: &NodeId) -> &[String] {
         self.get(node).map_or(&[], |gateway| &gateway.profile.groups)
+    }
+
+    pub fn shard(&self, node: &NodeId) -> Shard {
+        self.get(node).filter(|gateway| gateway.has_joined()).map_or(Shard::FIRST, |gateway| gateway.shard)
+    }
+
+    /// Returns the last shard that a gateway has joined.
+    pub fn last_shard(&self) -> Shard {
+        self.shards.last_key_value().map_or(Shard::FIRST, |(shard, _)| *shard)
+    }
+
+    /// Returns the emptier of two random shards up to `last`. Always taking the emptiest would send all gateways that
+    /// join at the same time to one namespace.
+    pub fn choose_shard(&self, last: Shard, random: u64) -> Shard {
+        let shard = |bits: u64| Shard(bits.checked_rem(last.0.into()).map_or(0, |index| index as u16 + 1));
+        std::cmp::min_by_key(shard(random >> 32), shard(random & 0xffff_ffff), |shard| self.shards.get(shard))
+    }
+
+    /// Returns the number of keys that are registered.
+    pub fn registered(&self) -> usize {
+        self.names.len()
     }
 
     /// Returns the gateway for which `key` is registered.
@@ -264,7 +287,7 @@ impl Members {
 
     fn register(&mut self, join: Join, at_ms: u64) {
         let needs_approval = self.needs_approval(&join);
-        let Join { node, key, hardware, tag_secret, permit, mut cut, .. } = join;
+        let Join { node, key, hardware, tag_secret, permit, mut cut, shard, .. } = join;
         let (profile, joined_ms) = match permit {
             Permit::Token(digest) => {
                 let Some(token) = self.tokens.get_mut(&digest) else { return };
@@ -296,6 +319,9 @@ impl Members {
         // A gateway that was set up by hand goes on as such while it is pending.
         gateway.pinned = (cut.is_some() && !gateway.has_joined()).then(|| key.clone());
         gateway.was_pinned |= gateway.pinned.is_some();
+        if !gateway.has_joined() {
+            gateway.shard = if gateway.was_pinned { Shard::FIRST } else { shard };
+        }
         gateway.standing = Standing::Pending;
         let (machines, renames) = Default::default();
         gateway.registration = Some(Registration { key: key.clone(), tag_secret, joined_ms, machines, renames });
@@ -314,6 +340,9 @@ impl Members {
     fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
         let Some(node) = self.names.get(key).cloned() else { return };
         self.pending_keys.remove(key);
+        if let Some(new) = self.gateways.get(&node).filter(|gateway| !gateway.has_joined()) {
+            *self.shards.entry(new.shard).or_default() += 1;
+        }
         let gateway = self.edit(&node);
         if gateway.pinned.take().is_some() {
             gateway.untagged_until = cut;

@@ -8,6 +8,7 @@ use crate::fleet::rollout::{GROUPS_MAX, NodeId};
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
+use tidegate_pulsar::names::Shard;
 
 const FORMAT_VERSION: u32 = 1;
 
@@ -120,6 +121,9 @@ pub struct Join {
     /// Whether the rollout log has a document or a model for the name.
     #[serde(default)]
     pub is_assigned: bool,
+    /// Counts only for the first key that joins under the name.
+    #[serde(default)]
+    pub shard: Shard,
 }
 
 /// Why a key may join.

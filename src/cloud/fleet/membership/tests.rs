@@ -60,7 +60,16 @@ impl Log {
         let (node, tag_secret) = (NodeId::from(node), SharedSecret::new([n; 32]));
         let cut = self.0.keys.of(&self.0.members, &node).map(|_| Cut::default());
         let (hardware, is_assigned) = ("first".into(), node.as_str() == ASSIGNED);
-        self.apply(Change::Joined(Join { node, key: key(n), hardware, tag_secret, permit, cut, is_assigned }))
+        self.apply(Change::Joined(Join {
+            node,
+            key: key(n),
+            hardware,
+            tag_secret,
+            permit,
+            cut,
+            is_assigned,
+            shard: Shard(n.into()),
+        }))
     }
 
     fn join(&mut self, node: &str, key: u8, with_token: u8) -> Result<(), JoinRefusal> {
@@ -148,7 +157,16 @@ fn pending_gateways_are_limited_and_do_not_keep_others_out() {
         let key = SecretKey::from_seed(&Sha256Digest::of(&n.to_be_bytes()).bytes()).unwrap().public().clone();
         let (node, tag_secret, permit) =
             (n.to_string().as_str().into(), SharedSecret::new([0; 32]), Permit::Token(token(1).digest));
-        let join = Join { node, key, hardware: String::new(), tag_secret, permit, cut: None, is_assigned: false };
+        let join = Join {
+            node,
+            key,
+            hardware: String::new(),
+            tag_secret,
+            permit,
+            cut: None,
+            is_assigned: false,
+            shard: Shard::FIRST,
+        };
         log.0.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
     }
     assert_eq!((log.join("a", 2, 1), log.join("b", 3, 0)), (Err(JoinRefusal::Other), Ok(())));
@@ -344,4 +362,21 @@ fn only_joined_gateways_report_if_joining_is_required() {
 fn record_of_a_newer_format_is_told_from_garbage() {
     assert!(matches!(Record::decode(br#"{"version":2,"later":1}"#), Err(RecordError::Newer(2))));
     assert!(matches!(Record::decode(br#"{"version":1}"#), Err(RecordError::Unreadable)));
+}
+
+#[test]
+fn name_keeps_the_shard_of_its_first_key() {
+    let mut log = Log::new();
+    log.join(PRESS, 17, 0).unwrap();
+    let (kind, cut) = (ExclusionKind::Replace(Some(token_for(1, PRESS).into())), Cut::default());
+    log.apply(Change::Excluded(Box::new(Exclusion { node: PRESS.into(), kind, first_key: None, cut, mark: None })))
+        .unwrap();
+    log.join(PRESS, 40, 1).unwrap();
+    log.apply(Change::Pinned(vec![("manual".into(), key(5))])).unwrap();
+    log.join("manual", 5, 0).unwrap();
+    let members = &log.0.members;
+    assert_eq!([PRESS, "manual", "unknown"].map(|node| members.shard(&node.into()).0), [17, 0, 0]);
+    assert_eq!(members.last_shard(), Shard(17));
+    // The random bits name the shards 17 and 3.
+    assert_eq!([Shard(20), Shard::FIRST].map(|last| members.choose_shard(last, 16 << 32 | 2).0), [3, 0]);
 }

@@ -11,8 +11,8 @@
 //! ```
 //! A process keeps no durable state. A version enters the catalog once its whole pack is stored, and the upload
 //! succeeds once that entry is read back. Until then the sender must keep the file and retry. It may retry on any
-//! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data, and
-//! their namespace retains it forever.
+//! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data,
+//! until no version needs them (`retire`).
 
 mod catalog;
 mod error;
@@ -21,6 +21,7 @@ mod metrics;
 mod publish;
 mod requests;
 mod resume;
+mod retire;
 mod updates;
 mod upload;
 pub(crate) mod views;
@@ -28,7 +29,7 @@ pub(crate) mod views;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use self::catalog::CatalogRejection;
 use self::catalog::{Catalog, Version};
@@ -64,6 +65,8 @@ struct Inner {
     state: Mutex<CatalogState>,
     catalog: ReadBackWriter<Result<Version, CatalogRejection>>,
     upload_permits: Arc<Semaphore>,
+    /// Notified when this process has published a version.
+    published: Notify,
     publish_locks: [tokio::sync::Mutex<()>; PUBLISH_LOCKS],
 }
 
@@ -106,6 +109,7 @@ impl Models {
             clock: clock.clone(),
             metrics: CatalogMetrics::new(metrics),
             state: Mutex::default(),
+            published: Notify::new(),
             catalog: ReadBackWriter::new(catalog),
             publish_locks: [const { tokio::sync::Mutex::const_new(()) }; PUBLISH_LOCKS],
         }));
@@ -114,6 +118,7 @@ impl Models {
         tasks.spawn_contained("model update results", work);
         let updates = updates::run(this.clone(), config.pulsar.subscription.clone(), results, stop.clone());
         tasks.spawn_contained("model updates", updates);
+        tasks.spawn_contained("model packs", retire::run(this.clone(), stop.clone()));
         let reader = this.clone();
         let on_event = move |heard| match heard {
             TopicEvent::Message(entry) => reader.handle_entry(&entry),

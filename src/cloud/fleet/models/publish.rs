@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
 use super::resume::{PackResumer, PartialPack};
 use super::{Models, PUBLISH_LOCKS, PublishError, PublishProgress, format};
-use crate::topics::{OutgoingMessage, PipelinedWriter, read_all};
+use crate::topics::{OutgoingMessage, PipelinedWriter, TopicError, read_all};
 use tidegate_fleet::artifact::{KeyId, TrustStore};
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
-use tidegate_fleet::manifest::{Manifest, SignedManifest};
+use tidegate_fleet::manifest::{Manifest, ModelName, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
 use tidegate_pulsar::names;
 
@@ -121,6 +121,7 @@ impl Models {
             done => done?,
         };
         self.0.metrics.published.inc();
+        self.0.published.notify_one();
         let ms = started.elapsed().as_millis();
         tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "published a model version");
         Ok(PublishResult { version, already_published: false })
@@ -132,27 +133,36 @@ impl Models {
         let mut indexes = Vec::with_capacity(kept.len());
         for version in kept {
             let (name, number) = (&version.manifest.name, version.manifest.version);
-            let topic = names::pack_topic(&self.0.tenant, name.as_str(), number);
-            let (mut reader, mut found) = (PackHeaderReader::default(), None);
-            let take = |entry: crate::topics::Entry| {
-                let message = pack::decode(entry.payload.as_deref().unwrap_or_default());
-                match message.map(|message| (message.position, message.body)) {
-                    Ok((place, Body::Head(part))) => found = reader.push(place, part).ok().flatten(),
-                    _ => return ControlFlow::Break(()),
-                }
-                if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            };
-            read_all(&self.0.cluster, &topic, version.pack.heads, take).await?;
-            match found.map(|head| head.index) {
+            match self.read_index(name, number, version.pack.heads).await? {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
                 _ => {
-                    tracing::error!(%name, version = number, topic, "cannot compute a delta against an earlier model version because its metadata in Pulsar is \
+                    tracing::error!(%name, version = number, "cannot compute a delta against an earlier model version because its metadata in Pulsar is \
                          missing or corrupt; gateways may have to download more data")
                 }
             }
         }
         Ok(indexes)
+    }
+
+    /// Reads the chunk index from the header of a pack, which has at most `heads` messages.
+    pub(super) async fn read_index(
+        &self,
+        name: &ModelName,
+        version: u64,
+        heads: u32,
+    ) -> Result<Option<ChunkIndex>, TopicError> {
+        let (mut reader, mut found) = (PackHeaderReader::default(), None);
+        let take = |entry: crate::topics::Entry| {
+            let message = pack::decode(entry.payload.as_deref().unwrap_or_default());
+            match message.map(|message| (message.position, message.body)) {
+                Ok((place, Body::Head(part))) => found = reader.push(place, part).ok().flatten(),
+                _ => return ControlFlow::Break(()),
+            }
+            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        read_all(&self.0.cluster, &names::pack_topic(&self.0.tenant, name.as_str(), version), heads, take).await?;
+        Ok(found.map(|head| head.index))
     }
 
     /// Writes the model file to the version's topic, resuming after any messages that an interrupted attempt left

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::event::{Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId};
 use super::event_rejection::EventRejection;
 use super::node::{Node, NodeTarget};
@@ -14,7 +16,7 @@ use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::ModelAssignment;
 
 /// The state of all rollouts and assignments, derived only from the rollout log.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rollouts {
     /// Number of rollout log events read so far.
     ///

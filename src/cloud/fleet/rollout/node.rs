@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::event::{NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
 use super::target_history::TargetHistory;
 use super::waves::RolloutTarget;
@@ -12,7 +14,7 @@ use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::release;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Node {
     /// Sequence number of the latest configuration or model update for this gateway, or 0 if there was none.
     pub number: u64,
@@ -37,7 +39,7 @@ pub(super) struct Node {
     models: BTreeMap<ModelName, Model>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Model {
     history: TargetHistory<ModelSlots>,
     /// Sort keys for listing a gateway's models in the order in which they were assigned.
@@ -52,7 +54,7 @@ struct Model {
 /// The sequence numbers of the last two updates to a configuration or model. A rollback restores the older number.
 ///
 /// Used to check whether a node has something newer than a rollout, ignoring reverted assignments.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct LastAssigned<T> {
     last: T,
     before: T,
@@ -70,7 +72,7 @@ impl<T: Clone> LastAssigned<T> {
 
 /// The versions of one model that are assigned to a gateway: the primary version, and optionally a shadow version that
 /// is evaluated alongside it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ModelSlots {
     /// The model version that the gateway uses in production. Its mode is `off` if the model is disabled.
     primary: Option<Arc<ModelAssignment>>,
@@ -283,6 +285,13 @@ impl Node {
         let mut all: Vec<(u64, Arc<ModelAssignment>)> = self.models.values().flat_map(of).collect();
         all.sort_by_key(|(given, _)| *given);
         all.into_iter().map(|(_, model)| ModelAssignment::clone(&model)).collect()
+    }
+
+    pub fn model_versions(&self, name: &ModelName) -> Vec<u64> {
+        let Some(Model { history, .. }) = self.models.get(name) else { return Vec::new() };
+        let fallback = history.fallback();
+        let targets = [&history.target, &fallback].into_iter().chain(history.last_good(None));
+        targets.flat_map(ModelSlots::all).map(|model| model.version).collect()
     }
 
     /// Returns whether `report` contains a success or failure that is not yet recorded for this node.

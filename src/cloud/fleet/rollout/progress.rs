@@ -1,12 +1,12 @@
 //! Defines the progress summary of a rollout that operators see. [pure]
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::event::{NodeId, TargetDigest};
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RolloutStage"))]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {

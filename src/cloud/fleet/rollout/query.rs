@@ -205,6 +205,15 @@ impl Rollouts {
         self.index
     }
 
+    /// Returns the versions of a model that gateways are assigned, or fall back to after a failure.
+    pub fn model_versions(&self, name: &ModelName) -> impl Iterator<Item = u64> {
+        self.nodes.values().flat_map(|node| node.model_versions(name))
+    }
+
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
     /// Returns the current leader's term and name. A process needs a higher term to take over.
     pub fn leader(&self) -> (u64, &str) {
         (self.epoch, &self.leader)

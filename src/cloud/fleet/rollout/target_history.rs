@@ -1,11 +1,13 @@
 //! Tracks one target of a node (its document or a model), together with the last one that ran successfully. [pure]
 
+use serde::{Deserialize, Serialize};
+
 use super::event::{NodeVerdict, Verdict};
 
 /// A gateway's current configuration or model, plus earlier ones that it can be rolled back to.
 ///
 /// Each is valid from the assignment that set it until the next one that changes it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TargetHistory<T> {
     pub target: T,
     /// Sequence number of the update that set the current configuration or model, or 0 if there was none.

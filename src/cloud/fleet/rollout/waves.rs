@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
 use super::node::{Node, NodeTarget};
 use super::progress::{Progress, Stage};
@@ -17,7 +19,7 @@ use tidegate_fleet::plan::share_of;
 pub(super) type QueuePosition = (u64, NodeId);
 
 /// The document or model version that a rollout delivers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RolloutTarget {
     /// The arguments for [`Stack::with`](super::Stack::with).
     Document(Option<Layer>, Option<TargetDigest>),
@@ -65,7 +67,7 @@ impl RolloutTarget {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Member {
     /// Sequence number of the update that this rollout sent to the gateway, or 0 if the gateway's wave has not started
     /// yet.
@@ -77,7 +79,7 @@ struct Member {
 /// Timer for the waiting period between two rollout waves. It runs only while enough gateways report success.
 ///
 /// Each leader adds time from its own clock, so clocks are never compared.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Soak {
     enough: bool,
     /// Time already spent waiting between rollout waves under previous leaders, in milliseconds.
@@ -86,7 +88,7 @@ struct Soak {
     since_ms: Option<UnixMs>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Rollout {
     id: RolloutId,
     /// Log index of the event that created the rollout.
@@ -107,6 +109,7 @@ pub(super) struct Rollout {
     pub wave: usize,
     approved: BTreeSet<usize>,
     passed: Option<usize>,
+    #[serde(with = "pairs")]
     members: BTreeMap<QueuePosition, Member>,
     waiting: BTreeSet<QueuePosition>,
     member_count: usize,
@@ -428,5 +431,18 @@ impl Rollout {
             waits_for_approval: self.stage == Stage::Running && self.waits_for_approval(),
             failures: self.failures.clone(),
         }
+    }
+}
+
+/// Saves a map as a list, because JSON allows only texts as keys.
+mod pairs {
+    use super::*;
+
+    pub fn serialize<S: serde::Serializer>(map: &BTreeMap<QueuePosition, Member>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(map)
+    }
+
+    pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<QueuePosition, Member>, D::Error> {
+        Vec::deserialize(from).map(BTreeMap::from_iter)
     }
 }

@@ -83,12 +83,7 @@ impl LaneSink for FileSink {
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
-        let (partition, at) = event.at;
-        match event.place.stream {
-            Some(_) => self.buffer.extend_from_slice(event.line),
-            // Nothing else identifies such an event if the state is lost.
-            None => event.write_line_with(("position", &at.name(partition)), &mut self.buffer),
-        }
+        event.write_to_file(&mut self.buffer);
         if self.buffer.len() >= BUFFER_BYTES {
             self.write()?;
         }

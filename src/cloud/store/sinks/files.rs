@@ -183,8 +183,7 @@ impl LaneFiles {
 
     fn start_file(&mut self) -> Result<(), FilesError> {
         let now = self.clock.unix_ms();
-        let started = Timestamp::from_unix_ms(now - now.rem_euclid(1000)).to_string().replace(':', "-");
-        let name = format!("{started}-{:06}{EXTENSION}", self.state.next);
+        let name = file_name(now, self.state.next);
         let path = self.partial(&name);
         let file = OpenOptions::new().create_new(true).append(true).open(&path);
         let file = file.map_err(failed("cannot create", &path))?;
@@ -233,6 +232,12 @@ impl LaneFiles {
     fn partial(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}{PARTIAL}"))
     }
+}
+
+/// Returns the name of the file with this `number`, begun at `now_ms`.
+pub fn file_name(now_ms: i64, number: u64) -> String {
+    let started = Timestamp::from_unix_ms(now_ms - now_ms.rem_euclid(1000)).to_string().replace(':', "-");
+    format!("{started}-{number:06}{EXTENSION}")
 }
 
 /// Returns the names of a lane's completed files, oldest first.

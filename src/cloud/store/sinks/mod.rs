@@ -5,12 +5,14 @@
 
 mod audit_log;
 pub mod bucket;
+mod bucket_sink;
 pub mod clickhouse;
 mod file_sink;
 pub mod files;
 pub(crate) mod http;
 pub mod postgres;
 mod recovery;
+mod s3;
 mod shared;
 pub mod state;
 
@@ -20,6 +22,7 @@ use futures_util::future::{LocalBoxFuture, ready};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use self::bucket::BucketError;
 use self::clickhouse::ClickHouseError;
 pub use self::file_sink::{LaneLock, open as open_files};
 use self::files::FilesError;
@@ -45,6 +48,14 @@ pub struct Event<'a> {
 }
 
 impl Event<'_> {
+    /// Appends the event as a line of a file. One without a stream gets its position, because nothing else identifies it.
+    fn write_to_file(&self, out: &mut Vec<u8>) {
+        match self.place.stream {
+            Some(_) => out.extend_from_slice(self.line),
+            None => self.write_line_with(("position", &self.at.1.name(self.at.0)), out),
+        }
+    }
+
     /// Appends the event's line with one more field at its start.
     fn write_line_with(&self, (name, value): (&str, &str), out: &mut Vec<u8>) {
         out.push(b'{');
@@ -84,6 +95,8 @@ pub enum SinkError {
     #[error(transparent)]
     Files(#[from] FilesError),
     #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
     Postgres(#[from] PostgresError),
     #[error(transparent)]
     ClickHouse(#[from] ClickHouseError),
@@ -96,6 +109,7 @@ impl SinkError {
         matches!(
             self,
             Self::Files(FilesError::Changed { .. })
+                | Self::Bucket(BucketError::Changed { .. })
                 | Self::Postgres(PostgresError::Changed { .. })
                 | Self::ClickHouse(ClickHouseError::Overtaken { .. })
         )
@@ -119,6 +133,11 @@ pub trait LaneSink {
     /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault. Any other
     /// sink is shared: processes divide the lane's partitions among themselves.
     fn is_local(&self) -> bool;
+
+    /// Returns whether an event that is written again replaces its earlier copy.
+    fn has_keys(&self) -> bool {
+        !self.is_local()
+    }
 
     /// Adds an event to the next commit and returns its size in bytes.
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError>;
@@ -172,6 +191,7 @@ pub fn open(
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
     match sink {
+        Sink::Files(config) if config.shared => Ok(bucket_sink::open(config, &pulsar.subscription, lane, clock)?),
         Sink::Files(config) => open_files(config, lane_lock, lane, clock),
         Sink::Postgres(config) => postgres::open(config, pulsar, lane, runtime, stopping),
         Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane),
@@ -180,12 +200,13 @@ pub fn open(
 
 /// Returns whether several processes can store one lane in `sink` at the same time.
 pub fn is_shared(sink: &Sink) -> bool {
-    !matches!(sink, Sink::Files(_))
+    !matches!(sink, Sink::Files(files) if !files.shared)
 }
 
 /// Returns the maximum time that an event may wait for its commit.
 pub fn commit_after(sink: &Sink) -> Duration {
     match sink {
+        Sink::Files(config) if config.shared => config.rotate_after.min(bucket_sink::COMMIT_AFTER_MAX),
         Sink::Files(config) => config.commit_after,
         Sink::Postgres(config) => config.commit_after,
         Sink::ClickHouse(config) => config.commit_after,

@@ -19,7 +19,6 @@ use super::{RECEIPT_MAX, ReportError, Settings};
 use last_message::LastMessageSearch;
 use opening::Step;
 use tidegate_common::net::{Failure, Outage};
-use tidegate_pulsar::names;
 use tidegate_pulsar::wire::connection::{REQUEST_TIMEOUT, response_id};
 use tidegate_pulsar::wire::lookup::BrokerAddress;
 use tidegate_pulsar::wire::{Address, EntryError, LinkError, requests};
@@ -173,9 +172,9 @@ impl LinkCore {
             outage: Outage::new(settings.retry),
         };
         let slots = [
-            slot(names::inbox_topic(tenant, node)),
-            slot(names::commands_topic(tenant, node)),
-            slot(names::reports_topic(tenant)),
+            slot(settings.shard.inbox_topic(tenant, node)),
+            slot(settings.shard.commands_topic(tenant, node)),
+            slot(settings.shard.reports_topic(tenant)),
         ];
         let name = format!("{node}.{seed:016x}");
         Self {

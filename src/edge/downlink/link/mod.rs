@@ -19,12 +19,13 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use tidegate_common::net::RetrySchedule;
-use tidegate_common::observe::status::LinkStatus;
+use tidegate_common::observe::status::{LinkStatus, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::report::{GatewayReport, REPORT_BYTES_MAX};
+use tidegate_pulsar::names::Shard;
 use tidegate_pulsar::wire::{Address, Connector, LinkError, Multiplexer};
 
 pub use metrics::ControlLinkMetrics;
@@ -60,6 +61,7 @@ pub struct Settings {
     pub connector: Connector,
     pub tenant: String,
     pub node: String,
+    pub shard: Shard,
     pub retry: RetrySchedule,
 }
 
@@ -87,7 +89,8 @@ impl Settings {
             },
             tenant: uplink.tenant.clone(),
             node: config.node.id.clone(),
-            retry: RetrySchedule::with_max(uplink.retry_max.min(RETRY_MAX)),
+            shard: Shard(config.joined.as_ref().map_or(0, |joined| joined.shard)),
+            retry: RetrySchedule::between(uplink.retry_min, uplink.retry_max.min(RETRY_MAX)),
         }))
     }
 }
@@ -259,6 +262,12 @@ impl Link {
         let _ = self.key.set(key);
     }
 
+    /// Reports the broker's denials to `links`, which renews the credentials. In a large fleet, a gateway that was
+    /// revoked or renamed loses only its inbox.
+    pub fn report_denials_to(&self, links: Links) {
+        let _ = self.status.1.set(links);
+    }
+
     /// Sends `report` and waits up to [`RECEIPT_MAX`] for Pulsar's receipt. Fails immediately while the link is down.
     /// If the future is dropped, the report may still be sent.
     pub async fn report(&self, report: &GatewayReport) -> Result<(), ReportError> {
@@ -280,7 +289,7 @@ impl Link {
 }
 
 #[derive(Clone, Default)]
-struct Status(Arc<Mutex<LinkStatus>>);
+struct Status(Arc<Mutex<LinkStatus>>, Arc<OnceLock<Links>>);
 
 impl Status {
     fn update(&self, change: impl FnOnce(&mut LinkStatus)) {

@@ -20,7 +20,7 @@ use super::reserve::Reserve;
 use super::unpack::Incoming;
 use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
 use tidegate_common::net::{ByteCounter, Changes, Failure, Outage};
-use tidegate_common::observe::status::LinkState;
+use tidegate_common::observe::status::{BrokerFailure, LinkState};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::connection::Event;
@@ -443,6 +443,9 @@ impl Task {
         let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
         self.metrics.error(class);
         self.reserve.record_failure();
+        if let Some(links) = self.status.1.get().filter(|_| error.is_denial() && part == Some(LinkChannel::Inbox)) {
+            links.report_failure(BrokerFailure::Denied);
+        }
         let entry = (part, text.clone());
         let repeated = self.logged.contains(&entry);
         if !repeated {

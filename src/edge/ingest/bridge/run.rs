@@ -90,7 +90,7 @@ pub async fn run(
         loop_detector: LoopDetector::default(),
         started: Instant::now(),
     };
-    let mut retry = Retry::new(RetrySchedule::with_max(RETRY_MAX));
+    let mut retry = Retry::new(RetrySchedule::between(Duration::ZERO, RETRY_MAX));
     loop {
         let end = run_connection(&context, &mut session, &mut retry.outage).await;
         context.report.connected(false);

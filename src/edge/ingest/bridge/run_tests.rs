@@ -184,7 +184,7 @@ async fn bridge_stores_buffered_messages_after_remote_broker_disconnects() {
         let _ = io::copy(&mut stream, &mut io::sink()).await;
         pending::<()>().await;
     };
-    let mut outage = Outage::new(RetrySchedule::with_max(RETRY_MAX));
+    let mut outage = Outage::new(RetrySchedule::between(Duration::ZERO, RETRY_MAX));
     tokio::select! {
         end = run_connection(&setup, &mut taking, &mut outage) => {
             assert!(matches!(end, ConnectionEnd::Failed(BridgeError::Lost { .. })));

@@ -80,15 +80,21 @@ fn settings(seed: u64, now: Instant) -> Settings {
         connector: tidegate_pulsar::wire::Connector::default(),
         tenant: "t".to_owned(),
         node: "n".to_owned(),
-        retry: RetrySchedule { max: Duration::from_secs(300), origin: now, phase: Duration::from_millis(seed >> 32) },
+        shard: names::Shard::FIRST,
+        retry: RetrySchedule {
+            min: Duration::ZERO,
+            max: Duration::from_secs(300),
+            origin: now,
+            phase: Duration::from_millis(seed >> 32),
+        },
     }
 }
 
 fn channel_of(topic: &str) -> LinkChannel {
     let parts = [
-        (LinkChannel::Inbox, names::inbox_topic("t", "n")),
-        (LinkChannel::Commands, names::commands_topic("t", "n")),
-        (LinkChannel::Reports, names::reports_topic("t")),
+        (LinkChannel::Inbox, names::Shard::FIRST.inbox_topic("t", "n")),
+        (LinkChannel::Commands, names::Shard::FIRST.commands_topic("t", "n")),
+        (LinkChannel::Reports, names::Shard::FIRST.reports_topic("t")),
     ];
     parts.iter().find(|(_, name)| name == topic).map(|(part, _)| *part).unwrap()
 }

@@ -1,0 +1,181 @@
+//! A blocking client for one prefix of an S3-compatible bucket.
+
+use std::io::Read as _;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest::{SHA256, digest};
+use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
+use ureq::http::header::ETAG;
+use ureq::http::{Response, StatusCode};
+use ureq::{Agent, AsSendBody, Body};
+
+use super::bucket::BucketError;
+use super::http;
+use tidegate_config::cloud::FilesSink;
+
+/// Base timeout of an upload. The transfer time at [`SLOWEST_BYTES_PER_SECOND`] is added to it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const SLOWEST_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// Validity of a presigned URL. It only has to last until the server has read the request headers.
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
+
+/// Header that makes the server verify the uploaded content (S3 API, PutObject).
+const CHECKSUM: &str = "x-amz-checksum-sha256";
+
+/// Maximum number of bytes read from the body of an error response.
+const ERROR_BODY_BYTES_MAX: u64 = 64 << 10;
+
+/// Maximum size of an object that is read, in bytes. A commit has 16 MiB of events, and at most all streams.
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
+
+/// All keys are relative to the prefix of the URL.
+pub struct S3Client {
+    agent: Agent,
+    bucket: Bucket,
+    /// Empty, or ending in `/`.
+    prefix: String,
+    key: Credentials,
+    pub url: String,
+}
+
+impl S3Client {
+    /// Reads the credentials. A new client makes rotated key files take effect.
+    pub fn new(url: &str, config: &FilesSink) -> Result<Self, BucketError> {
+        let refused = |why: String| BucketError::Request { bucket: url.to_owned(), name: "any file".to_owned(), why };
+        // The URL was validated by `config::urls`.
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let (host, path) = rest.split_once('/').unwrap_or_default();
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        let server = format!("{scheme}://{host}").parse().map_err(|e| refused(format!("{e}")))?;
+        let bucket = Bucket::new(server, UrlStyle::Path, bucket.to_owned(), config.region.clone());
+        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        let agent = http::agent(config.ca_file.as_deref(), RESPONSE_TIMEOUT)?;
+        let bucket = bucket.map_err(|e| refused(e.to_string()))?;
+        Ok(Self { agent, bucket, prefix, key: load_credentials(config)?, url: url.to_owned() })
+    }
+
+    /// Uploads a `body` with this SHA-256 `hash` and length. With `is_new`, returns `false` if the object exists.
+    pub fn put<B: AsSendBody>(
+        &self,
+        key: &str,
+        (hash, bytes): (&[u8], u64),
+        is_new: bool,
+        body: impl Fn() -> Result<B, BucketError>,
+    ) -> Result<bool, BucketError> {
+        let (name, sum) = (format!("{}{key}", self.prefix), STANDARD.encode(hash));
+        let send = |sum: Option<&str>| {
+            let headers = sum.map(|sum| (CHECKSUM, sum)).into_iter().chain(is_new.then_some(("if-none-match", "*")));
+            let mut action = self.bucket.put_object(Some(&self.key), &name);
+            headers.clone().for_each(|(name, value)| action.headers_mut().insert(name, value));
+            let request = self.agent.put(action.sign(SIGNATURE_VALIDITY).as_str());
+            let request = headers.fold(request, |request, (name, value)| request.header(name, value));
+            let time = RESPONSE_TIMEOUT + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
+            request.config().timeout_global(Some(time)).build().send(body()?).map_err(|e| self.error(key, e))
+        };
+        let mut answer = send(Some(&sum))?;
+        if answer.status() == StatusCode::NOT_IMPLEMENTED {
+            // Some servers reject headers that they do not support.
+            answer = send(None)?;
+        }
+        // S3 answers 409 while another conditional write to the key is in flight.
+        if is_new && matches!(answer.status(), StatusCode::PRECONDITION_FAILED | StatusCode::CONFLICT) {
+            return Ok(false);
+        }
+        // S3 returns an ETag for every stored object (S3 API, PutObject). A web console returns 200 for any request.
+        match self.check(key, Ok(answer))?.headers().contains_key(ETAG) {
+            true => Ok(true),
+            false => Err(self.error(key, "the response is not from S3 (is this the URL of the server's web console?)")),
+        }
+    }
+
+    /// Like [`Self::put`], for bytes in memory.
+    pub fn put_bytes(&self, key: &str, bytes: &[u8], is_new: bool) -> Result<bool, BucketError> {
+        self.put(key, (digest(&SHA256, bytes).as_ref(), bytes.len() as u64), is_new, || Ok(bytes))
+    }
+
+    pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>, BucketError> {
+        let url = self.bucket.get_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
+        let Some(answer) = self.check_found(key, self.agent.get(url.as_str()).call())? else { return Ok(None) };
+        let body = answer.into_body().into_with_config().limit(OBJECT_BYTES_MAX).read_to_vec();
+        body.map(Some).map_err(|e| self.error(key, e))
+    }
+
+    pub fn exists(&self, key: &str) -> Result<bool, BucketError> {
+        let url = self.bucket.head_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
+        Ok(self.check_found(key, self.agent.head(url.as_str()).call())?.is_some())
+    }
+
+    pub fn delete(&self, key: &str) -> Result<(), BucketError> {
+        let url = self.bucket.delete_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
+        self.check_found(key, self.agent.delete(url.as_str()).call()).map(drop)
+    }
+
+    /// Returns the numbers that follow `start` in the first 1,000 keys that begin with it (S3 API, ListObjectsV2).
+    pub fn list_numbers(&self, start: &str) -> Result<Vec<u64>, BucketError> {
+        let mut action = self.bucket.get_object(Some(&self.key), "");
+        action.query_mut().insert("list-type", "2");
+        action.query_mut().insert("prefix", format!("{}{start}", self.prefix));
+        let mut answer = self.check(start, self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call())?;
+        let text = answer.body_mut().read_to_string().map_err(|e| self.error(start, e))?;
+        let number = |rest: &str| rest.split_once('<')?.0.rsplit_once(start)?.1.parse().ok();
+        Ok(text.split("<Key>").skip(1).filter_map(number).collect())
+    }
+
+    fn check_found(&self, key: &str, sent: Sent) -> Result<Option<Response<Body>>, BucketError> {
+        let is_missing = sent.as_ref().is_ok_and(|answer| answer.status() == StatusCode::NOT_FOUND);
+        (!is_missing).then(|| self.check(key, sent)).transpose()
+    }
+
+    fn check(&self, key: &str, sent: Sent) -> Result<Response<Body>, BucketError> {
+        let mut answer = sent.map_err(|e| self.error(key, e))?;
+        if answer.status().is_success() {
+            return Ok(answer);
+        }
+        let mut text = String::new();
+        let _ = answer.body_mut().as_reader().take(ERROR_BODY_BYTES_MAX).read_to_string(&mut text);
+        Err(self.error(key, format!("{} ({})", parse_s3_error(&text), answer.status())))
+    }
+
+    fn error(&self, key: &str, why: impl ToString) -> BucketError {
+        BucketError::Request { bucket: self.url.clone(), name: key.to_owned(), why: why.to_string() }
+    }
+}
+
+type Sent = Result<Response<Body>, ureq::Error>;
+
+/// Extracts the code and the message from an S3 XML error response.
+fn parse_s3_error(text: &str) -> String {
+    let of = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0.to_owned());
+    let parts: Vec<String> = [of("Code"), of("Message")].into_iter().flatten().collect();
+    if parts.is_empty() { "request rejected".to_owned() } else { parts.join(": ") }
+}
+
+fn load_credentials(config: &FilesSink) -> Result<Credentials, BucketError> {
+    let of = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let id = config.access_key.clone().or_else(|| of("AWS_ACCESS_KEY_ID")).ok_or(BucketError::NoKey)?;
+    let secret = match &config.secret_key_file {
+        Some(path) => http::secret(path).map_err(|reason| BucketError::Secret { path: path.clone(), reason })?,
+        None => of("AWS_SECRET_ACCESS_KEY").ok_or(BucketError::NoKey)?,
+    };
+    // The session token is only valid with the access key from the environment.
+    let token = of("AWS_SESSION_TOKEN").filter(|_| config.access_key.is_none());
+    Ok(match token {
+        Some(token) => Credentials::new_with_token(id, secret, token),
+        None => Credentials::new(id, secret),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn s3_error_response_is_parsed_into_code_and_message() {
+        let xml = "<?xml version=\"1.0\"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
+        assert_eq!(parse_s3_error(xml), "AccessDenied: Access Denied");
+        assert_eq!(parse_s3_error("<html>"), "request rejected");
+    }
+}
