@@ -225,20 +225,21 @@ pub fn last_shard(config: &CloudConfig) -> Result<Shard, ProvisionError> {
     Ok(found.into_iter().min().unwrap_or_default())
 }
 
-/// Returns the later shard that has an inbox for `node`, or else the first.
+/// Returns the later shard that has an inbox for `node`, or else the first. One reachable cluster is enough.
 pub fn find_shard(config: &CloudConfig, node: &str) -> Result<Shard, ProvisionError> {
-    let (mut found, tenant) = (Shard::FIRST, &config.pulsar.tenant);
-    for_each_cluster(config, (Shard::FIRST, node), |admin, _| {
+    let (mut found, tenant) = (None, &config.pulsar.tenant);
+    let searched = for_each_cluster(config, (Shard::FIRST, node), |admin, _| {
         for shard in observe_last_shard(admin, tenant)?.and_earlier().skip(1) {
             let topics: Option<Vec<String>> = admin.get(&format!("persistent/{tenant}/{}", shard.namespace()))?;
             if topics.unwrap_or_default().contains(&shard.inbox_topic(tenant, node)) {
-                found = shard;
+                found = Some(shard);
                 break;
             }
         }
+        found.get_or_insert(Shard::FIRST);
         Ok(Default::default())
-    })?;
-    Ok(found)
+    });
+    found.map_or(searched.map(|_| Shard::FIRST), Ok)
 }
 
 /// Returns whether a broker of this `version` is the embedded one.
