@@ -219,6 +219,7 @@ async fn tidegate(dir: PathBuf) {
             http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
             max_event: config.outbox.max_event,
             bridges: Default::default(),
+            modbus: None,
             local: None,
             authenticator: tidegate_identity::Authenticator::open(),
             tls: None,

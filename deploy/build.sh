@@ -12,7 +12,7 @@ Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR
 the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
 
   --edge         the program for gateways, DIR/tidegate-edge-TARGET: smaller, without the cloud's commands
-  --inference    include event scoring with models (larger; see docs/reference/inference.md)
+  --inference    include event scoring with models (larger; see docs/reference/inference.md); adds -inference to the name
   --symbols      keep the names of functions, for a profiler
   --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
   --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
@@ -27,12 +27,12 @@ HELP
 
 fail() { echo "build.sh: $1" >&2; exit "${2:-1}"; }
 
-name=tidegate target='' with='' dir=dist features=() symbols=()
+name=tidegate variant='' target='' with='' dir=dist features=() symbols=()
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
     --edge) name=tidegate-edge features+=(--no-default-features --features edge) ;;
-    --inference) features+=(--features inference) ;;
+    --inference) variant=-inference features+=(--features inference) ;;
     --symbols) symbols=(--config profile.dist.package.tidegate.strip=false) ;;
     --with) with=${2:-}; shift ;;
     --dir) dir=${2:-}; shift ;;
@@ -42,6 +42,7 @@ while [ $# -gt 0 ]; do
   shift
 done
 [ -n "$target" ] || { usage >&2; exit 64; }
+name+=$variant
 case $target in
   x86_64) with=${with:-here} machine='Advanced Micro Devices X86-64' triple=x86_64-unknown-linux-gnu ;;
   aarch64) with=${with:-packages} machine=AArch64 triple=aarch64-unknown-linux-gnu ;;

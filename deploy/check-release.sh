@@ -34,18 +34,22 @@ deploy/sbom.py "$program" "$target-unknown-linux-gnu" cc >"$program.cdx.json"
 edge_name=tidegate-edge-$version-$target edge_program=$work/tidegate-edge-$target
 (cat "$program" && echo edge) | install /dev/stdin "$edge_program"
 deploy/sbom.py "$edge_program" "$target-unknown-linux-gnu" cc --no-default-features --features edge >"$edge_program.cdx.json"
+inference_name=tidegate-edge-inference-$version-$target inference_program=$work/tidegate-edge-inference-$target
+(cat "$program" && echo inference) | install /dev/stdin "$inference_program"
+deploy/sbom.py "$inference_program" "$target-unknown-linux-gnu" cc --no-default-features --features edge,inference >"$inference_program.cdx.json"
 export SOURCE_DATE_EPOCH=1700000000
 for key in ours theirs; do openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "$work/$key.key"; done
 release() { deploy/release.sh "$target" --programs "$work" --key "$work/ours.key" "$@" >/dev/null; }
 
 release --out "$files" --tag "v$version"
 deb=tidegate_$version-1_$(dpkg --print-architecture).deb
-(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" {"$name","$edge_name"}.{cdx.json,tar.gz} "$deb" install.sh release.pem |
+(cd "$files" && LC_ALL=C sha256sum "$name-rootfs.tar.gz" {"$name","$edge_name","$inference_name"}.{cdx.json,tar.gz} "$deb" install.sh release.pem |
   sort | cmp - <(sort SHA256SUMS)) ||
   no "SHA256SUMS does not list exactly the files of the release"
 dpkg-deb --fsys-tarfile "$files/$deb" | tar -xO ./usr/bin/tidegate | cmp - "$program" || no "the package has another program"
 [ "$(dpkg-deb --contents "$files/$deb" | grep -c -e man1/tidegate.1.gz -e completions/tidegate)" = 2 ] ||
   no "the package lacks the man page or the completions"
+tar -xOf "$files/$inference_name.tar.gz" "$inference_name/tidegate" | cmp - "$inference_program" || no "the program with inference is missing"
 ok "archives, package, root file system, bill of materials and installer have their checksums"
 
 (umask 077 && release --out "$work/again")

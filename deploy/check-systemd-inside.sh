@@ -32,6 +32,27 @@ says() { text | grep -q "$1"; }
 # Posts an event and prints its sequence number.
 post() { curl -fsS -m 60 -H 'content-type: application/json' -d '{"temperature":21.5}' $url/v1/devices/sensor-1/events | sed -n 's/.*"last":\([0-9]*\).*/\1/p'; }
 
+# The second serial port has no device, so a timeout shows that it was opened.
+serial_port() {
+  local drop_in=/etc/systemd/system/tidegate-edge.service.d/serial.conf
+  polls() { curl -fsS -m 5 $url/v1/status | grep "$1" >/dev/null; }
+  cp /etc/tidegate/edge.toml /root/edge.toml
+  printf '[[modbus]]\nname = "meter"\nurl = "rtu:///dev/ttyS1"\nvalues = [{ name = "a", address = 0 }]\n' >>/etc/tidegate/edge.toml
+  chgrp dialout /dev/ttyS1 # as udev does
+  chmod 0660 /dev/ttyS1
+  systemctl reload tidegate-edge
+  eventually polls 'cannot open /dev/ttyS1'
+  sed -n '/^\[Service\]/,/^Environment/ s/ttyUSB/ttyS/; /^\[Service\]/,/^Environment/ p' docs/reference/modbus.md | install -D -m 0644 /dev/stdin $drop_in
+  systemctl daemon-reload
+  systemctl restart tidegate-edge
+  eventually polls 'no complete reply'
+  cat /root/edge.toml >/etc/tidegate/edge.toml
+  rm -r "${drop_in%/*}"
+  systemctl daemon-reload
+  systemctl restart tidegate-edge
+  ok "a serial port opens only with the documented lines"
+}
+
 install_and_upgrade() {
   deploy/install.sh --role edge --binary dist/v1 | grep -q 'readyz responds'
   ready
@@ -167,6 +188,7 @@ last=$(post)
 waiting=$(curl -fsS $url/v1/status | sed -n 's/.*"backlog_events": *\([0-9]*\).*/\1/p' | head -n 1)
 [ "$waiting" = "$last" ]
 ok "after a power cut: started automatically, all $acknowledged acknowledged events are intact"
+serial_port
 upgrade_from_the_center
 dpkg --purge tidegate
 [ "$(state)" != active ]

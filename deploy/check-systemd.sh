@@ -31,7 +31,7 @@ fi
 root=$work/root
 cp -a "$base/root" "$root"
 mkdir -p "$root/root/tidegate/dist" "$root/data"
-cp -r deploy config "$root/root/tidegate/"
+cp -r deploy config docs "$root/root/tidegate/"
 strip -o "$root/root/tidegate/dist/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$root/root/tidegate/dist/v1"
 chmod 0755 "$root/root/tidegate/dist/v1"
 quick_deb "$root/root/tidegate/dist/v1" --output "$root/root/tidegate/dist/"
@@ -73,7 +73,7 @@ rm -rf "$root"
 # life STAGE UNTIL: boots the VM, cuts its power once it prints UNTIL, and shows its results.
 life() {
   : >"$work/log"
-  qemu-system-x86_64 -accel tcg,thread=single -cpu max -smp 2 -m 768 -display none -nodefaults -no-reboot -serial "file:$work/log" \
+  qemu-system-x86_64 -accel tcg,thread=single -cpu max -smp 2 -m 768 -display none -nodefaults -no-reboot -serial "file:$work/log" -serial null \
     -kernel "$kernel" -append "root=/dev/nvme0n1 rw console=ttyS0 quiet net.ifnames=0 check=$1" \
     -drive "file=$work/root.img,format=raw,if=none,id=root" -device nvme,drive=root,serial=root \
     -drive "file=$work/data.img,format=raw,if=none,id=data" -device nvme,drive=data,serial=data &

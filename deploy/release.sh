@@ -11,7 +11,8 @@ usage: deploy/release.sh --key FILE [aarch64] [armv7] [x86_64] [--out DIR] [--pr
 Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
 
   tidegate-edge-VERSION-TARGET.tar.gz     for gateways: the static program, service files, example configuration and guides
-  tidegate-VERSION-TARGET.tar.gz          for servers: the same, but its program also has the cloud and the broker
+  tidegate-edge-inference-….tar.gz        the same with a larger program, which also scores events with models
+  tidegate-VERSION-TARGET.tar.gz          for servers: like the first, but its program also has the cloud and the broker
   tidegate_VERSION-1_ARCHITECTURE.deb     the Debian package
   tidegate-VERSION-TARGET-rootfs.tar.gz   the root file system of the container image, for "docker import"
   *.cdx.json                              the bill of materials of each program, in CycloneDX format
@@ -31,6 +32,9 @@ HELP
 }
 
 fail() { echo "release.sh: $1" >&2; exit "${2:-1}"; }
+
+# The programs of each target, and their options of build.sh.
+declare -rA VARIANTS=([tidegate]='' [tidegate-edge]=--edge [tidegate-edge-inference]='--edge --inference')
 
 targets=() out=dist/release programs='' with=packages tag='' key=''
 while [ $# -gt 0 ]; do
@@ -120,24 +124,24 @@ for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; d
 if [ -z "$programs" ]; then
   programs=dist
   for target in "${targets[@]}"; do
-    deploy/build.sh "$target" --with "$with" --dir "$programs"
-    deploy/build.sh "$target" --with "$with" --dir "$programs" --edge
+    for options in "${VARIANTS[@]}"; do
+      # shellcheck disable=SC2086 # a list of options
+      deploy/build.sh "$target" --with "$with" --dir "$programs" $options
+    done
   done
 fi
 
 for target in "${targets[@]}"; do
   program=$programs/tidegate-$target name=tidegate-$version-$target
-  edge_program=$programs/tidegate-edge-$target edge_name=tidegate-edge-$version-$target
   triple=$target-unknown-linux-gnu
   [ "$target" != armv7 ] || triple+=eabihf
-  check_program "$target" "$program"
-  check_program "$target" "$edge_program" --edge
-  make_archive "$name" "$program"
-  make_archive "$edge_name" "$edge_program"
+  for variant in $(printf '%s\n' "${!VARIANTS[@]}" | sort); do
+    check_program "$target" "$programs/$variant-$target" "${VARIANTS[$variant]}"
+    make_archive "$variant-$version-$target" "$programs/$variant-$target"
+    cp "$programs/$variant-$target.cdx.json" "$work/out/$variant-$version-$target.cdx.json"
+  done
   make_rootfs "$name" "$program"
   make_deb "$target" "$triple" "$program"
-  cp "$program.cdx.json" "$work/out/$name.cdx.json"
-  cp "$edge_program.cdx.json" "$work/out/$edge_name.cdx.json"
 done
 cp deploy/install.sh "$work/out"
 (cd "$work/out" && sha256sum -- *) >"$work/SHA256SUMS"

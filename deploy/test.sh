@@ -37,7 +37,8 @@ install_all() {
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto
   need_postgres
-  need tinyproxy=tinyproxy-bin faketime=faketime
+  is_installed libmodbus-dev || need_package libmodbus-dev
+  need jq=jq tinyproxy=tinyproxy-bin faketime=faketime
   has prometheus-alertmanager || need_server prometheus-alertmanager
   is_installed squid-openssl || need_server squid-openssl squid
   . deploy/python.sh

@@ -23,9 +23,10 @@ const GROUPS: [(&str, &[&str]); 4] = [
 ];
 
 /// Commands that few people need. They are only named, so that the overview fits on one screen.
-const MORE: [&str; 14] = [
+const MORE: [&str; 15] = [
     "check",
     "outbox",
+    "modbus",
     "replay",
     "operators",
     "operator-log",
@@ -40,7 +41,7 @@ const MORE: [&str; 14] = [
     "man",
 ];
 
-const MORE_PER_LINE: usize = 7;
+const MORE_PER_LINE: usize = 8;
 
 pub const AFTER_COMPLETIONS: &str = "\
 Install for all users (as root; takes effect in new shells):

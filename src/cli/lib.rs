@@ -35,6 +35,7 @@ mod login;
 mod logs;
 #[cfg(feature = "cloud")]
 mod migrate;
+mod modbus;
 mod model;
 mod nodes;
 mod operator_log;
@@ -171,6 +172,9 @@ enum Command {
     /// Manage devices and their credentials
     #[command(subcommand)]
     Devices(devices::DevicesCommand),
+    /// Read the registers of a Modbus device
+    #[command(subcommand)]
+    Modbus(modbus::ModbusCommand),
     /// Create TLS certificates, signing keys and encryption keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
@@ -251,6 +255,7 @@ fn run(command: Command) -> ExitCode {
         Command::Access(command) => access::run(&command),
         Command::Outbox(command) => outbox::run(&command),
         Command::Devices(command) => devices::run(&command),
+        Command::Modbus(command) => modbus::run(&command),
         Command::Keys(command) => keys::run(&command),
         Command::ToDevice(command) => return command::run(&command),
         Command::Tail(args) => tail::run(&args),

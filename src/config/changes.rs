@@ -11,6 +11,7 @@ pub struct Changes {
     /// The mapping of MQTT messages to events changed. Also set whenever the lanes change.
     pub mappings: bool,
     pub bridges: bool,
+    pub modbus: bool,
     pub inferences: bool,
     pub uplink: bool,
     /// Whether an HTTP or MQTT limit changed that can be applied without a restart.
@@ -53,6 +54,7 @@ impl Changes {
             mappings: lanes || running.mappings != new.mappings || unmapped,
             bridges: running.bridges != new.bridges
                 || (!new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule()),
+            modbus: running.modbus != new.modbus,
             inferences: running.inferences != new.inferences,
             uplink: running.uplink != new.uplink || running.joined != new.joined,
             limits: running.http != hot.http
@@ -73,6 +75,7 @@ impl Changes {
             lanes: true,
             mappings: true,
             bridges: true,
+            modbus: true,
             inferences: true,
             uplink: true,
             limits: true,
@@ -90,6 +93,7 @@ impl Changes {
             (self.lanes, "lane"),
             (self.mappings && !self.lanes, "mapping"),
             (self.bridges, "bridge"),
+            (self.modbus, "modbus"),
             (self.inferences, "inference"),
             (self.uplink, "uplink"),
             (self.limits, "limits"),
@@ -108,6 +112,7 @@ impl EdgeConfig {
     pub fn with_changes_of(self, new: Self) -> Self {
         let mqtt = Mqtt {
             unmapped: new.mqtt.unmapped,
+            sparkplug_host: new.mqtt.sparkplug_host,
             keep_alive_max: new.mqtt.keep_alive_max,
             session_expiry_max: new.mqtt.session_expiry_max,
             max_sessions: new.mqtt.max_sessions,
@@ -129,11 +134,12 @@ impl EdgeConfig {
         let identity = Identity { audit_bytes: self.identity.audit_bytes, ..new.identity };
         let outbox = Outbox { max_bytes: new.outbox.max_bytes, ..self.outbox };
         let log = Log { level: new.log.level, ..self.log };
-        let Self { lanes, mappings, bridges, inferences, uplink, downlink, joined, .. } = new;
+        let Self { lanes, mappings, bridges, modbus, inferences, uplink, downlink, joined, .. } = new;
         Self {
             lanes,
             mappings,
             bridges,
+            modbus,
             inferences,
             uplink,
             downlink,

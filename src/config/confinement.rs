@@ -156,8 +156,8 @@ mod tests {
                 section = if line.starts_with('[') { line } else { section };
                 continue;
             };
-            // Documents cannot set these sections, and the gateway never connects to an issuer.
-            if ["[downlink]", "[[model]]"].contains(&section) || key == "jwt_issuer" {
+            // Documents cannot set these sections, and the gateway never connects to an issuer. A JSON pointer is no path.
+            if ["[downlink]", "[[model]]"].contains(&section) || ["jwt_issuer", "time_field"].contains(&key) {
                 continue;
             }
             // Nor can they set the proxy, and no other server gets its password.

@@ -19,6 +19,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     credentials_without_tls(config, reader);
     mappings(config, reader);
     bridges(config, reader);
+    super::modbus::check(&config.modbus, reader);
     command_topics(&config.commands, reader);
 }
 

@@ -5,16 +5,24 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::names::{LANE_NAME, TopicFilter};
+use super::inference::Pointer;
+use super::names::{LANE_NAME, NameRule, TopicFilter};
 use super::secret::Secret;
 use super::table::{key, section};
 use super::units::{GIB, KIB, MIB};
 use super::urls::MQTT_URL;
 use super::value_types::{
-    Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
+    Address, Count, FilePath, Flag, List, OneOf, OneOrList, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
 use tidegate_common::security::server;
 pub use tidegate_common::security::server::{ClientCertificates, TlsVersion};
+
+const TOPIC_LEVEL: NameRule = NameRule {
+    max_len: 128,
+    allowed: |c| !c.is_control() && !matches!(c, '/' | '+' | '#'),
+    rule: "1 to 128 characters without /, + and #",
+    reserved: |_| None,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -77,6 +85,9 @@ section! {
         /// MQTT topic on which events received over HTTP are also published to local subscribers. {device} and {type}
         /// are replaced with the event's values.
         http_topic: Option<String> = None, key(Optional(Text(1024))).example("\"http/{device}/{type}\"");
+        /// Host ID under which the gateway is a Sparkplug primary host application. Set it if edge nodes wait for that
+        /// host's STATE before they send. No other application may use the same ID.
+        sparkplug_host: Option<String> = None, key(Optional(TOPIC_LEVEL)).example("\"tidegate\"");
         /// Interval at which the broker publishes its statistics under $SYS. "0s" disables them.
         sys_interval: Duration = Duration::from_secs(10), key(Time(Duration::ZERO, DAY));
     }
@@ -277,17 +288,23 @@ section! {
         /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,
         /// which also happens for any message with the content type application/cloudevents+json. "sparkplug-b"
         /// decodes Sparkplug B into JSON. "influx" turns each line of Influx line protocol into a JSON event.
-        /// "thingsboard-gateway" makes one event for each device that a ThingsBoard gateway reports. A payload that
-        /// these three cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
+        /// "json-array" makes one event of each object in a JSON array, and leaves other payloads as they are.
+        /// "thingsboard-gateway" makes one event for each reading that a ThingsBoard gateway reports. A payload that
+        /// these cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
         payload: Payload = Payload::Data, key(OneOf(&[
             ("data", Payload::Data),
             ("cloudevents", Payload::CloudEvents),
             ("sparkplug-b", Payload::SparkplugB),
             ("influx", Payload::Influx),
+            ("json-array", Payload::JsonArray),
             ("thingsboard-gateway", Payload::ThingsBoardGateway),
         ]));
         /// Unit of the timestamps in Influx lines. Used only with payload = "influx".
         precision: Precision = Precision::NANOSECONDS, key(OneOf(Precision::NAMES));
+        /// JSON pointer to the field of the payload that holds the event's time, or a list of alternatives. The field
+        /// is Unix time in s, ms, us or ns, or RFC 3339 text with an offset. Any other value is copied to the attribute
+        /// `tgsenttime`, and the event gets the time of arrival.
+        time_field: Vec<String> = Vec::new(), key(OneOrList(List(Pointer, 4))).example("\"/ts\"");
         /// Handling of retained messages that a broker replays for a new subscription, and whose age is unknown.
         /// "store" stores each value once, with the attribute retained = "true". "skip" does not send them to Pulsar.
         /// Live messages are stored in both cases, even if they have the retain flag.
@@ -330,6 +347,8 @@ pub enum Payload {
     SparkplugB,
     /// The payload is Influx line protocol. Each line becomes a JSON event.
     Influx,
+    /// If the payload is a JSON array of objects, each becomes an event.
+    JsonArray,
     /// The payload is a message of ThingsBoard's gateway API. Each device in it gets an event with its own subject.
     ThingsBoardGateway,
 }

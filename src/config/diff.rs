@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Map, Value as Json};
 
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping};
+use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping, Modbus};
 use super::overlay::{Header, OverlaidConfig};
 use super::table::Section;
 
@@ -99,6 +99,7 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
     all.extend(plain(&config.identity));
     all.extend(tables(&config.mappings, |mapping: &Mapping| &mapping.topic));
     all.extend(tables(&config.bridges, |bridge: &Bridge| &bridge.name));
+    all.extend(tables(&config.modbus, |device: &Modbus| &device.name));
     all.extend(tables(&config.inferences, |inference: &Inference| &inference.model));
     all.extend(plain(&config.commands));
     all.extend(plain(&config.state));
@@ -273,6 +274,7 @@ pub fn policy_input(document: &OverlaidConfig) -> Json {
     };
     list(Mapping::NAME, config.mappings.iter().map(Section::json).collect());
     list(Bridge::NAME, config.bridges.iter().map(Section::json).collect());
+    list(Modbus::NAME, config.modbus.iter().map(Section::json).collect());
     list(Inference::NAME, config.inferences.iter().map(Section::json).collect());
     list(Lane::NAME, config.lanes.iter().map(Section::json).collect());
     Json::Object(input)
@@ -344,6 +346,7 @@ mod tests {
         let config = EdgeConfig {
             mappings: vec![Mapping::default()],
             bridges: vec![Bridge::default()],
+            modbus: vec![Modbus::default()],
             inferences: vec![Inference::default()],
             ..EdgeConfig::default()
         };

@@ -14,6 +14,7 @@ use super::key_text::{RevokedId, TrustedKey};
 pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
+pub use super::modbus::Modbus;
 pub use super::models::{Model, Models};
 use super::names::{HOST_NAME, LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
 use super::reader::ConfigReader;
@@ -52,7 +53,7 @@ pub(super) const EXAMPLE_KEYS: &str = "[\"tidegate-pub-ed25519:e8J+esSsJx/0oLQpT
 /// A type pattern that matches no event, because event types are never empty.
 pub(super) const MATCHES_NOTHING: &str = "";
 
-pub(super) const SECTIONS: [&str; 18] = [
+pub(super) const SECTIONS: [&str; 19] = [
     "node",
     "http",
     "mqtt",
@@ -60,6 +61,7 @@ pub(super) const SECTIONS: [&str; 18] = [
     "identity",
     "mapping",
     "bridge",
+    "modbus",
     "inference",
     "commands",
     "state",
@@ -84,6 +86,7 @@ pub struct EdgeConfig {
     /// The `[[mapping]]` tables in file order, which is the order in which they are matched. Presets are expanded.
     pub mappings: Vec<Mapping>,
     pub bridges: Vec<Bridge>,
+    pub modbus: Vec<Modbus>,
     /// The `[[inference]]` tables in file order, which is the order in which they are matched.
     pub inferences: Vec<Inference>,
     pub commands: Commands,
@@ -485,6 +488,7 @@ impl Default for EdgeConfig {
             identity: Identity::default(),
             mappings: Vec::new(),
             bridges: Vec::new(),
+            modbus: Vec::new(),
             inferences: Vec::new(),
             commands: Commands::default(),
             state: State::default(),
@@ -512,6 +516,7 @@ impl EdgeConfig {
             identity: reader.section(),
             mappings: reader.tables(Mapping::NAME, |fields| Some(Mapping::read(fields))).unwrap_or_default(),
             bridges: reader.tables(Bridge::NAME, |fields| Some(Bridge::read(fields))).unwrap_or_default(),
+            modbus: reader.tables(Modbus::NAME, |fields| Some(Modbus::read(fields))).unwrap_or_default(),
             inferences: reader.tables(Inference::NAME, |fields| Some(Inference::read(fields))).unwrap_or_default(),
             commands: reader.section(),
             state: reader.section(),
@@ -538,6 +543,10 @@ impl EdgeConfig {
         let only_lane = self.lanes.first().filter(|_| self.lanes.len() == 1).map(|lane| lane.name.as_str());
         lines.extend(self.mappings.iter().map(|mapping| super::presets::describe(mapping, only_lane)));
         lines.extend(self.bridges.iter().map(|b| format!("bridge {}: {} from {}", b.name, b.topics.join(", "), b.url)));
+        lines.extend(self.modbus.iter().map(|Modbus { name, url, unit, values, interval, .. }| {
+            let values: Vec<_> = values.iter().map(|value| value.name.as_str()).collect();
+            format!("modbus {name}: unit {unit} at {url}, every {}: {}", format_duration(*interval), values.join(", "))
+        }));
         lines.extend(self.inferences.iter().map(|i| format!("inference {}: scores {}", i.model, i.types.join(", "))));
         lines.extend(changes(&self.commands, &default.commands));
         lines.extend(changes(&self.state, &default.state));

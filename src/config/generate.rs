@@ -29,6 +29,7 @@ pub fn edge() -> String {
     section::<edge::Identity>(&mut out, Header::Table);
     section::<edge::Mapping>(&mut out, Header::ArrayInComment);
     section::<edge::Bridge>(&mut out, Header::ArrayInComment);
+    section::<edge::Modbus>(&mut out, Header::ArrayInComment);
     section::<edge::Inference>(&mut out, Header::ArrayInComment);
     section::<edge::Commands>(&mut out, Header::Table);
     section::<edge::State>(&mut out, Header::Table);
@@ -242,15 +243,19 @@ mod tests {
         let mapping = ("#[[mapping]]", "#topic = ", "[[mapping]]\ntopic = \"{plant}/{device}\"");
         let bridge_url =
             ("#[[bridge]]", "#url = \"mqtt", "[[bridge]]\nurl = \"mqtt://b\"\nname = \"b\"\nuser_name = \"u\"");
+        let modbus = ("#[[modbus]]", "#url = \"tcp", "[[modbus]]\nurl = \"rtu:///dev/x\"\nname = \"m\"\nvalues = []");
         let model = ("#[[model]]", "#name = \"press-anomaly", "[[model]]\nname = \"m\"");
         let inference =
             ("#[[inference]]", "#model = ", "[[inference]]\nmodel = \"m\"\ntypes = [\"x\"]\nfields = [\"/x\"]");
         let text = if cfg!(feature = "inference") { text } else { without_inference(&text) };
-        let text = [mapping, bridge_url, inference, model].iter().fold(text, |text, (header, required, set)| {
-            text.replacen(header, set, 1).replacen(required, &format!("#- {required}"), 1)
-        });
+        let text =
+            [mapping, bridge_url, modbus, inference, model].iter().fold(text, |text, (header, required, set)| {
+                text.replacen(header, set, 1).replacen(required, &format!("#- {required}"), 1)
+            });
         let text = text
             .replacen("#name = \"old", "#- name = \"old", 1)
+            .replacen("#name = \"press-7", "#- name = \"press-7", 1)
+            .replacen("#values = ", "#- values = ", 1)
             .replacen("#user_name", "#- user_name", 1)
             .replacen("#types = [\"*.telemetry", "#- types = [\"*.telemetry", 1)
             .replacen("#fields = ", "#- fields = ", 1)

@@ -149,7 +149,7 @@ impl ValueType for Float {
 }
 
 /// Value type for a JSON pointer (RFC 6901).
-struct Pointer;
+pub(super) struct Pointer;
 
 impl ValueType for Pointer {
     type Value = String;

@@ -26,6 +26,7 @@ mod link;
 mod load;
 mod local_config;
 pub mod log;
+pub mod modbus;
 pub mod mode;
 pub mod models;
 mod names;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::cloud::{self, CloudConfig};
 use super::document::Document;
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Node};
+use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Modbus, Node};
 use super::env::{Env, with_cloud_prefix};
 use super::joined::{FILES, Joined, LocalNames};
 use super::overlay::{self, OverlaidConfig, PushedDocument};
@@ -62,7 +62,7 @@ impl EdgeConfig {
         if !reader.checks_files() {
             // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
             reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {
-                Some((Lane::NAME | Bridge::NAME | Inference::NAME, _)) => false,
+                Some((Lane::NAME | Bridge::NAME | Modbus::NAME | Inference::NAME, _)) => false,
                 Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
                 Some((Mapping::NAME, _)) => false,
                 _ => true,

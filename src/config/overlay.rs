@@ -1,7 +1,7 @@
 //! Overlays a pushed document on the local configuration and restricts which keys it may set. [pure]
 //!
-//! Each key in the document replaces the local value. `[[lane]]`, `[[mapping]]`, `[[bridge]]` and `[[inference]]` are
-//! each replaced as a whole. All other keys keep the values from the local file and environment.
+//! Each key in the document replaces the local value. Each array of tables, such as `[[lane]]`, is
+//! replaced as a whole. All other keys keep the values from the local file and environment.
 //!
 //! A document must never cut the gateway off from further configuration. A [`Rule`] per section therefore protects the
 //! gateway's identity, listeners, trusted keys and data directory, and an uplink without addresses is rejected. `confinement`
@@ -60,7 +60,7 @@ enum Rule {
 
 /// The keys that pushed configuration can override, for each section of `edge.toml`. A test checks that no section is
 /// missing.
-const RULES: [(&str, Rule); 18] = [
+const RULES: [(&str, Rule); 19] = [
     // All delivery guarantees depend on the gateway's identity and data directory.
     ("node", Rule::Never),
     // Trusted keys change only by a local edit or through a keyring signed with a root key.
@@ -75,6 +75,7 @@ const RULES: [(&str, Rule); 18] = [
     ("identity", Rule::All),
     ("mapping", Rule::All),
     ("bridge", Rule::All),
+    ("modbus", Rule::All),
     // Inference only adds attributes and alarms, and the models have their own signatures.
     ("inference", Rule::All),
     ("commands", Rule::All),

@@ -95,7 +95,7 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
         ("[pulsar]\n", "pushed.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"),
         (
             "x = 1",
-            "pushed.toml:1:1: x: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "pushed.toml:1:1: x: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ),
         (
             "[uplink]\nwindow = \"1KiB\"",
@@ -217,6 +217,7 @@ fn said() -> impl Strategy<Value = String> {
         "lane = []",
         "mapping = [{ topic = \"a/#\" }]",
         "bridge = [{ name = \"b\", url = \"mqtt://b\" }]",
+        "modbus = [{ name = \"m\", url = \"tcp://m\", values = [] }]",
         "log.level = \"debug\"",
         "tls.min_version = \"1.3\"",
         "identity.mode = \"required\"",

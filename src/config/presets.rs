@@ -77,7 +77,7 @@ pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
                 })*
             };
         }
-        replace!(upstream, lane, content_type, payload, precision, retained, verify_subject);
+        replace!(upstream, lane, content_type, payload, precision, time_field, retained, verify_subject);
         mapping.topic_properties &= table.topic_properties || !is_set("topic_properties");
     }
     mappings

@@ -17,8 +17,8 @@ use super::value_types::{Resource, ValueError, ValueType, echo};
 /// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
 /// connections.
 const TABLES_MAX: usize = 32;
-/// The same for `[[alert]]`, whose tables cost neither threads nor connections.
-const ALERTS_MAX: usize = 1000;
+/// The same for `[[alert]]` and `[[modbus]]`, whose tables cost little.
+const SMALL_TABLES_MAX: usize = 1000;
 
 /// Maximum number of unknown keys reported per table, which bounds the work for a wrong file.
 const UNKNOWN_MAX: usize = 1000;
@@ -214,7 +214,8 @@ impl<'d> ConfigReader<'d> {
             self.problem_at(self.document.location(value.span().start), name.to_owned(), text);
             return None;
         };
-        let (mut tables, max) = (Vec::new(), if name == "alert" { ALERTS_MAX } else { TABLES_MAX });
+        let (mut tables, max) =
+            (Vec::new(), if matches!(name, "alert" | "modbus") { SMALL_TABLES_MAX } else { TABLES_MAX });
         for (index, item) in array.iter().enumerate() {
             let location = self.document.location(item.span().start);
             if index == max {

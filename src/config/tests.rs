@@ -35,7 +35,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "tenant = \"a\"",
         &[
-            "edge.toml:1:1: tenant: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "edge.toml:1:1: tenant: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ],
     ),
     // Wrong table structure.

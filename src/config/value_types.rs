@@ -445,6 +445,29 @@ impl<K: ValueType> List<K> {
     }
 }
 
+/// Value type for a list whose brackets may be left out if it has one item.
+pub(super) struct OneOrList<K>(pub(super) List<K>);
+
+impl<K: ValueType> ValueType for OneOrList<K> {
+    type Value = Vec<K::Value>;
+
+    fn expected(&self) -> String {
+        format!("{}, or a list of them", self.0.0.expected())
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Self::Value, String> {
+        Ok(vec![self.0.0.parse_text(text)?])
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Self::Value, Vec<ValueError>> {
+        if value.is_array() { self.0.parse_toml(value) } else { Ok(vec![self.0.0.parse_toml(value)?]) }
+    }
+
+    fn render(&self, value: &Self::Value) -> Option<String> {
+        self.0.render(value)
+    }
+}
+
 /// Wraps a value type for a key that may be omitted.
 pub(super) struct Optional<K>(pub(super) K);
 

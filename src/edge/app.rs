@@ -20,6 +20,7 @@ use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http::health::{self, Vitals};
 use crate::ingest::http::{HttpContext, Listener};
 use crate::ingest::http_settings::Settings;
+use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
@@ -184,17 +185,15 @@ impl Gateway {
 
 async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let PreparedGateway { source, plan, http: listener, mqtt, logs } = prepared;
-    let config = plan.startup.config.clone();
+    let (config, clock) = (plan.startup.config.clone(), Clock::system());
     plan.log();
     let (hang_up, http) = (listen(SignalKind::hangup())?, listener.local_addr());
-    let clock = Clock::system();
     known_time::restore(&config.node.data_dir, &clock);
-    let metrics = Metrics::of_process(&clock);
-    let (links, status) = (Links::default(), Status::default());
+    let (metrics, links, status) = (Metrics::of_process(&clock), Links::default(), Status::default());
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
-    let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges: bridging, inference } =
+    let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference } =
         Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
     refusals::start(&ingest, Side::Edge, &config.node.data_dir, &metrics);
     let mut edge = RunningEdge {
@@ -202,13 +201,15 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         router: router.clone(),
         forwarder: forwarder.clone(),
         uplink: Uplink::new(links.clone(), clock.clone(), &metrics),
-        bridges: bridging,
+        bridges,
+        modbus: modbus.clone(),
         inference: inference.clone(),
         authenticator: authenticator.clone(),
         broker: broker.clone(),
         certificates: ClientCertificateMonitor::start(&ingest, &metrics),
         http: Settings::new(&config.http),
         logs,
+        clock: clock.clone(),
         tasks: ingest.clone(),
         uplink_tasks: uplink.clone(),
         config: config.clone(),
@@ -237,6 +238,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         authenticator,
         tls,
         bridges: edge.bridges.statuses(),
+        modbus: Some(modbus),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
         vitals: vitals(&config.node.data_dir, &inference),
@@ -343,6 +345,7 @@ struct Components {
     forwarder: EventForwarder,
     local: LocalPublisher,
     bridges: BridgeManager,
+    modbus: ModbusDevices,
     inference: Inference,
 }
 
@@ -365,6 +368,8 @@ impl Components {
         let forwarder = EventForwarder::new(config, &router, clock.clone(), inference.clone());
         let local = LocalPublisher::new(broker.clone(), config);
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
+        let scoring = Scoring::new(inference.clone(), router.clone());
+        let modbus = ModbusDevices::new(&config.node.id, router.clone(), scoring, clock.clone(), metrics);
         let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
@@ -377,7 +382,7 @@ impl Components {
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));
         state_store.start(tasks);
-        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, inference })
+        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference })
     }
 }
 

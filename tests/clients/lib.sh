@@ -59,6 +59,15 @@ npm_install() {
   echo "$*" >"$client_dir/npm-installed"
 }
 
+# install_telegraf PLUGINS: builds $client_dir/telegraf with only these plugins, in a few minutes. Debian has no package.
+install_telegraf() {
+  local version=1.37.2
+  ! go version -m "$client_dir/telegraf" 2>/dev/null | grep "telegraf.v$version" >/dev/null || return 0
+  command -v go >/dev/null || fail "go is not installed; install Go 1.25 or later"
+  GOBIN=$client_dir CGO_ENABLED=0 go install -ldflags='-s -w' -tags "custom,$1" \
+    "github.com/influxdata/telegraf/cmd/telegraf@v$version" >go.log 2>&1
+}
+
 # free_ports COUNT: prints that many different unused TCP ports on one line.
 free_ports() {
   python3 -c 'import socket, sys

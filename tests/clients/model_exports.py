@@ -7,15 +7,17 @@ from pathlib import Path
 
 import numpy as np
 import onnxmltools
+import onnxruntime
 from lightgbm import LGBMClassifier
 from onnxmltools.convert.common.data_types import FloatTensorType
 from skl2onnx import to_onnx
+from sklearn.base import clone
 from sklearn import ensemble, impute, linear_model, naive_bayes, neighbors, neural_network, pipeline
-from sklearn import preprocessing, tree
+from sklearn import compose, decomposition, preprocessing, svm, tree
 from xgboost import XGBClassifier, XGBRFClassifier
 
 # What the command must print for each kind of export.
-RIGHT, WRONG, GAPS_WRONG, UNSUPPORTED = "self-test passed", "check the export", "only rows with a gap", "cannot compute"
+RIGHT, WRONG, GAPS_WRONG, UNSUPPORTED = "self-test passed", "check the export", "only rows with a gap", "cannot load"
 
 random = np.random.default_rng(7)
 rows = random.normal(size=(600, 2)).astype(np.float32)
@@ -29,7 +31,6 @@ DATA = {
     "three classes": (rows, three),
     "gaps": (gappy, two),
     "zeros for gaps": (np.nan_to_num(gappy), two),
-    "text labels": (rows, np.array(["0", "1"])[two]),
 }
 CLASSES = ["two classes", "three classes"]
 
@@ -82,29 +83,73 @@ CASES = [
     (LGBMClassifier(linear_tree=True, **LIGHT), lightgbm, ["two classes"], WRONG),
     (LGBMClassifier(zero_as_missing=True, **LIGHT), lightgbm, ["zeros for gaps"], WRONG),
     (LGBMClassifier(boosting_type="rf", subsample=0.9, subsample_freq=1, **LIGHT), lightgbm, CLASSES, UNSUPPORTED),
-    (ensemble.RandomForestRegressor(**SMALL), scikit_learn, ["two classes"], UNSUPPORTED),
-    (ensemble.IsolationForest(n_estimators=3, random_state=1), scikit_learn, ["two classes"], UNSUPPORTED),
-    (linear_model.LogisticRegression(), scikit_learn, ["two classes"], UNSUPPORTED),
-    (pipeline.make_pipeline(preprocessing.StandardScaler(), forest), scikit_learn, ["two classes"], UNSUPPORTED),
-    (pipeline.make_pipeline(impute.SimpleImputer(), forest), scikit_learn, ["gaps"], UNSUPPORTED),
-    (forest, scikit_learn, ["text labels"], UNSUPPORTED),
+    (svm.OneClassSVM(), scikit_learn, ["two classes"], UNSUPPORTED),
+    (svm.SVC(), scikit_learn, ["two classes"], UNSUPPORTED),
 ]
+
+
+
+def self_test(exported, inputs, outputs):
+    Path("model.onnx").write_bytes(exported.SerializeToString())
+    Path("self-test.json").write_text(json.dumps({"inputs": inputs.tolist(), "outputs": outputs}))
+    command = "model manifest m model.onnx --version 1 --sign anna.key --self-test self-test.json".split()
+    return subprocess.run([sys.argv[1], *command], capture_output=True, text=True, check=False)
+
+
+def report(what, runs, expected):
+    wrong = [done.stderr for done in runs if expected not in done.stderr or done.returncode != (0 if expected == RIGHT else 64)]
+    print(f"{'FAILED' if wrong else 'ok'}: {what}: {expected}", *wrong[:1], flush=True)
+    return bool(wrong)
+
 
 failures = 0
 for template, export, kinds, expected in CASES:
     for kind in kinds:
-        model = type(template)(**template.get_params(deep=False)).fit(*DATA[kind])
+        model = clone(template).fit(*DATA[kind])
         exported, asked = export(model), DATA[kind][0][:64]
         answers = [model.predict(asked).astype(float)]
         answers += [model.predict_proba(asked)] if hasattr(model, "predict_proba") else []
         outputs = {output.name: answer.tolist() for output, answer in zip(exported.graph.output, answers)}
-        Path("model.onnx").write_bytes(exported.SerializeToString())
-        Path("self-test.json").write_text(json.dumps({"inputs": asked.tolist(), "outputs": outputs}))
-        command = "model manifest m model.onnx --version 1 --sign anna.key --self-test self-test.json".split()
-        done = subprocess.run([sys.argv[1], *command], capture_output=True, text=True, check=False)
-        is_as_expected = expected in done.stderr and done.returncode == (0 if expected == RIGHT else 64)
-        failures += not is_as_expected
-        print(f"{'ok' if is_as_expected else 'FAILED'}: {type(model).__name__}, {kind}: {expected}")
-        if not is_as_expected:
-            print(done.stderr)
+        failures += report(f"{type(model).__name__}, {kind}", [self_test(exported, asked, outputs)], expected)
+
+# These are exported with their default options, and compared with ONNX Runtime on 1,000 new rows.
+wide = (random.normal(size=(1600, 4)) * [1, 30, 0.01, 5] + [0, 200, 0, -3]).astype(np.float32)
+amount = wide[:600, 0] + wide[:600, 1] / 30 + random.normal(size=600)
+TARGETS = {"amount": amount, "two amounts": np.c_[amount, -amount], "two classes": (amount > 6.7) * 1}
+TARGETS |= {"three words": np.array(["low", "fine", "high"])[np.digitize(amount, [6, 7.4])]}
+holes = np.where(random.random(wide.shape) < 0.1, np.nan, wide).astype(np.float32)
+INPUTS = {"no gaps": wide, "gaps": holes, "64 bits": wide.astype(float)}
+scaler, imputer, logistic = preprocessing.StandardScaler(), impute.SimpleImputer(), linear_model.LogisticRegression()
+regressor, isolation = ensemble.RandomForestRegressor(random_state=1), ensemble.IsolationForest(random_state=1)
+columns = compose.ColumnTransformer([("a", scaler, [1, 3]), ("b", "passthrough", [0])])
+PIPELINES = [
+    *[([step], "gaps", "amount") for step in (scaler, imputer, regressor, isolation)],
+    *[([imputer, scaler, last], "gaps", "amount") for last in (regressor, isolation)],
+    *[([imputer, scaler, logistic], "gaps", classes) for classes in ("two classes", "three words")],
+    *[([logistic], given, classes) for given in ("no gaps", "64 bits") for classes in ("two classes", "three words")],
+    ([regressor], "no gaps", "two amounts"),
+    ([columns, logistic], "no gaps", "two classes"),
+    ([forest], "no gaps", "three words"),
+    *[([scaler, last], "no gaps", "two classes") for last in (svm.LinearSVC(), linear_model.RidgeClassifier())],
+    ([preprocessing.MinMaxScaler(), linear_model.SGDClassifier(random_state=1)], "no gaps", "three words"),
+    ([preprocessing.RobustScaler(), decomposition.PCA(2), linear_model.LinearRegression()], "no gaps", "two amounts"),
+    ([preprocessing.Normalizer(), preprocessing.Binarizer()], "no gaps", "amount"),
+    ([ensemble.GradientBoostingRegressor(**SMALL)], "no gaps", "amount"),
+    ([ensemble.HistGradientBoostingRegressor(max_iter=7)], "gaps", "amount"),
+]
+for steps, given, target in PIPELINES:
+    model = pipeline.make_pipeline(*map(clone, steps)).fit(INPUTS[given][:600], TARGETS[target])
+    options = {"zipmap": False} if given == "64 bits" else None  # ZipMap takes only 32-bit floats
+    exported = to_onnx(model, INPUTS[given][:1], options=options, target_opset={"": 21, "ai.onnx.ml": 3})
+    session, runs = onnxruntime.InferenceSession(exported.SerializeToString()), []
+    for asked in np.split(INPUTS[given][600:], 20):
+        outputs = {}
+        for output, answer in zip(exported.graph.output, session.run(None, {"X": asked})):
+            if isinstance(answer, list):
+                answer = np.array([[row[name] for name in model.classes_] for row in answer])
+            outputs[output.name] = np.searchsorted(model.classes_, answer) if answer.dtype == object else answer
+        # A self-test has no NaN among its answers. A scaler alone passes gaps on, so those rows are left out.
+        known = np.all([np.isfinite(answer).reshape(len(asked), -1).all(axis=1) for answer in outputs.values()], axis=0)
+        runs.append(self_test(exported, asked[known], {name: answer[known].tolist() for name, answer in outputs.items()}))
+    failures += report(f"{' + '.join(type(step).__name__ for step in steps)}, {given}, {target}", runs, RIGHT)
 sys.exit(1 if failures else 0)

@@ -3,14 +3,7 @@
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/lib.sh"
 
-# Debian has no package of Telegraf. A build with only these plugins and without optimization takes a few minutes.
-version=1.37.2
-plugins=inputs.file,inputs.mem,parsers.influx,serializers.influx,serializers.json,outputs.http,outputs.mqtt,outputs.influxdb,outputs.influxdb_v2
-if ! go version -m "$client_dir/telegraf" 2>/dev/null | grep "telegraf.v$version" >/dev/null; then
-  command -v go >/dev/null || fail "go is not installed; install Go 1.25 or later"
-  GOBIN=$client_dir CGO_ENABLED=0 go install -gcflags='all=-N -l' -ldflags='-s -w' -tags "custom,$plugins" \
-    "github.com/influxdata/telegraf/cmd/telegraf@v$version" >go.log 2>&1
-fi
+install_telegraf inputs.file,inputs.mem,parsers.influx,serializers.influx,serializers.json,outputs.http,outputs.mqtt,outputs.influxdb,outputs.influxdb_v2
 
 cat >metrics.txt <<'LINES'
 oven,room=hall\ 1,id=12e4 heat=-21.5,count=3i,on=true,note="say \"hi\", 21 °C" 1767268800000000000
@@ -22,7 +15,7 @@ send() {
   printf '%s\n' '[agent]' 'hostname = "web-1"' '[[inputs.file]]' 'files = ["metrics.txt"]' 'data_format = "influx"' \
     '[[inputs.mem]]' "[[outputs.$1]]" "${@:2}" >telegraf.conf
   NO_PROXY='*' "$client_dir/telegraf" --config telegraf.conf --once >telegraf.log 2>&1
-  ! grep ' E! ' telegraf.log || fail "Telegraf reported an error"
+  ! grep -e ' E! ' -e ' W! .outputs' telegraf.log || fail "Telegraf reported a problem"
   stop_gateway
 }
 

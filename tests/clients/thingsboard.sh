@@ -40,8 +40,9 @@ publish = ["v1/devices/me/#"]' "${tokens[@]}"
 expect "each token's device is the subject" 'map(.subject)' '["boiler-1", "boiler-1", "boiler-1", "boiler-2", "boiler-2", "boiler-2"]'
 expect "attributes and telemetry are stored as JSON" '.[:3] | map([.type, .data])' '[
   ["thingsboard.attributes", {"firmware": "1.1"}],
-  ["thingsboard.telemetry", [{"temperature": 61}]],
-  ["thingsboard.telemetry", [{"ts": 1767225600000, "values": {"temperature": 71}}]]]'
+  ["thingsboard.telemetry", {"temperature": 61}],
+  ["thingsboard.telemetry", {"ts": 1767225600000, "values": {"temperature": 71}}]]'
+expect "a reading has its own time" '.[2].time' '"2026-01-01T00:00:00Z"'
 
 run_devices '' secret-of-1 secret-of-2
 expect "devices that are not listed have different subjects" 'group_by(.subject) | map(length)' '[3, 3]'

@@ -216,14 +216,13 @@ fn the_command_names_what_is_missing(cloud: &Cloud) {
     assert_eq!((code, out.contains("997,1994,2991,3988,…")), (1, true), "{out}");
 }
 
-/// JSON strings may contain NUL; PostgreSQL strings may not.
 async fn a_value_that_no_table_holds(gateway: &mut LaneProducer, cloud: &mut Cloud, database: &Postgres) {
-    let zero = Message { payload: br#"{"a":"\u0000"}"#.to_vec(), ..Message::default() };
-    gateway.message(0, zero).await;
+    database.sql("alter table events add constraint no_secret check (not data ? 'secret')");
+    gateway.message(0, Message { payload: br#"{"secret":1}"#.to_vec(), ..Message::default() }).await;
     gateway.flush().await;
     cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["without_stream"] == 1);
     let aside = database.sql("select convert_from(data, 'UTF8'), reason from events_rejected where node = ''");
-    assert!(aside.starts_with(r#"{"a":"\u0000"}|unsupported Unicode escape"#), "{aside}");
+    assert!(aside.starts_with(r#"{"secret":1}|new row for relation"#), "{aside}");
 }
 
 /// A sink added later starts at the first event. It connects over TLS.

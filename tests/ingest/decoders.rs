@@ -7,6 +7,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tidegate_common::event::Event;
+use tidegate_common::sys::hex::to_hex;
 
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
@@ -86,6 +87,97 @@ async fn missed_sparkplug_birth_triggers_one_rebirth_request() {
 }
 
 #[tokio::test]
+async fn gap_in_sparkplug_sequence_is_marked_and_triggers_a_rebirth_request() {
+    let mut gateway = start(MAPPINGS);
+    let mut node = Client::connect(gateway.mqtt, Options::v311("node")).await;
+    let mut commands = Client::connect(gateway.mqtt, Options::v311("commands")).await;
+    commands.subscribe("spBv1.0/g/NCMD/n", 0).await;
+    for (kind, payload, seq) in [("NBIRTH", BIRTH, 0), ("NDATA", DATA, 5)] {
+        node.publish_and_wait(&format!("spBv1.0/g/{kind}/n"), &[payload, &[0x18, seq]].concat()[..]).await;
+    }
+    let Reply::Publish { payload, .. } = commands.next().await else { panic!("no command") };
+    assert!(String::from_utf8_lossy(&payload).contains("Node Control/Rebirth"));
+    let events = gateway.stop_and_read_events().await;
+    assert_eq!(extension(&events[1], "decodeerror"), Some("messages are missing: seq is 5 instead of 1"));
+    assert_eq!(data(&events[1])["metrics"][0]["value"], -5);
+}
+
+#[tokio::test]
+async fn gateway_is_online_as_sparkplug_primary_host_until_the_key_is_removed() {
+    let key = "sparkplug_host = \"scada\"";
+    let mut gateway = Gateway::builder().mqtt(key).sections(MAPPINGS).start();
+    let mut node = Client::connect(gateway.mqtt, Options::v311("node")).await;
+    let mut old_node = Client::connect(gateway.mqtt, Options::v311("old-node")).await;
+    node.subscribe("spBv1.0/STATE/scada", 0).await;
+    old_node.subscribe("STATE/scada", 0).await;
+    for (is_online, word) in [(true, "ONLINE"), (false, "OFFLINE")] {
+        if !is_online {
+            gateway.edit_config(key, "");
+            gateway.signal("HUP");
+        }
+        let Reply::Publish { payload, .. } = node.next().await else { panic!("no state") };
+        let state: Value = serde_json::from_slice(&payload).unwrap();
+        assert!(state["online"] == is_online && state["timestamp"].as_u64() > Some(1_700_000_000_000), "{state}");
+        assert!(matches!(old_node.next().await, Reply::Publish { payload, .. } if payload == word.as_bytes()));
+    }
+    assert_eq!(gateway.stop_and_read_events().await, []);
+}
+
+#[tokio::test]
+async fn presets_and_mappings_use_the_time_of_the_sender() {
+    let presets = ["thingsboard", "chirpstack", "tasmota", "shelly", "zigbee2mqtt"];
+    let presets = presets.map(|name| format!("[[mapping]]\npreset = {name:?}\n")).concat();
+    let mut gateway = start(&format!("[[mapping]]\ntopic = \"own\"\ntime_field = \"/at/0\"\n{presets}"));
+    let mut client = Client::connect(gateway.mqtt, Options::v311("device")).await;
+    let messages = [
+        ("v1/devices/me/telemetry", r#"{"ts":1767268800000,"values":{"t":1}}"#),
+        ("v2/t", r#"[{"ts":1767268800000,"values":{"t":nan}}]"#),
+        ("v1/gateway/telemetry", r#"{"oven":[{"ts":1767268800000,"values":{"t":1}}]}"#),
+        ("application/1/device/0a/event/up", r#"{"time":"2026-01-01T12:00:00+00:00"}"#),
+        ("application/1/device/0a/event/up", r#"{"publishedAt":"2026-01-01T12:00:00Z"}"#),
+        ("tele/plug/SENSOR", r#"{"Time":"2026-01-01T13:00:00+01:00"}"#),
+        ("stat/plug/STATUS10", r#"{"StatusSNS":{"Time":"2026-01-01T13:00:00+01:00"}}"#),
+        ("plug/events/rpc", r#"{"params":{"ts":1767268800.00}}"#),
+        ("zigbee2mqtt/door", r#"{"last_seen":1767268800000}"#),
+        ("own", r#"{"at":["1767268800"]}"#),
+        ("tele/plug/SENSOR", r#"{"Time":"2026-01-01T13:00:00"}"#),
+    ];
+    for (topic, payload) in messages {
+        client.publish_and_wait(topic, payload).await;
+    }
+    let mut events = gateway.stop_and_read_events().await;
+    let local = events.pop().unwrap();
+    assert!(
+        local.time.unix_ms() > 1_767_272_400_000 && extension(&local, "tgsenttime") == Some("2026-01-01T13:00:00"),
+        "{local:?}"
+    );
+    assert_eq!(Vec::from_iter(events.iter().map(|event| event.time.to_string())), ["2026-01-01T12:00:00Z"; 10]);
+}
+
+#[tokio::test]
+async fn influxdb_clients_can_probe_and_log_in_with_query_parameters() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, hash) = (dir.path().join("devices.toml"), to_hex(&tidegate_identity::secrets::token_hash(b"se cret")));
+    std::fs::write(&file, format!("[[device]]\nname = \"radio\"\ntoken_sha256 = [{hash:?}]\n")).unwrap();
+    let mut gateway = start(&format!("[identity]\nmode = \"required\"\ndevices_file = {file:?}\n"));
+    let ping = ureq::head(format!("{}/ping", gateway.url())).call().unwrap();
+    assert!(ping.status() == 204 && ping.headers().contains_key("x-influxdb-version"));
+    assert_eq!(gateway.get("/health").unwrap()["status"], "pass");
+    for (path, body, status) in [
+        ("/query?u=radio&p=se+cret", "q=CREATE+DATABASE+%22rtl%22", 200),
+        ("/query?u=radio&p=se+cret&q=SELECT+1", "", 400),
+        ("/write?db=rtl&u=radio&p=wrong", "m v=0", 401),
+        ("/write?db=rtl&p=se%20cret&u=radio&new=1", "m a=17.1,b=nan", 204),
+    ] {
+        assert_eq!(gateway.post_text(path, TELEGRAF, body).0, status, "{path}");
+    }
+    assert!(!gateway.log().contains("cret&"));
+    let [event] = &gateway.stop_and_read_events().await[..] else { panic!("not one event") };
+    assert_eq!((event.key(), &data(event)["fields"]), ("radio", &json!({"a": 17.1, "b": null})));
+    assert!(extension(event, "decodeerror").is_some());
+}
+
+#[tokio::test]
 #[ignore = "needs mosquitto"]
 async fn bridge_decodes_sparkplug_and_influx_and_keeps_aliases_across_kill() {
     let broker = Mosquitto::start();
@@ -155,8 +247,8 @@ async fn plain_text_body_becomes_influx_events_only_if_line_protocol() {
     assert_are_lines(&events[..2]);
     let subjects: Vec<_> = events.iter().map(|event| event.subject.as_deref()).collect();
     assert_eq!(subjects, [Some("web-1"), Some("web-1"), Some("d"), Some("d"), None]);
-    assert_eq!(&events[2].data[..], b"log,host=a s=\"21 \xb0C\" 1700000000000000003");
-    assert!(extension(&events[2], "decodeerror").unwrap().starts_with("line 1: "));
+    assert_eq!(data(&events[2])["fields"]["s"], "21 \u{fffd}C");
+    assert!(extension(&events[2], "decodeerror").unwrap().contains("UTF-8"));
     assert_eq!(events[4].data, "door open\nexit code=1\nbye");
 }
 

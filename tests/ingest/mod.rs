@@ -1,9 +1,10 @@
-//! Tests how events enter a gateway over HTTP and the Dapr API, and how their payloads are decoded.
+//! Tests how events enter a gateway over HTTP, the Dapr API and Modbus, and how their payloads are decoded.
 
 mod bad_input;
 mod dapr;
 mod decoders;
 mod device_commands;
 mod http;
+mod modbus;
 mod payloads;
 mod presets;

@@ -136,7 +136,7 @@ async fn custom_mapping_overrides_later_preset_mapping_for_the_same_topic() {
     for line in [
         "preset zigbee2mqtt: hall/z/bridge/#: local\n",
         "preset zigbee2mqtt: hall/z/{device...}: upstream, lane = \"telemetry\", type = \"zigbee2mqtt.state\", \
-         subject = \"{device}\", retained = \"skip\"\n",
+         subject = \"{device}\", time_field = [\"/last_seen\"], retained = \"skip\"\n",
     ] {
         assert!(shown.contains(line), "{shown}");
     }
@@ -173,10 +173,16 @@ async fn each_device_behind_thingsboard_gateway_gets_its_own_subject() {
         client.publish_and_wait(&format!("v1/gateway/{kind}"), payload).await;
     }
     let events = events(gateway);
-    let expected = ["connect of Pump 1", "telemetry of Pump 1", "telemetry of hub/press-7", "attributes of hub"];
+    let expected = [
+        "connect of Pump 1",
+        "telemetry of Pump 1",
+        "telemetry of hub/press-7",
+        "attributes of Pump 1",
+        "attributes of hub",
+    ];
     assert_eq!(events.iter().map(label).collect::<Vec<_>>(), expected.map(|event| format!("thingsboard.{event}")));
-    assert_eq!(events[1]["data"], json!([{"ts": 1, "values": {"rpm": 9}}]));
-    assert!(events[3]["decodeerror"].is_string(), "{}", events[3]);
+    assert_eq!(events[1]["data"], json!({"ts": 1, "values": {"rpm": 9}}));
+    assert!(events[4]["decodeerror"].is_string(), "{}", events[4]);
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod real;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -250,7 +251,11 @@ impl Broker {
     /// Deletes all messages of a topic, regardless of retention.
     pub fn truncate(&self, topic: &str) {
         let url = format!("{}/admin/v2/persistent/{topic}/truncate", self.admin_url());
-        ureq::delete(&url).call().unwrap_or_else(|e| panic!("DELETE {url}: {e}"));
+        // Pulsar moves every cursor first, which fails for that of a reader that is disconnecting just then.
+        let retry = |_| ureq::delete(&url).call().inspect_err(|_| std::thread::sleep(Duration::from_millis(500))).ok();
+        if (0..40).find_map(retry).is_none() {
+            ureq::delete(&url).call().unwrap_or_else(|e| panic!("DELETE {url}: {e}"));
+        }
     }
 
     /// Entries of a partitioned topic that `subscription` has not acknowledged.

@@ -18,6 +18,7 @@ pub mod gateway;
 pub mod http_devices;
 pub mod keys;
 pub mod lane_producer;
+pub mod modbus;
 pub mod models;
 pub mod mosquitto;
 pub mod mqtt;

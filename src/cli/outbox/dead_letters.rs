@@ -18,7 +18,7 @@ use crate::shared::error::CliError;
 use crate::shared::service::act_as_service;
 use crate::shared::table::table;
 use crate::shared::terminal::{self, print};
-use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::data::{Data, Readable};
 use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
@@ -258,7 +258,7 @@ fn cloud_event(event: &EventRef<'_>) -> Value {
     let time = event.time.to_string();
     let mut out: Map<String, Value> =
         attributes(event, &time).map(|(name, value)| (name.to_owned(), json!(value))).collect();
-    out.extend(match classify(event.datacontenttype, event.data) {
+    out.extend(match Readable::new(event.datacontenttype, event.data).data() {
         Data::Empty => None,
         // JSON that `Value` cannot hold, such as 1e400, is shown as text.
         Data::Json(json) => Some(("data".to_owned(), serde_json::from_str(json).unwrap_or_else(|_| json.into()))),

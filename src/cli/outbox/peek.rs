@@ -11,9 +11,9 @@ use crate::shared::data_dir::DataDirArgs;
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::{self, print};
-use tidegate_common::event::data::{Data, classify, is_json};
+use tidegate_common::event::data::{DECODE_ERROR, Data, Readable, classify, is_json};
+use tidegate_common::event::repair::repair;
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
-use tidegate_decode::request::json_text;
 use tidegate_storage::outbox::{Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.
@@ -145,7 +145,7 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
         }
         shown.1 += 1;
         match args.json {
-            true => lines.extend(line(lane, event, classify(event.datacontenttype, event.data))),
+            true => lines.extend(readable_line(lane, event)),
             false => rows.push(row(lane, stored, event)),
         }
         ControlFlow::Continue(())
@@ -215,9 +215,19 @@ pub(super) fn attributes<'e>(event: &'e EventRef<'e>, time: &'e str) -> impl Ite
     standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(extensions)
 }
 
+/// Encodes an event as one line, with its data as a sink would store it.
+fn readable_line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
+    let readable = Readable::new(event.datacontenttype, event.data);
+    let earlier = event.extensions().find(|(name, _)| *name == DECODE_ERROR).map(|(_, reason)| reason);
+    let mut out = open_object(lane, event, readable.decode_error(earlier).as_deref()).into_bytes();
+    readable.data().write_field(&mut out);
+    out.extend_from_slice(b"}\n");
+    out
+}
+
 /// Encodes an event as one line in the CloudEvents JSON format, with `data` as its data.
 fn line(lane: &str, event: &EventRef<'_>, data: Data<'_>) -> Vec<u8> {
-    let mut out = open_object(lane, event).into_bytes();
+    let mut out = open_object(lane, event, None).into_bytes();
     data.write_field(&mut out);
     out.extend_from_slice(b"}\n");
     out
@@ -230,9 +240,8 @@ fn exact_line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     let is_whole = |text: &str| text.len() == event.data.len();
     let exact = event.datacontenttype.and_then(|name| match classify(Some(name), event.data) {
         Data::Json(json) if is_json(name) && is_whole(json.trim_ascii()) && !json.contains(['\n', '\r']) => {
-            let line = format!("{},\"data\":{json}}}\n", open_object(lane, event)).into_bytes();
-            // Embedding the data can exceed the JSON nesting limit.
-            Some(line).filter(|line| json_text(line).is_ok())
+            let line = format!("{},\"data\":{json}}}\n", open_object(lane, event, None)).into_bytes();
+            repair(json.as_bytes()).is_none().then_some(line)
         }
         Data::Text(text) if !is_json(name) && is_whole(text) => Some(line(lane, event, Data::Text(text))),
         _ => None,
@@ -240,8 +249,8 @@ fn exact_line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     exact.unwrap_or_else(|| line(lane, event, Data::Binary(event.data)))
 }
 
-/// Returns an event's attributes as a JSON object without its closing brace.
-fn open_object(lane: &str, event: &EventRef<'_>) -> String {
+/// Returns an event's attributes as a JSON object without its closing brace. `decode_error` replaces the event's own.
+fn open_object(lane: &str, event: &EventRef<'_>, decode_error: Option<&str>) -> String {
     let time = event.time.to_string();
     // Omit the lane attribute if it would be a duplicate or exceed the extension limit, because the event would then be
     // rejected.
@@ -249,7 +258,9 @@ fn open_object(lane: &str, event: &EventRef<'_>) -> String {
         event.extensions().count() < EXTENSIONS_MAX && event.extensions().all(|(name, _)| name != LANE_ATTRIBUTE);
     let lane = has_capacity.then_some((LANE_ATTRIBUTE, lane));
     let field = |(name, value): (&str, &str)| format!("{}:{}", Value::from(name), Value::from(value));
-    let fields: Vec<String> = attributes(event, &time).chain(lane).map(field).collect();
+    let kept = attributes(event, &time).filter(|(name, _)| *name != DECODE_ERROR || decode_error.is_none());
+    let fields: Vec<String> =
+        kept.chain(decode_error.map(|text| (DECODE_ERROR, text))).chain(lane).map(field).collect();
     format!("{{{}", fields.join(","))
 }
 

@@ -1,6 +1,6 @@
 //! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. [pure]
 //!
-//! [`classify`] decides whether the data becomes JSON, a JSON string or `data_base64`. A message from any Pulsar client
+//! [`Readable`] decides whether the data becomes JSON, a JSON string or `data_base64`. A message from any Pulsar client
 //! becomes an event. Pulsar metadata that has no field of its own is added to `properties`, as `pulsar.NAME`.
 
 use std::borrow::Cow;
@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tidegate_pulsar::wire::Payload;
 
-use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::data::{DECODE_ERROR, Data, Readable};
 use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{Timestamp, trace};
 use tidegate_pulsar::names;
@@ -49,6 +49,7 @@ pub struct Attributes<'a> {
     /// W3C trace context, as set by the message's producer.
     pub traceparent: Option<&'a str>,
     pub tracestate: Option<&'a str>,
+    decode_error: Option<&'a str>,
     others: usize,
 }
 
@@ -84,6 +85,7 @@ impl<'a> Attributes<'a> {
                     match other {
                         trace::TRACEPARENT => found.traceparent = value,
                         trace::TRACESTATE => found.tracestate = value,
+                        _ if other.strip_prefix(names::CE_PREFIX) == Some(DECODE_ERROR) => found.decode_error = value,
                         _ => {}
                     }
                 }
@@ -131,53 +133,61 @@ impl<'a> Attributes<'a> {
     }
 
     /// Returns the event's data, classified by its content type and its bytes.
-    pub fn data(&self, payload: &'a Payload) -> Data<'a> {
+    pub fn data(&self, payload: &'a Payload) -> Readable<'a> {
         // In Avro and in Pulsar's number schemas, a closing zero byte is part of the value.
         let is_encoded = schema_version(payload).is_some() && payload.data.ends_with(b"\0");
         match is_encoded || payload.is_opaque() {
-            true => Data::Binary(&payload.data),
-            false => classify(self.content_type, &payload.data),
+            true => Data::Binary(&payload.data).into(),
+            false => Readable::new(self.content_type, &payload.data),
         }
     }
 
     /// Appends a JSON object with the event attributes that have no database column of their own. Appends nothing if
     /// they all have default values.
-    pub fn write_extra(&self, out: &mut Vec<u8>, payload: &Payload) {
+    pub fn write_extra(&self, out: &mut Vec<u8>, payload: &Payload, data: &Readable<'_>) {
         let start = out.len();
         if self.late {
             out.extend_from_slice(b",\"late\":true");
         }
         let content_type = self.content_type.filter(|kind| *kind != "application/json");
-        self.write_optional(out, content_type, payload);
+        self.write_optional(out, content_type, payload, data);
         if let Some(comma) = out.get_mut(start) {
             *comma = b'{';
             out.push(b'}');
         }
     }
 
-    fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload) {
+    fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload, data: &Readable<'_>) {
         for (name, value) in [("datacontenttype", content_type), ("dataschema", self.dataschema)] {
             if value.is_some() {
                 key(out, name);
                 optional(out, value);
             }
         }
-        let notes = pulsar_notes(payload);
-        if self.others > 0 || self.unusable_time.is_some() || !notes.is_empty() {
-            self.write_extensions(out, payload, &notes);
+        let (notes, decode_error) = (pulsar_notes(payload), data.decode_error(self.decode_error));
+        if self.others > 0 || self.unusable_time.is_some() || !notes.is_empty() || decode_error.is_some() {
+            self.write_extensions(out, payload, &notes, decode_error.as_deref());
         }
     }
 
     /// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects. Nesting prevents
     /// name collisions with top-level fields.
-    fn write_extensions(&self, out: &mut Vec<u8>, payload: &Payload, notes: &[(&'static str, String)]) {
+    fn write_extensions(
+        &self,
+        out: &mut Vec<u8>,
+        payload: &Payload,
+        notes: &[(&'static str, String)],
+        decode_error: Option<&str>,
+    ) {
         let known =
             [names::ID, names::SOURCE, names::TYPE, names::SUBJECT, names::TIME, names::DATASCHEMA, names::SPECVERSION];
         let ours = [names::STREAM, names::SEQ, names::RUN_START, names::LATE, names::CONTENT_TYPE];
         let all = payload.metadata.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()));
         let extensions = all.clone().filter(|(name, _)| !known.contains(name));
         let extensions = extensions.filter_map(|(name, value)| Some((name.strip_prefix(names::CE_PREFIX)?, value)));
-        object(out, "extensions", extensions.chain(self.unusable_time.map(|time| (SENT_TIME, time))));
+        let extensions = extensions.filter(|(name, _)| *name != DECODE_ERROR || decode_error.is_none());
+        let added = [(SENT_TIME, self.unusable_time), (DECODE_ERROR, decode_error)];
+        object(out, "extensions", extensions.chain(added.into_iter().filter_map(|(name, value)| Some((name, value?)))));
         // An event from a gateway already carries its trace context as an extension.
         let is_copy = |name: &str| trace::is_trace_attribute(name) && self.position().is_some();
         let properties =
@@ -212,9 +222,10 @@ pub fn write(out: &mut Vec<u8>, origin: EventOrigin<'_>, attributes: &Attributes
         None => string(out, &attributes.time(payload).to_string()),
     }
     out.extend_from_slice(if attributes.late { b",\"late\":true" } else { b",\"late\":false" });
-    attributes.write_optional(out, attributes.content_type, payload);
+    let data = attributes.data(payload);
+    attributes.write_optional(out, attributes.content_type, payload, &data);
     let data_at = out.len();
-    attributes.data(payload).write_field(out);
+    data.data().write_field(out);
     out.extend_from_slice(b"}\n");
     data_at
 }
@@ -283,12 +294,13 @@ fn optional(out: &mut Vec<u8>, value: Option<&str>) {
     }
 }
 
+/// Appends a JSON string. A zero byte becomes U+FFFD, because PostgreSQL cannot store it.
 pub fn string(out: &mut Vec<u8>, value: &str) {
     if value.bytes().all(|b| b >= 0x20 && b != b'"' && b != b'\\') {
         out.push(b'"');
         out.extend_from_slice(value.as_bytes());
         out.push(b'"');
-    } else if serde_json::to_writer(&mut *out, value).is_err() {
+    } else if serde_json::to_writer(&mut *out, &value.replace('\0', "\u{fffd}")).is_err() {
         // Unreachable: serializing a string into memory cannot fail.
         out.extend_from_slice(b"null");
     }
@@ -387,9 +399,9 @@ mod tests {
 
     #[test]
     fn ndjson_line_keeps_json_data_verbatim_on_one_line() {
-        let pretty = b"{\n  \"a b\" : [ 1.0, 1e400, 12345678901234567890123 ],\r\n\t\"q\\\" x\\\\\" : \" \\n \" }";
+        let pretty = b"{\n  \"a b\" : [ 1.0, 1e300, 12345678901234567890123 ],\r\n\t\"q\\\" x\\\\\" : \" \\n \" }";
         let text = line(&message(&[("content-type", "application/vnd.x+json; charset=utf-8")], pretty));
-        let expected = r#""data":{"a b":[1.0,1e400,12345678901234567890123],"q\" x\\":" \n "}}"#;
+        let expected = r#""data":{"a b":[1.0,1e300,12345678901234567890123],"q\" x\\":" \n "}}"#;
         assert!(text.trim_end().ends_with(expected), "{text}");
     }
 
@@ -400,6 +412,13 @@ mod tests {
         assert_eq!(typed("application/octet-stream", b"{}")["data_base64"], "e30=");
         assert_eq!(typed("application/json", b"{} x")["data"], "{} x");
         assert_eq!(typed("application/json", b"")["data"], Value::Null);
+    }
+
+    #[test]
+    fn sink_adds_its_repairs_to_the_decode_error_of_the_gateway() {
+        let line = value(&message(&[("ce_decodeerror", "no birth")], br#"{"a":17.1,"b":nan}"#));
+        assert_eq!(line["data"], json!({"a": 17.1, "b": null}));
+        assert_eq!(line["extensions"], json!({"decodeerror": "no birth; NaN or infinity became null"}));
     }
 
     #[test]
@@ -459,7 +478,7 @@ mod tests {
         ) {
             let payload = message(&[("ce_id", &id), (&format!("ce_x{name}"), &text), ("content-type", &kind)], &data);
             let value = value(&payload);
-            prop_assert_eq!(value["id"].as_str(), Some(&*id));
+            prop_assert_eq!(&value["id"], &id.replace('\0', "\u{fffd}"));
             prop_assert_eq!(value["extensions"][format!("x{name}")].as_str(), Some(&*text));
         }
 

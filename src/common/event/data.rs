@@ -7,11 +7,17 @@
 //! | `text/*`, XML, YAML, NDJSON, forms, or any type with a `charset` | text; binary if it is not UTF-8 or has a zero byte inside |
 //! | any other | binary |
 //!
+//! What reads the data also [repairs](super::repair) single values in JSON, through [`Readable`].
 //! The outbox and Pulsar always hold the bytes as they were sent.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
+
+use super::repair::repair;
+
+/// Name of the extension attribute that says why data was not decoded completely, or how it was repaired.
+pub const DECODE_ERROR: &str = "decodeerror";
 
 /// Subtypes and suffixes of content types that are text although they do not start with `text/`.
 const TEXT_SUBTYPES: [&str; 7] = ["xml", "yaml", "x-yaml", "toml", "ndjson", "x-ndjson", "x-www-form-urlencoded"];
@@ -25,6 +31,59 @@ pub enum Data<'a> {
     /// UTF-8 text with trailing NUL bytes removed. It never contains NUL, which PostgreSQL cannot store.
     Text(&'a str),
     Binary(&'a [u8]),
+}
+
+/// An event's data in the form that sinks store and models read.
+#[derive(Debug)]
+pub struct Readable<'a> {
+    sent: Data<'a>,
+    repaired: Option<String>,
+    problem: Option<String>,
+}
+
+impl<'a> From<Data<'a>> for Readable<'a> {
+    fn from(sent: Data<'a>) -> Self {
+        Self { sent, repaired: None, problem: None }
+    }
+}
+
+impl<'a> Readable<'a> {
+    /// Classifies a payload like [`classify`], and repairs it if it is meant to be JSON.
+    pub fn new(content_type: Option<&str>, bytes: &'a [u8]) -> Self {
+        let mut readable = Self::from(classify(content_type, bytes));
+        let json = &bytes[json_range(bytes)];
+        let start = json.trim_ascii_start();
+        if !content_type.filter(|name| name.contains('/')).map_or(matches!(start, [b'{' | b'[', ..]), is_json) {
+            return readable;
+        }
+        let repaired = repair(json).and_then(|(json, changes)| Some((String::from_utf8(json).ok()?, changes)));
+        (readable.repaired, readable.problem) =
+            repaired.filter(|(json, _)| serde_json::from_str::<&RawValue>(json).is_ok()).unzip();
+        let is_meant_as_json = || {
+            let mut tokens = start.iter().filter(|byte| !byte.is_ascii_whitespace());
+            matches!((tokens.next(), tokens.next()), (Some(b'{'), Some(b'"')) | (Some(b'['), Some(b'{')))
+        };
+        if !matches!(readable.data(), Data::Json(_)) && is_meant_as_json() {
+            readable.problem = Some("not valid JSON, so it is stored as it came".to_owned());
+        }
+        readable
+    }
+
+    pub fn data(&self) -> Data<'_> {
+        self.repaired.as_deref().map_or(self.sent, Data::Json)
+    }
+
+    /// Returns the value for [`DECODE_ERROR`] if the data has a problem. `earlier` is the value that the event has.
+    pub fn decode_error(&self, earlier: Option<&str>) -> Option<String> {
+        let problem = self.problem.as_deref()?;
+        Some(earlier.map_or_else(|| problem.to_owned(), |earlier| format!("{earlier}; {problem}")))
+    }
+}
+
+/// Returns the part of a payload without its byte order mark (RFC 8259 §8.1) and the zero bytes at its end.
+pub fn json_range(bytes: &[u8]) -> std::ops::Range<usize> {
+    let start = if bytes.starts_with("\u{feff}".as_bytes()) { "\u{feff}".len() } else { 0 };
+    start..bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Classifies a payload as JSON, text or binary. The content type decides, provided that the bytes are valid for it.
@@ -213,6 +272,25 @@ mod tests {
             ("application/cbor", "aa", Data::Binary(b"aa")),
         ] {
             assert_eq!(classify(Some(content_type), sent.as_bytes()), expected, "{content_type}");
+        }
+    }
+
+    #[test]
+    fn only_data_that_is_meant_as_json_is_repaired_or_marked() {
+        let of = |content_type, sent: &'static str| {
+            let readable = Readable::new(content_type, sent.as_bytes());
+            (format!("{:?}", readable.data()), readable.decode_error(None).is_some())
+        };
+        for (content_type, sent, expected, is_marked) in [
+            (None, "{\"a\":17.1,\"b\":nan}\0", Data::Json("{\"a\":17.1,\"b\":null}"), true),
+            (Some("application/json"), "nan", Data::Json("null"), true),
+            (None, "{\"a\":17.1,\"b\":nan", Data::Text("{\"a\":17.1,\"b\":nan"), true),
+            (None, "nan", Data::Text("nan"), false),
+            (None, "[INFO] nan", Data::Text("[INFO] nan"), false),
+            (Some("text/plain"), "{\"b\":nan}", Data::Text("{\"b\":nan}"), false),
+            (None, "{\"a\":1}", Data::Json("{\"a\":1}"), false),
+        ] {
+            assert_eq!(of(content_type, sent), (format!("{expected:?}"), is_marked), "{sent}");
         }
     }
 }

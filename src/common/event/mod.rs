@@ -4,6 +4,7 @@ pub mod content;
 pub mod data;
 pub mod pattern;
 pub mod record;
+pub mod repair;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod time;

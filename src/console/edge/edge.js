@@ -236,6 +236,8 @@ function more(s) {
   const m = s.mqtt;
   const c = s.commands;
   const bridge = ([name, b]) => [`Bridge ${name}`, [b.connected ? state("ok", "connected") : state("bad", "not connected"), ` ${count(b.messages, "message")} received`]];
+  const polled = Object.values(s.modbus ?? {});
+  const answering = polled.filter((device) => device.answering).length;
   const certificate = (one) => ["Certificate", [one.days_left < 0 ? state("bad", "expired") : `expires in ${count(one.days_left, "day")}`, ": ", one.file]];
   show(
     $("more"),
@@ -244,6 +246,7 @@ function more(s) {
       ["Commands", `${number(c.waiting)} waiting for ${count(c.devices, "device")}, ${count(c.configs, "configuration")}`],
       ["Authentication", s.identity.mode === "open" ? "not required (identity.mode = \"open\")" : `required; ${count(s.identity.devices, "device")} in the devices file`],
       ...Object.entries(s.bridges ?? {}).map(bridge),
+      polled.length ? ["Modbus", state(answering === polled.length ? "ok" : "bad", `${answering} of ${count(polled.length, "device")} answering`)] : null,
       ...(s.tls?.certificates ?? []).map(certificate),
       ["Process", [`version ${s.version}, up for ${duration(s.uptime_seconds)}; outbox `, h("span", { class: "id" }, s.incarnation)]],
     ),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
@@ -15,6 +16,7 @@ use crate::agents::config::gateway::{FeatureCheck, PROBE_TYPE, ProbeRequest, Rec
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http_settings::Settings;
+use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::Router;
@@ -24,9 +26,11 @@ use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::security::certificates::ClientCertificateMonitor;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
+use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::report;
@@ -47,12 +51,14 @@ pub struct RunningEdge {
     pub forwarder: EventForwarder,
     pub uplink: Uplink,
     pub bridges: BridgeManager,
+    pub modbus: ModbusDevices,
     pub inference: Inference,
     pub authenticator: Authenticator,
     pub broker: SharedBroker,
     pub certificates: ClientCertificateMonitor,
     pub http: Settings,
     pub logs: Logs,
+    pub clock: Clock,
     /// Task group of ingest, which stops first at shutdown.
     pub tasks: Tasks,
     /// Task group of the uplink, which stops after ingest.
@@ -69,12 +75,14 @@ pub struct RunningEdge {
 }
 
 impl RunningEdge {
-    /// Starts the uplink, inference and the bridges.
+    /// Starts the uplink, inference, the bridges and the Modbus polls.
     pub async fn start(&mut self) -> Result<(), String> {
         self.configure_uplink().await?;
         self.inference.configure(&self.config).await;
         self.inference.start(&self.tasks);
         self.bridges.configure(&self.tasks, &self.config).await;
+        self.modbus.configure(&self.tasks, &self.config.modbus).await;
+        self.broker.set_sparkplug_host(self.config.mqtt.sparkplug_host.as_deref(), true, &self.clock);
         self.export_certificates();
         Ok(())
     }
@@ -109,6 +117,10 @@ impl RunningEdge {
         }
         if changes.limits || changes.identity || changes.mappings {
             self.broker.set(&new);
+        }
+        if self.config.mqtt.sparkplug_host != new.mqtt.sparkplug_host {
+            self.broker.set_sparkplug_host(self.config.mqtt.sparkplug_host.as_deref(), false, &self.clock);
+            self.broker.set_sparkplug_host(new.mqtt.sparkplug_host.as_deref(), true, &self.clock);
         }
         if changes.budget {
             self.outbox.set_budget(new.outbox.max_bytes);
@@ -296,6 +308,9 @@ impl Reconfigurable for RunningEdge {
         if changes.bridges {
             self.bridges.configure(&self.tasks, &new).await;
         }
+        if changes.modbus {
+            self.modbus.configure(&self.tasks, &new.modbus).await;
+        }
         self.config = self.config.clone().with_changes_of(new);
         self.export_certificates();
         self.partly_applied = false;
@@ -329,7 +344,14 @@ impl Reconfigurable for RunningEdge {
             .filter(|model| coming.iter().all(|name| name.as_str() != model));
         let (models, inference, statuses) =
             (models.collect::<Vec<_>>(), self.inference.clone(), self.bridges.statuses());
+        let devices = config.modbus.iter().filter(|device| !committed.modbus.contains(device));
+        let (devices, modbus) = (devices.map(|device| device.name.clone()).collect::<Vec<_>>(), self.modbus.clone());
         Box::new(move || {
+            if let Some((name, status)) =
+                modbus.statuses().iter().find(|(name, own)| devices.contains(name) && own.reads == 0)
+            {
+                return Err(format!("modbus {name}: {}", status.problem.as_deref().unwrap_or("no reply yet")));
+            }
             for (name, status) in statuses.snapshot().into_iter().filter(|(name, _)| bridges.contains(name)) {
                 if !status.connected {
                     return Err(format!(
@@ -346,15 +368,22 @@ impl Reconfigurable for RunningEdge {
         Some(self.authenticator.clone())
     }
 
+    fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> BoxFuture<'static, Result<Vec<u16>, String>> {
+        let (devices, device) = (self.modbus.clone(), device.to_owned());
+        Box::pin(async move { devices.read(&device, unit, span).await })
+    }
+
     fn log(&self) -> Archive {
         self.logs.archive().clone()
     }
 
     fn device_access(&self) -> DeviceAccess {
         let (outbox, authenticator, probes) = (self.outbox.clone(), self.authenticator.clone(), self.probes.clone());
+        // Polled devices need no credential, so their events do not show that clients are admitted.
+        let modbus = self.modbus.clone();
         DeviceAccess::new(move || {
             let stored: u64 = outbox.status().iter().map(|lane| lane.last).sum();
-            let accepted = stored.saturating_sub(probes.load(Ordering::Relaxed));
+            let accepted = stored.saturating_sub(probes.load(Ordering::Relaxed) + modbus.events());
             AccessCounts { accepted, rejected: authenticator.denials() }
         })
     }

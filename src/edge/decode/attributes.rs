@@ -2,14 +2,12 @@
 //!
 //! Such an attribute is renamed, so that its event is still stored and no value is lost.
 
+use tidegate_common::event::data::DECODE_ERROR;
 use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{RESERVED_NAMES, content, trace};
 
 /// Name of the extension attribute that holds the MQTT topic of the original message.
 pub const TOPIC_EXTENSION: &str = "mqtttopic";
-
-/// Name of the extension attribute that says why a payload was not decoded, or not completely.
-pub const ERROR_EXTENSION: &str = "decodeerror";
 
 /// Attributes that only the gateway sets.
 const GATEWAY_ATTRIBUTES: [&str; 17] = [
@@ -24,7 +22,7 @@ const GATEWAY_ATTRIBUTES: [&str; 17] = [
     content::SHADOW_SCORE,
     content::RETAINED,
     SENT_TIME,
-    ERROR_EXTENSION,
+    DECODE_ERROR,
     "tglane",
     "tgdata",
     "commandid",

@@ -11,6 +11,7 @@
 
 mod attributes;
 pub mod dapr;
+mod json_parts;
 pub mod mapping;
 pub mod payload;
 pub mod permits;

@@ -67,6 +67,14 @@ pub fn gap_rule(_: &[u8]) -> GapRule {
     GapRule::Unknown
 }
 
+/// Checks that a gateway can load the ONNX model in `bytes`. A build without inference sees only the file's structure.
+pub fn check_loadable(bytes: &[u8]) -> Result<(), String> {
+    super::model_file::check(bytes)?;
+    #[cfg(feature = "inference")]
+    catch_panic(|| super::onnx::try_out(bytes))?;
+    Ok(())
+}
+
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     files::read_at_most(path, FILE_BYTES_MAX)
         .map_err(|e| format!("cannot read model file {}: {e}", path.display()))?

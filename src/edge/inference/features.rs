@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::data::{Data, Readable};
 use tidegate_config::edge::Inference;
 use tidegate_config::inference::Missing;
 
@@ -15,9 +15,9 @@ pub const DATA_BYTES_MAX: usize = 64 << 10;
 pub enum FeatureError {
     /// The data exceeds [`DATA_BYTES_MAX`].
     TooLarge,
-    /// The data is not JSON, or is nested deeper than 128 levels.
+    /// The data is not JSON.
     NotJson,
-    /// A field is absent or null, and `inference.missing` sets no default.
+    /// A field is absent, null or NaN, and `inference.missing` sets no default.
     Missing,
     /// A field is a string, an array or an object.
     WrongType,
@@ -49,7 +49,8 @@ impl FeatureExtractor {
             return Err(FeatureError::TooLarge);
         }
         // The event's content type is ignored, because `[[inference]]` says that events of this type are JSON.
-        let Data::Json(json) = classify(Some("application/json"), data) else { return Err(FeatureError::NotJson) };
+        let readable = Readable::new(Some("application/json"), data);
+        let Data::Json(json) = readable.data() else { return Err(FeatureError::NotJson) };
         let data: Value = serde_json::from_str(json).map_err(|_| FeatureError::NotJson)?;
         let before = rows.len();
         for pointer in &self.pointers {
@@ -112,8 +113,8 @@ mod tests {
             ("", FeatureError::NotJson),
             ("{\"x\":1", FeatureError::NotJson),
             ("\u{0}\u{1}", FeatureError::NotJson),
-            ("{\"x\":NaN}", FeatureError::NotJson),
-            ("{\"x\":Infinity}", FeatureError::NotJson),
+            ("{\"x\":NaN}", FeatureError::Missing),
+            ("{\"x\":Infinity}", FeatureError::Missing),
             ("{\"x\":\"1\"}", FeatureError::WrongType),
             ("{\"x\":[1]}", FeatureError::WrongType),
             ("{\"x\":1e39}", FeatureError::OutOfRange),

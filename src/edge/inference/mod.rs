@@ -18,7 +18,12 @@ pub mod circuit_breaker;
 pub mod engine;
 pub mod failure;
 pub mod features;
+#[cfg(feature = "inference")]
+mod graph;
 mod metrics;
+#[cfg(feature = "inference")]
+mod ml_operators;
+mod model_file;
 #[cfg(feature = "inference")]
 mod onnx;
 mod pending;

@@ -4,7 +4,10 @@ use tract_onnx::prelude::*;
 use tract_onnx::tract_hir::infer::Factoid;
 
 use super::engine::{Engine, GapRule, ModelShape};
-use super::trees;
+use super::{ml_operators, model_file, trees};
+
+/// Maximum width of an input that is tried out, which limits the memory for its row.
+const COLUMNS_MAX: usize = 1 << 20;
 
 type RunnableOnnx = TypedRunnableModel<TypedModel>;
 
@@ -21,13 +24,8 @@ struct Onnx {
 
 /// Loads an ONNX model from `bytes`. The model must have exactly one input, with `shape.columns` columns.
 pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
+    model_file::check(bytes)?;
     let mut parsed = parse(bytes).map_err(|e| error_text(&e))?;
-    let inputs = parsed.inputs.len();
-    if inputs != 1 {
-        return Err(format!(
-            "the model has {inputs} inputs; export it with a single input that takes all fields as columns"
-        ));
-    }
     let output = select_output(&mut parsed, shape.output.as_deref())?;
     let declared =
         parsed.input_fact(0).map_err(|e| error_text(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
@@ -41,6 +39,23 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String>
     Ok(Box::new(Onnx { plan, columns: shape.columns, output, column: shape.column, single }))
 }
 
+/// Checks that a gateway can load the model in `bytes` and score a row, with at least one of its outputs.
+///
+/// A model that does not declare its number of columns is only parsed.
+pub fn try_out(bytes: &[u8]) -> Result<(), String> {
+    let parsed = parse(bytes).map_err(|e| error_text(&e))?;
+    let width = parsed.input_fact(0).ok().and_then(|input| input.shape.dims().last()?.concretize()?.to_i64().ok());
+    let Some(columns) = width.and_then(|n| usize::try_from(n).ok()).filter(|n| *n <= COLUMNS_MAX) else {
+        return Ok(());
+    };
+    let score = |output: &OutletId| {
+        let shape = ModelShape { columns, output: parsed.outlet_label(*output).map(str::to_owned), column: None };
+        open(bytes, &shape)?.run(&vec![0.0; columns], 1).map(drop)
+    };
+    let mut results = parsed.outputs.iter().rev().map(score);
+    results.next().ok_or("the model has no output")?.or_else(|error| results.find(Result::is_ok).unwrap_or(Err(error)))
+}
+
 /// Returns how the tree ensembles of the ONNX model in `bytes` handle missing values.
 pub fn gap_rule(bytes: &[u8]) -> GapRule {
     let graph = tract_onnx::onnx().proto_model_for_read(&mut &*bytes).ok().and_then(|model| model.graph);
@@ -52,7 +67,7 @@ fn parse(bytes: &[u8]) -> TractResult<InferenceModel> {
     let onnx = tract_onnx::onnx();
     let mut model = onnx.proto_model_for_read(&mut &*bytes)?;
     if let Some(graph) = &mut model.graph {
-        trees::correct(graph);
+        ml_operators::rewrite(graph);
     }
     onnx.model_for_proto_model(&model)
 }

@@ -1,33 +1,87 @@
-//! Corrects the tree ensembles of an ONNX graph where the results of tract 0.22 differ from ONNX Runtime's. [pure]
+//! Runs tree ensembles on the tree classifier of tract 0.22, and corrects where it differs from ONNX Runtime. [pure]
 //!
-//! All corrections concern the operator `TreeEnsembleClassifier` of `ai.onnx.ml`. `tests/clients/model-exports.sh`
-//! compares the results with scikit-learn, LightGBM and XGBoost.
+//! `tests/clients/model-exports.sh` compares the results with scikit-learn, LightGBM and XGBoost.
 
-use tract_onnx::pb::attribute_proto::AttributeType;
-use tract_onnx::pb::tensor_proto::DataType;
-use tract_onnx::pb::{AttributeProto, GraphProto, NodeProto, TensorProto};
+use tract_onnx::pb::{GraphProto, NodeProto};
 
 use super::engine::GapRule;
+use super::graph::{GraphBuilder, attribute, class_labels, floats, set_ints, text};
 
-const ENSEMBLE: &str = "TreeEnsembleClassifier";
+/// Maximum number of targets of a regressor.
+const TARGETS_MAX: i64 = 1 << 10;
 
 /// Attribute with one flag per tree node: whether NaN takes the "true" branch. The default is 0.
 const NAN_IS_TRUE: &str = "nodes_missing_value_tracks_true";
 
-pub fn correct(graph: &mut GraphProto) {
-    for mut node in std::mem::take(&mut graph.node) {
-        let mut added = Vec::new();
-        if node.op_type == ENSEMBLE {
-            replace_greater_or_equal(&mut node);
-            added = correct_two_classes(&mut node, &mut graph.initializer).unwrap_or_default();
-        }
-        graph.node.push(node);
-        graph.node.extend(added);
+/// Adds a `TreeEnsembleClassifier` for `rows`, and returns its label and its scores.
+pub fn classifier(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> Option<Vec<String>> {
+    let classes = class_labels(node);
+    let mut ensemble = prepared(node, rows, classes.clone(), builder);
+    let mut outputs = ensemble.output.clone();
+    // The leaves of a binary model may hold only the score of the second class.
+    if classes.len() != 2 || attribute(node, "class_ids")?.ints.iter().any(|class| *class != 0) {
+        builder.nodes.push(ensemble);
+        return Some(outputs);
+    }
+    // Converters write one base value, but tract demands one per class.
+    if let Some(base) = ensemble.attribute.iter_mut().find(|base| base.name == "base_values" && base.floats.len() == 1)
+    {
+        base.floats.push(0.0);
+    }
+    builder.nodes.push(ensemble);
+    let mut scores = outputs.pop()?;
+    let is_untransformed = text(node, "post_transform").is_none_or(|transform| transform == "NONE");
+    if is_untransformed && floats(node, "class_weights").iter().any(|weight| *weight < 0.0) {
+        // A margin s has the scores [-s, s], but tract gives [1 - s, s].
+        let signs = builder.floats(vec![0.0, 0.0, -1.0, 1.0], &[2, 2]);
+        scores = builder.node("MatMul", &[&scores, &signs]);
+    }
+    // tract chooses the label before it derives the score of the first class. A forest would always give the first
+    // class, and boosted trees always the wrong one.
+    Some(vec![builder.winner(&scores, classes), scores])
+}
+
+/// Adds a `TreeEnsembleRegressor` as a classifier with one class per target. Returns its sums before `post_transform`.
+pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> Option<String> {
+    let targets = Some(attribute(node, "n_targets")?.i).filter(|targets| (1..=TARGETS_MAX).contains(targets))?;
+    let divisor = match text(node, "aggregate_function").unwrap_or("SUM") {
+        "SUM" => 1,
+        "AVERAGE" => attribute(node, "nodes_treeids")?.ints.last()?.saturating_add(1),
+        _ => return None,
+    };
+    // tract treats fewer than three classes as a binary model.
+    let mut ensemble = prepared(node, rows, (0..targets.max(3)).collect(), builder);
+    ensemble.attribute.retain(|attribute| !["post_transform", "base_values"].contains(&attribute.name.as_str()));
+    for attribute in &mut ensemble.attribute {
+        attribute.name = attribute.name.replace("target_", "class_");
+    }
+    let scores = ensemble.output.last()?.clone();
+    builder.nodes.push(ensemble);
+    let columns = builder.ints((0..targets).collect(), &[targets as usize]);
+    let sums = builder.node_with("Gather", &[&scores, &columns], &[("axis", 1)]);
+    let sums = if divisor == 1 { sums } else { builder.with_floats("Div", &sums, &[divisor as f32]) };
+    match floats(node, "base_values") {
+        [] => attribute(node, "base_values_as_tensor").is_none().then_some(sums),
+        base => Some(builder.with_floats("Add", &sums, base)),
     }
 }
 
+/// Returns `node` as a classifier that tract can read, with new outputs.
+fn prepared(node: &NodeProto, rows: String, classes: Vec<i64>, builder: &mut GraphBuilder) -> NodeProto {
+    let (op_type, output) = ("TreeEnsembleClassifier".to_owned(), vec![builder.new_name(), builder.new_name()]);
+    let mut ensemble = NodeProto { op_type, input: vec![rows], output, ..node.clone() };
+    ensemble.attribute.retain(|attribute| attribute.name != "classlabels_strings");
+    set_ints(&mut ensemble, "classlabels_int64s", classes);
+    replace_greater_or_equal(&mut ensemble);
+    ensemble
+}
+
 pub fn gap_rule(graph: &GraphProto) -> GapRule {
-    let ensembles: Vec<&NodeProto> = graph.node.iter().filter(|node| node.op_type == ENSEMBLE).collect();
+    if graph.node.iter().any(|node| node.op_type == "Imputer") {
+        return GapRule::Unknown;
+    }
+    let ensembles: Vec<&NodeProto> =
+        graph.node.iter().filter(|node| node.op_type.starts_with("TreeEnsemble")).collect();
     let routes_gaps = |node: &&NodeProto| attribute(node, NAN_IS_TRUE).is_some_and(|flags| flags.ints.contains(&1));
     match (ensembles.is_empty(), ensembles.iter().any(routes_gaps)) {
         (true, _) => GapRule::Unknown,
@@ -57,64 +111,7 @@ fn replace_greater_or_equal(node: &mut NodeProto) {
             *nan = i64::from(*nan == 0);
         }
     }
-    node.attribute.retain(|attribute| !names.contains(&attribute.name.as_str()));
     for (name, ints) in names.into_iter().zip([yes, no, nan]) {
-        node.attribute.push(AttributeProto { ints, ..new_attribute(name, AttributeType::Ints) });
+        set_ints(node, name, ints);
     }
-}
-
-/// Works around wrong labels that tract computes for binary tree classifiers.
-///
-/// Applies to ensembles whose leaves hold only the score of the second class. Returns the nodes to insert after the
-/// ensemble, or `None` for any other ensemble.
-///
-/// tract chooses the label before it derives the score of the first class. A forest then always gives the first class,
-/// and boosted trees always give the wrong one. The added nodes choose the label from the final scores.
-fn correct_two_classes(node: &mut NodeProto, constants: &mut Vec<TensorProto>) -> Option<Vec<NodeProto>> {
-    let classes = attribute(node, "classlabels_int64s")?.ints.clone();
-    let [label, scores] = <[String; 2]>::try_from(node.output.clone()).ok()?;
-    if classes.len() != 2 || attribute(node, "class_ids")?.ints.iter().any(|class| *class != 0) {
-        return None;
-    }
-    if label.is_empty() || scores.is_empty() {
-        return None;
-    }
-    let is_untransformed = attribute(node, "post_transform").is_none_or(|transform| transform.s == b"NONE");
-    let is_margin = is_untransformed && attribute(node, "class_weights")?.floats.iter().any(|weight| *weight < 0.0);
-    // Converters write one base value, but tract demands one per class.
-    if let Some(base) = node.attribute.iter_mut().find(|base| base.name == "base_values" && base.floats.len() == 1) {
-        base.floats.push(0.0);
-    }
-    let own = |part: &str| format!("{label}.tidegate.{part}");
-    let mut added = Vec::new();
-    node.output = vec![own("unused"), if is_margin { own("margin") } else { scores.clone() }];
-    if is_margin {
-        // A margin s has the scores [-s, s], but tract gives [1 - s, s].
-        let float_data = vec![0.0, 0.0, -1.0, 1.0];
-        constants.push(TensorProto { float_data, ..new_constant(own("signs"), DataType::Float, &[2, 2]) });
-        added.push(new_node("MatMul", vec![own("margin"), own("signs")], scores.clone()));
-    }
-    constants.push(TensorProto { int64_data: classes, ..new_constant(own("classes"), DataType::Int64, &[2]) });
-    let int = |name, i| AttributeProto { i, ..new_attribute(name, AttributeType::Int) };
-    let attribute = vec![int("axis", 1), int("keepdims", 0)];
-    added.push(NodeProto { attribute, ..new_node("ArgMax", vec![scores], own("winner")) });
-    added.push(new_node("Gather", vec![own("classes"), own("winner")], label.clone()));
-    Some(added)
-}
-
-fn attribute<'n>(node: &'n NodeProto, name: &str) -> Option<&'n AttributeProto> {
-    node.attribute.iter().find(|attribute| attribute.name == name)
-}
-
-fn new_attribute(name: &str, ty: AttributeType) -> AttributeProto {
-    AttributeProto { name: name.to_owned(), r#type: ty as i32, ..AttributeProto::default() }
-}
-
-fn new_constant(name: String, ty: DataType, dims: &[i64]) -> TensorProto {
-    TensorProto { name, data_type: ty as i32, dims: dims.to_vec(), ..TensorProto::default() }
-}
-
-fn new_node(operator: &str, input: Vec<String>, output: String) -> NodeProto {
-    let name = format!("{output}.tidegate.{operator}");
-    NodeProto { name, op_type: operator.to_owned(), input, output: vec![output], ..NodeProto::default() }
 }

@@ -1,4 +1,4 @@
-//! Listens for HTTP requests and MQTT packets, appends their events to the outbox, and acknowledges them once they are
+//! Listens for HTTP requests and MQTT packets, polls Modbus devices, appends their events to the outbox, and acknowledges them once they are
 //! on disk. `tidegate_identity` checks the sender, and `tidegate_decode` builds the events.
 //!
 //! Architecture invariant: ingest does not depend on Pulsar or the uplink, so a gateway responds the same way without a
@@ -12,6 +12,7 @@ mod gauge_guard;
 pub mod http;
 pub mod http_settings;
 mod memory_budget;
+pub mod modbus;
 pub mod mqtt;
 pub mod retained;
 pub mod router;

@@ -10,6 +10,7 @@ use super::device_list::ListOwner;
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
 use crate::names::{check_device, check_id};
 use tidegate_common::event::Timestamp;
+use tidegate_config::modbus::Span;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
 
 /// Maximum size of an answer before compression, in bytes.
@@ -20,6 +21,11 @@ pub const PART_BYTES_MAX: usize = 40 * 1024;
 
 /// Maximum time for which one request follows the log or waits for a command's result, in seconds.
 pub const WAIT_S_MAX: u32 = 60;
+
+/// Maximum number of addresses in one Modbus request of an operator. The device's polls wait meanwhile.
+pub const MODBUS_COUNT_MAX: u16 = 1000;
+
+const MODBUS_DEVICE_BYTES_MAX: usize = 512;
 
 /// A request, signed with a controller key. Unknown fields are rejected, because they could be restrictions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +70,14 @@ pub enum Action {
     CommandState { device: String, id: String, wait_s: u32 },
     /// Answered with the JSON of the command's state.
     CancelCommand { device: String, id: String },
+    /// Answered with a JSON array of the registers or bits. `device` is the name or URL of a configured `[[modbus]]`.
+    ModbusRead {
+        device: String,
+        unit: Option<u8>,
+        /// An object with `table`, `address` and `count`.
+        #[cfg_attr(feature = "testing", schemars(with = "serde_json::Value"))]
+        span: Span,
+    },
     /// Says which device lists apply, and carries the envelope of at most one. Answered by the next heartbeat.
     #[cfg_attr(feature = "testing", schemars(skip))]
     DeviceLists { owners: Vec<ListOwner>, list: Option<String> },
@@ -81,6 +95,7 @@ impl Action {
             Self::Commands { device } => format!("command list {device}"),
             Self::CommandState { device, id, .. } => format!("result of command {id} for {device}"),
             Self::CancelCommand { device, id } => format!("command cancel {device} {id}"),
+            Self::ModbusRead { device, span, .. } => format!("modbus read {device}: {span}"),
             Self::DeviceLists { .. } => "device lists".to_owned(),
         }
     }
@@ -93,6 +108,14 @@ impl Action {
             }
             Self::Logs { after: Some(time), .. } => {
                 Timestamp::parse(time).map(drop).map_err(|_| "\"after\" is not a timestamp".to_owned())
+            }
+            Self::ModbusRead { span: Span { count, .. }, .. } if !(1..=MODBUS_COUNT_MAX).contains(count) => {
+                Err(format!("the request reads {count} addresses; read 1 to {MODBUS_COUNT_MAX}"))
+            }
+            Self::ModbusRead { device, .. }
+                if device.len() > MODBUS_DEVICE_BYTES_MAX || device.contains(char::is_control) =>
+            {
+                Err("the device is not a name or URL".to_owned())
             }
             Self::Commands { device } => check_device(device),
             Self::CommandState { device, id, .. } | Self::CancelCommand { device, id } => {

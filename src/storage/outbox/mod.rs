@@ -516,6 +516,8 @@ impl Inner {
         let (lanes, metrics, signal) =
             (self.lanes.clone(), self.context.metrics.clone(), self.context.maintenance.clone());
         let wear_tracker = self.context.wear_tracker.clone();
+        // The first heartbeat may come before the first pass, and would report a full outbox.
+        metrics.room.set(self.context.budget.free_ratio());
         self.threads()
             .push(tasks::thread("outbox-keeper", move || maintenance::run(&lanes, &metrics, &signal, &wear_tracker))?);
         Ok(())

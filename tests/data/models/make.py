@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes the models of this directory, and JSON files with what scikit-learn says of some rows.
 
-Needs the packages of deploy/examples/anomaly/requirements.txt. The tests use the files as they are committed.
+Needs the packages of deploy/examples/anomaly/requirements.txt, and onnxruntime. The tests use the committed files.
 """
 
 import json
@@ -9,10 +9,17 @@ import pathlib
 
 import numpy as np
 import onnx
+import onnxruntime
 from onnx import TensorProto, helper
 from skl2onnx import to_onnx
 from sklearn.ensemble import GradientBoostingClassifier, HistGradientBoostingClassifier, RandomForestClassifier
+from sklearn.ensemble import IsolationForest, RandomForestRegressor
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import LogisticRegression
 from sklearn.neural_network import MLPClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from sklearn.svm import OneClassSVM
 
 HERE = pathlib.Path(__file__).parent
 
@@ -23,12 +30,12 @@ def save(name, model):
     (HERE / f"{name}.onnx").write_bytes(model.SerializeToString())
 
 
-def graph(name, nodes, rows, initializers=()):
+def graph(name, nodes, rows, initializers=(), opset=13):
     """A model with rows of two numbers as input x and one number each as output score."""
     given = helper.make_tensor_value_info("x", TensorProto.FLOAT, [rows, 2])
     score = helper.make_tensor_value_info("score", TensorProto.FLOAT, [rows, 1])
     made = helper.make_graph(nodes, name, [given], [score], list(initializers))
-    model = helper.make_model(made, opset_imports=[helper.make_opsetid("", 13)])
+    model = helper.make_model(made, opset_imports=[helper.make_opsetid("", opset)])
     model.ir_version = 8
     save(name, model)
 
@@ -105,4 +112,38 @@ values[:] = np.nextafter(np.array(values, np.float32), np.float32("inf")).tolist
 by_name["nodes_truenodeids"].name, by_name["nodes_falsenodeids"].name = "nodes_falsenodeids", "nodes_truenodeids"
 trees["nodes_missing_value_tracks_true"][:] = [1 - flag for flag in trees["nodes_missing_value_tracks_true"]]
 save("at-least", model)
+
+# Default exports of the models that need `ai.onnx.ml`, with ONNX Runtime's answers for every output.
+gappy = rows.copy()
+gappy[random.random(rows.shape) < 0.15] = np.nan
+words = np.array(["cold", "fine", "hot"])[np.digitize(rows.sum(axis=1), [-0.6, 0.6])]
+for name, inputs, answers, steps in [
+    ("logistic", gappy, labels, [SimpleImputer(), StandardScaler(), LogisticRegression()]),
+    ("logistic-double", rows.astype(np.float64), labels, [StandardScaler(), LogisticRegression()]),
+    ("logistic-words", rows, words, [LogisticRegression()]),
+    ("regressor", gappy, rows.sum(axis=1), [SimpleImputer(), RandomForestRegressor(3, max_depth=3, random_state=7)]),
+    ("isolation", gappy, None, [StandardScaler(), IsolationForest(n_estimators=2, max_samples=16, random_state=7)]),
+]:
+    trained = make_pipeline(*steps).fit(inputs, answers)
+    options = {"zipmap": False} if inputs.dtype == np.float64 else None  # ZipMap takes only 32-bit floats
+    model = to_onnx(trained, inputs[:1], options=options, target_opset={"": 18, "ai.onnx.ml": 3})
+    save(name, model)
+    results = onnxruntime.InferenceSession(model.SerializeToString()).run(None, {"X": inputs[:32]})
+    outputs = {}
+    for output, result in zip(model.graph.output, results):
+        if isinstance(result, list):
+            outputs[output.name] = [list(row.values()) for row in result]
+        else:
+            outputs[output.name] = (np.searchsorted(trained.classes_, result) if result.dtype == object else result).tolist()
+    given = [[None if np.isnan(value) else value for value in row] for row in inputs[:32].tolist()]
+    (HERE / f"{name}.json").write_text(json.dumps({"inputs": given, "outputs": outputs}) + "\n")
+
+# Files that no gateway can load.
+save("svm", to_onnx(OneClassSVM().fit(rows[:10]), rows[:1]))
+outside = onnx.load(HERE / "sum.onnx")
+outside.graph.initializer[0].ClearField("float_data")
+outside.graph.initializer[0].data_location = TensorProto.EXTERNAL
+outside.graph.initializer[0].external_data.add(key="location", value="outside.onnx.data")
+(HERE / "outside.onnx").write_bytes(outside.SerializeToString())
+graph("random", [helper.make_node("Bernoulli", ["x"], ["score"])], "N", opset=15)
 print({path.name: path.stat().st_size for path in sorted(HERE.glob("*.onnx"))})

@@ -4,6 +4,7 @@ mod devices;
 mod diagnosis;
 mod interruptions;
 mod layers;
+mod modbus;
 mod upgrades;
 
 use std::fs;

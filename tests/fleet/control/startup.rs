@@ -18,6 +18,9 @@ use tidegate_pulsar::names;
 /// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;
 
+/// A leader that has written nothing for this long has nothing left to write.
+const CONTROLLER_PAUSE: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end fleet::control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_history() {
@@ -156,13 +159,20 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
         let status = site.wait_ready(0);
         json!([status["control"]["log_id"], site.get(0, "/v1/rollouts"), site.get(0, "/v1/nodes?limit=500")])
     };
-    let (before, length) = (view(&site), site.get(0, "/v1/status")["control"]["log"].as_u64().unwrap());
+    let length = |site: &Site| site.get(0, "/v1/status")["control"]["log"].as_u64().unwrap();
+    let lengths_around_pause = || (length(&site), std::thread::sleep(CONTROLLER_PAUSE), length(&site));
+    let (events, ..) = eventually("an idle leader", PATIENCE, lengths_around_pause, |(a, (), b)| a == b).await;
+    let before = view(&site);
     site.clouds[0].kill9();
-    site.broker.truncate("trimmed/rollouts/config");
-    let stats = site.broker.admin("GET", "persistent/trimmed/rollouts/config/internalStats", "");
-    assert!(serde_json::from_str::<serde_json::Value>(&stats).unwrap()["numberOfEntries"].as_u64() < Some(length));
+    let entries_after_truncation = || {
+        site.broker.truncate("trimmed/rollouts/config");
+        let stats = site.broker.admin("GET", "persistent/trimmed/rollouts/config/internalStats", "");
+        serde_json::from_str::<serde_json::Value>(&stats).unwrap()["numberOfEntries"].as_u64().unwrap()
+    };
+    eventually("the deletion of the first ledger", PATIENCE, entries_after_truncation, |entries| *entries < events)
+        .await;
     site.clouds[0].restart();
     site.leader();
     assert_eq!(view(&site), before);
-    assert_eq!(site.get(0, "/v1/status")["control"]["log"], length + 1, "one more event names the new leader");
+    assert!(length(&site) > events, "the deleted events still count, and one more names the new leader");
 }

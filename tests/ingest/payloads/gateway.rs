@@ -60,6 +60,27 @@ async fn outbox_peek_shows_text_and_export_keeps_every_byte() {
     assert_eq!(other.outbox(&["peek", "--json"]), gateway.outbox(&["peek", "--json"]));
 }
 
+#[tokio::test]
+async fn flawed_value_in_json_is_accepted_in_every_format_and_keeps_its_bytes() {
+    let (mut gateway, data) = (start(), r#"{"a":17.1,"b":nan}"#);
+    let event = |id: &str| format!(r#"{{"specversion":"1.0","id":{id},"source":"s","type":"t","data":{data}}}"#);
+    for (content_type, body, status) in [
+        ("application/json", data.to_owned(), 202),
+        ("application/x-ndjson", format!("{data}\n"), 202),
+        ("text/plain", data.to_owned(), 202),
+        ("application/cloudevents+json", event("\"1\""), 202),
+        (BATCH, format!("[{}]", event("\"2\"")), 202),
+        (BATCH, format!("[{}]", event("nan")), 400),
+        (BATCH, format!("[{}]", event("\"\\ud800\"")), 400),
+    ] {
+        assert_eq!(gateway.post_events(content_type, &[], &body).0, status, "{body}");
+    }
+    Client::connect(gateway.mqtt, Options::v311("plc")).await.publish_and_wait("plant/press", data).await;
+    assert_eq!(Vec::from_iter(gateway.stop_and_read_events().await.into_iter().map(|event| event.data)), [data; 6]);
+    assert_eq!(gateway.peek("data"), json!(vec![json!({"a": 17.1, "b": null}); 6]));
+    assert_eq!(gateway.peek("decodeerror"), json!(vec!["NaN or infinity became null"; 6]));
+}
+
 #[test]
 fn text_plain_body_is_classified_as_json_or_text_by_content() {
     let mut gateway = start();

@@ -49,6 +49,48 @@ async fn every_sink_keeps_text_payloads_readable_and_replaces_invalid_timestamps
     the_documented_average_is_right(&clickhouse);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse, PostgreSQL and jq"]
+async fn flawed_value_costs_only_itself_in_every_sink() {
+    let (broker, postgres, clickhouse) = (Broker::shared(), Postgres::start(), ClickHouse::start());
+    broker.create_namespace("flaws/telemetry");
+    broker.create_partitioned_topic("flaws/telemetry/telemetry", PARTITIONS);
+    let dir = tempfile::tempdir().unwrap();
+    let sinks = postgres.sink() + &clickhouse.sink() + "commit_after = \"100ms\"\n";
+    let mut cloud = Cloud::start_with(&broker, "flaws", &["telemetry"], dir.path(), &sinks);
+    cloud.wait_for("/v1/status", |status| status["ready"] == true);
+    let mut producer = LaneProducer::connect(&broker, "flaws", "telemetry").await;
+    let nested = |open: &str, close: &str| format!("{}0{}", open.repeat(5000), close.repeat(5000));
+    let (arrays, objects) = (nested("[", "]"), nested("{\"k\":", "}"));
+    let values = ["nan", r#""AB\u0000\u0000""#, "\"AB\0\0\"", r#""\ud800""#, "1e999999", &arrays, &objects];
+    for (id, value) in values.iter().enumerate() {
+        let properties = [("ce_id".to_owned(), id.to_string()), ("serial".to_owned(), "AB\0".to_owned())].into();
+        let payload = format!(r#"{{"a":17.1,"b":{value}}}"#).into_bytes();
+        producer.message(0, Message { payload, properties, ..Message::default() }).await;
+    }
+    producer.flush().await;
+    for sink in ["files", "postgres", "clickhouse"] {
+        cloud.wait_for(&format!("/v1/audit?sink={sink}"), |audit| audit["totals"]["without_stream"] == 7);
+    }
+    cloud.stop();
+
+    let script =
+        r#"find . -name '*.ndjson.zst' -exec zstdcat {} + | jq -c 'select(.extensions.decodeerror) | .data.a'"#;
+    let jq = std::process::Command::new("sh").args(["-c", script]).current_dir(dir.path()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&jq.stdout), "17.1\n".repeat(7), "{jq:?}");
+    let expected = json!([null, "AB", "AB", "\u{fffd}", "1e999999"]);
+    assert_eq!(
+        Value::from_iter(cloud.stored("telemetry").iter().take(5).map(|(_, line)| line["data"]["b"].clone())),
+        expected
+    );
+    let rows = postgres.sql("select jsonb_agg(data -> 'b' order by id) from events where id < '5'");
+    assert_eq!(serde_json::from_str::<Value>(&rows).unwrap(), expected);
+    let marked =
+        "select count(*) from events where data -> 'a' = '17.1' and attributes -> 'extensions' ? 'decodeerror'";
+    assert_eq!(postgres.sql(marked), "7");
+    assert_eq!(clickhouse.sql("select count() from events final where JSONExtractFloat(data, 'a') = 17.1"), "7");
+}
+
 /// Runs the query from docs/reference/sinks.md on readings with a number beyond 64 bits, and on one without a
 /// temperature.
 fn the_documented_average_is_right(clickhouse: &ClickHouse) {

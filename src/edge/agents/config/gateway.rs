@@ -1,5 +1,6 @@
 //! The config agent's interface to the running gateway. `RunningEdge` is the production implementation.
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
@@ -9,6 +10,7 @@ use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::command;
 use tidegate_config::edge::Downlink;
+use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::trial::Input;
 use tidegate_fleet::artifact::model::ModelName;
@@ -111,6 +113,16 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Returns what holds the device lists from the cloud.
     fn authenticator(&self) -> Option<Authenticator> {
         None
+    }
+
+    /// Reads addresses of a configured Modbus device, between its polls.
+    fn read_modbus(
+        &self,
+        _device: &str,
+        _unit: Option<u8>,
+        _span: Span,
+    ) -> BoxFuture<'static, Result<Vec<u16>, String>> {
+        Box::pin(async { Err("it polls no device".to_owned()) })
     }
 
     fn log(&self) -> Archive {

@@ -18,8 +18,8 @@
 //!   would accept events too, and they would end up there (`running_edge`).
 //! - *Ingest.* If devices sent events before, they must not all be rejected now (`device_access`).
 //!
-//! A document must also do what it says: each bridge that it adds or changes must connect, and each such model must
-//! load and score the events that it gets.
+//! A document must also do what it says: each bridge that it adds or changes must connect, each such Modbus device
+//! must give a value, and each such model must load and score the events that it gets.
 
 use std::time::Duration;
 

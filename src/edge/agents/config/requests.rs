@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ConfigAgent;
@@ -159,6 +159,21 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             },
             _ => None,
         };
+        self.answer_in_background(action, known, answer, place);
+    }
+
+    /// Carries `action` out, unless its result is `known`, and sends the answer.
+    fn answer_in_background(
+        &self,
+        action: Action,
+        known: Option<Result<Vec<u8>, String>>,
+        mut answer: Answer,
+        place: OwnedSemaphorePermit,
+    ) {
+        let modbus = match &action {
+            Action::ModbusRead { device, unit, span } => Some(self.edge.read_modbus(device, *unit, *span)),
+            _ => None,
+        };
         let (requests, log, config) =
             (self.requests.clone(), self.edge.log(), Arc::new(self.edge.desired_config().clone()));
         let (stopping, now_ms) = (self.tasks.stopping().clone(), self.clock.unix_ms());
@@ -186,7 +201,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     Ok(_) => requests.command_state(&device, &id, Duration::ZERO).await,
                     Err(error) => Err(error.to_string()),
                 },
-                (_, Action::Configuration | Action::Restart | Action::DeviceLists { .. }) => return,
+                _ => {
+                    let Some(read) = modbus else { return };
+                    read.await.map(|registers| serde_json::Value::from(registers).to_string().into_bytes())
+                }
             };
             answer.finish(result).await;
             drop(place);

@@ -25,14 +25,16 @@ const MIB: u64 = 1 << 20;
 /// Starts a gateway with `config` and no Pulsar.
 fn running(config: &EdgeConfig) -> RunningEdge {
     let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
-    let Components { outbox, router, broker, forwarder, bridges, inference, .. } =
+    let Components { outbox, router, broker, forwarder, bridges, modbus, inference, .. } =
         Components::open(config, &clock, &metrics, (&tasks, &Authenticator::open())).unwrap();
     RunningEdge {
         outbox,
         router,
         forwarder,
-        uplink: Uplink::new(Links::default(), clock, &metrics),
+        uplink: Uplink::new(Links::default(), clock.clone(), &metrics),
         bridges,
+        modbus,
+        clock,
         inference,
         authenticator: Authenticator::open(),
         broker,

@@ -71,6 +71,7 @@ pub struct UpstreamRoute<'m> {
     /// Whether the payload is plain data or a structured CloudEvent.
     pub payload: Payload,
     pub precision: Precision,
+    pub time_fields: &'m [String],
 }
 
 /// The compiled `[[mapping]]` rules and lane topic filters of the configuration.
@@ -80,7 +81,7 @@ pub struct Mapper {
     /// The lanes that have `mqtt` topic filters, in configuration order.
     lanes: Vec<(Vec<Filter>, Box<str>)>,
     unmapped: UnmappedPolicy,
-    /// Whether any rule has a payload format other than [`Payload::Data`].
+    /// Whether any rule has a payload format other than [`Payload::Data`], or a time field.
     has_decoders: bool,
 }
 
@@ -104,6 +105,7 @@ struct Target {
     retained: RetainedPolicy,
     payload: Payload,
     precision: Precision,
+    time_fields: Vec<String>,
 }
 
 impl Rule {
@@ -125,6 +127,7 @@ impl Target {
             content_type: mapping.content_type.as_deref().map(Into::into),
             payload: mapping.payload,
             precision: mapping.precision,
+            time_fields: mapping.time_field.clone(),
             retained: mapping.retained,
         }
     }
@@ -143,7 +146,7 @@ impl Mapper {
             rules: mappings.iter().map(rule).collect(),
             lanes: lanes.iter().filter(|l| !l.mqtt.is_empty()).map(|l| (filters(l), l.name.as_str().into())).collect(),
             unmapped,
-            has_decoders: mappings.iter().any(|mapping| mapping.payload != Payload::Data),
+            has_decoders: mappings.iter().any(|m| m.payload != Payload::Data || !m.time_field.is_empty()),
         }
     }
 
@@ -166,14 +169,15 @@ impl Mapper {
             content_type: target.content_type.as_deref(),
             payload: target.payload,
             precision: target.precision,
+            time_fields: &target.time_fields,
         })
     }
 
-    /// Returns the format of the payloads on `topic`. Faster than [`Self::route`].
-    pub fn payload(&self, topic: &str) -> Payload {
+    /// Returns the format of the payloads on `topic`, and whether their time is read. Faster than [`Self::route`].
+    pub fn payload(&self, topic: &str) -> (Payload, bool) {
         let rules = if self.has_decoders { &self.rules[..] } else { &[] };
         let target = rules.iter().find_map(|rule| rule.find(topic)).and_then(|(rule, _)| rule.target.as_ref());
-        target.map_or(Payload::Data, |target| target.payload)
+        target.map_or((Payload::Data, false), |target| (target.payload, !target.time_fields.is_empty()))
     }
 
     /// Returns whether replayed retained messages on `topic` stay local.
@@ -203,6 +207,7 @@ impl Mapper {
             content_type: None,
             payload: Payload::Data,
             precision: Precision::NANOSECONDS,
+            time_fields: &[],
         })
     }
 

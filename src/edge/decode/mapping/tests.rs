@@ -77,6 +77,7 @@ fn first_matching_mapping_wins() {
         upstream(&mapper, "plants/1/press/speed", NOBODY),
         UpstreamRoute {
             precision: tidegate_config::edge::Precision::NANOSECONDS,
+            time_fields: &[],
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),

@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use super::json::{JsonWriter, Result};
+use tidegate_common::event::repair::is_not_finite;
 use tidegate_common::sys::text::truncate;
 
 /// Maximum number of tags, and separately of fields, in one line of InfluxDB line protocol. Limits the memory used to
@@ -39,6 +40,8 @@ pub struct Point<'a> {
     pub timestamp: Option<i64>,
     /// The tag `host`, with which Telegraf names the machine.
     pub host: Option<Cow<'a, str>>,
+    /// Describes a value that had to be replaced.
+    pub flaw: Option<String>,
 }
 
 /// Returns the lines of `payload`. After an invalid line, parsing continues behind the next line break.
@@ -60,7 +63,7 @@ pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
             let parsed = if matches!(point, Some(Ok(_))) { valid.len() - parser.0.len() } else { 0 };
             let end = memchr::memchr(b'\n', &rest[parsed..]).map_or(rest.len(), |at| parsed + at);
             if end > valid.len() {
-                point = point.map(|_| Err("the line is not UTF-8; convert its text to UTF-8".to_owned()));
+                point = point.map(|_| lossy_point(&rest[..end]));
             }
             let (number, text) = (next_number, &rest[..end]);
             next_number += 1 + memchr::memchr_iter(b'\n', text).count();
@@ -71,6 +74,14 @@ pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
         }
         None
     })
+}
+
+/// Parses a line that is not UTF-8.
+fn lossy_point(line: &[u8]) -> Result<Point<'static>> {
+    let text = String::from_utf8_lossy(line);
+    let Point { json, timestamp, host, .. } = Parser(&text).point()?;
+    let flaw = Some("bytes that are not UTF-8 became U+FFFD".to_owned());
+    Ok(Point { json, timestamp, host: host.map(|host| host.into_owned().into()), flaw })
 }
 
 struct Parser<'a>(&'a str);
@@ -94,14 +105,20 @@ impl<'a> Parser<'a> {
         json.close(b'}')?;
         json.key("fields")?.open(b'{')?;
         keys.clear();
+        let mut flaw = None;
         self.0 = self.0.trim_start_matches(' ');
         while keys.is_empty() || self.skip(',') {
             let key = self.key("a field key", &mut keys)?;
-            self.field_value(json.key(&key)?)?;
+            if let Some(word) = self.unusable_number() {
+                json.key(&key)?.value(())?;
+                flaw.get_or_insert_with(|| format!("the field {key:?} became null, because it was {word}"));
+            } else {
+                self.field_value(json.key(&key)?)?;
+            }
         }
         json.close(b'}')?;
         json.close(b'}')?;
-        Ok(Point { json: json.finish(), timestamp: self.timestamp()?, host })
+        Ok(Point { json: json.finish(), timestamp: self.timestamp()?, host, flaw })
     }
 
     /// Parses a key and its `=`.
@@ -125,12 +142,30 @@ impl<'a> Parser<'a> {
         if name.is_empty() { Err(self.expected(what)) } else { Ok(name) }
     }
 
+    /// Splits the input behind a field value without quotes.
+    fn word(&self) -> (&'a str, &'a str) {
+        self.0.split_at(self.0.bytes().position(|byte| b", \t\r\n".contains(&byte)).unwrap_or(self.0.len()))
+    }
+
+    /// Consumes a number that is not finite or does not fit its type, as firmware prints it for a failed sensor.
+    fn unusable_number(&mut self) -> Option<&'a str> {
+        let (word, rest) = self.word();
+        let is_whole = |digits: &str| digits.parse::<i128>().is_ok();
+        let is_unusable = is_not_finite(word.as_bytes())
+            || match (word.strip_suffix('i'), word.strip_suffix('u')) {
+                (Some(digits), _) => digits.parse::<i64>().is_err() && is_whole(digits),
+                (_, Some(digits)) => digits.parse::<u64>().is_err() && is_whole(digits),
+                _ => word.contains(['e', 'E']) && word.parse().is_ok_and(f64::is_infinite),
+            };
+        is_unusable.then(|| self.0 = rest).map(|()| word)
+    }
+
     fn field_value(&mut self, json: &mut JsonWriter) -> Result {
         if self.skip('"') {
             let text = self.until(|byte| byte == b'"', b"\"\\");
             return if self.skip('"') { json.value(text) } else { Err(self.expected("a closing quote")) };
         }
-        let (word, rest) = self.0.split_at(self.0.find([',', ' ', '\t', '\r', '\n']).unwrap_or(self.0.len()));
+        let (word, rest) = self.word();
         let written = match word {
             "t" | "T" | "true" | "True" | "TRUE" => Some(json.value(true)),
             "f" | "F" | "false" | "False" | "FALSE" => Some(json.value(false)),
@@ -233,7 +268,18 @@ mod tests {
     fn invalid_utf8_in_line_protocol_affects_only_its_line() {
         let found = parsed(b"m v=1\nm s=\"21 \xb0C\"\n# \xb0\n\xb0\nm v=1\xb0\nm v=2");
         let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
-        assert_eq!(numbers, [(1, true), (2, false), (4, false), (5, false), (6, true)]);
+        assert_eq!(numbers, [(1, true), (2, true), (4, false), (5, false), (6, true)]);
+        assert_eq!(found[1].1.as_ref().unwrap()["fields"]["s"], "21 \u{fffd}C");
+    }
+
+    #[test]
+    fn unusable_number_in_line_protocol_costs_only_its_field() {
+        for word in ["nan", "-Inf", "ovf", "1e999", "9223372036854775808i", "-1u"] {
+            let line = format!("m b={word},a=17.1 5");
+            assert_eq!(one(&line).unwrap()["fields"], json!({"a": 17.1, "b": null}));
+            let flaw = lines(line.as_bytes()).next().unwrap().point.unwrap().flaw.unwrap();
+            assert!(flaw.contains("\"b\"") && flaw.ends_with(word), "{flaw}");
+        }
     }
 
     #[test]
@@ -246,9 +292,6 @@ mod tests {
             ("m,t= v=1", "a tag value"),
             ("m v=1,", "a field key"),
             ("m v=open", "found \"open\""),
-            ("m v=NaN", "a 64-bit number"),
-            ("m v=1e999", "a 64-bit number"),
-            ("m v=9223372036854775808i", "a 64-bit number"),
             ("m v=1 12:00", "timestamp"),
             ("m v=\"a\"5", "timestamp"),
             ("m v=1,v=2", "duplicate key \"v\""),

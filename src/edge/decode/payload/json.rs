@@ -46,6 +46,15 @@ impl JsonWriter {
         value.map_or(Ok(()), |value| self.key(key)?.value(value))
     }
 
+    /// Returns the position to which [`Self::rewind`] can go back.
+    pub fn position(&self) -> usize {
+        self.text.len()
+    }
+
+    pub fn rewind(&mut self, position: usize) {
+        self.text.truncate(position);
+    }
+
     pub fn finish(self) -> Vec<u8> {
         self.text
     }

@@ -1,5 +1,5 @@
 //! Decodes the payloads that are useless as bytes, Sparkplug B and Influx line protocol, into JSON events.
-//! Also splits the messages of ThingsBoard gateways by device.
+//! Also splits JSON messages with several readings, and reads the time from JSON.
 //!
 //! Architecture invariant: decoding never rejects an MQTT message. A payload that cannot be decoded is stored
 //! unchanged, with the reason in the attribute `decodeerror`.
@@ -7,16 +7,17 @@
 pub mod influx;
 mod json;
 pub mod sparkplug;
-mod thingsboard;
+mod split;
+mod time_field;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::attributes::ERROR_EXTENSION;
 use crate::permits::{DENSE_BYTE_COST, DecodePermits};
 use json::{Result, too_large};
 use sparkplug::Sparkplug;
+use tidegate_common::event::data::DECODE_ERROR;
 use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp, record};
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -24,7 +25,7 @@ use tidegate_common::sys::text::truncate;
 use tidegate_config::edge::{Payload, Precision};
 use tidegate_mqtt::broker::record::AppMessage;
 
-/// Maximum length of the value of [`ERROR_EXTENSION`], in bytes.
+/// Maximum length of the value of [`DECODE_ERROR`], in bytes.
 const ERROR_BYTES_MAX: usize = 256;
 
 /// Maximum number of events from one MQTT message.
@@ -51,7 +52,7 @@ pub fn cost(format: Payload, message: &AppMessage) -> usize {
         Payload::SparkplugB if sparkplug::may_be_compressed(&message.payload) => {
             growth_bytes_max(format, bytes) * DENSE_BYTE_COST
         }
-        Payload::SparkplugB | Payload::Influx | Payload::ThingsBoardGateway => bytes.saturating_mul(DENSE_BYTE_COST),
+        _ => bytes.saturating_mul(DENSE_BYTE_COST),
     }
 }
 
@@ -74,6 +75,8 @@ pub struct MessageContext<'a> {
     pub confine: &'a dyn Fn(&mut String),
     pub now: Timestamp,
     pub precision: Precision,
+    /// JSON pointers to the sender's time.
+    pub time_fields: &'a [String],
     /// Maximum size of one event in the outbox, in bytes.
     pub event_bytes_max: u64,
 }
@@ -96,7 +99,19 @@ impl Decoders {
     /// Converts `raw`, whose data is the payload of a message, into one or more events.
     ///
     /// If there are several, each fits the outbox. They keep the type, so they share a lane.
-    pub fn decode(&self, format: Payload, mut raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
+    pub fn decode(&self, format: Payload, raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
+        let mut events = self.convert(format, raw, context);
+        for event in events.iter_mut().filter(|event| event.time_is_ours && !context.time_fields.is_empty()) {
+            match time_field::read(&event.data, context.time_fields) {
+                Some(Ok(time)) => (event.time, event.time_is_ours) = (time, false),
+                Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable), context),
+                None => {}
+            }
+        }
+        events
+    }
+
+    fn convert(&self, format: Payload, mut raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let growth_max = if context.is_will { WILL_GROWTH_BYTES_MAX } else { usize::MAX };
         let growth = growth_bytes_max(format, raw.data.len()).min(growth_max);
         let bytes_max = || (record::encoded_len(&raw) + growth).min(DECODED_BYTES_MAX);
@@ -105,7 +120,8 @@ impl Decoders {
             // An empty message clears a retained one.
             _ if raw.data.is_empty() => return vec![raw],
             Payload::SparkplugB => self.sparkplug.decode(&raw, context, bytes_max()).map(|event| vec![event]),
-            Payload::ThingsBoardGateway => thingsboard::events(&raw, context, bytes_max()),
+            Payload::JsonArray => split::array(&raw, context, bytes_max()),
+            Payload::ThingsBoardGateway => split::by_device(&raw, context, bytes_max()),
             Payload::Influx => influx_events(&raw, context, bytes_max()),
         };
         let fitting = decoded.and_then(|events| match events.iter().all(|event| context.fits(event)) {
@@ -117,7 +133,7 @@ impl Decoders {
             vec![raw]
         });
         let topic = &*context.message.topic;
-        let error = events.iter().flat_map(|event| &event.extensions).find(|(name, _)| name == ERROR_EXTENSION);
+        let error = events.iter().flat_map(|event| &event.extensions).find(|(name, _)| name == DECODE_ERROR);
         if let Some((_, reason)) = error.filter(|_| self.errors.should_log(topic)) {
             tracing::warn!(
                 topic,
@@ -143,6 +159,9 @@ fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) ->
                 let mut event = with_json(raw, point.json, time);
                 if let Some(unusable) = point.timestamp.filter(|_| time.is_none()) {
                     set_extension(&mut event, (SENT_TIME.to_owned(), unusable.to_string()), context);
+                }
+                if let Some(flaw) = point.flaw {
+                    set_extension(&mut event, error_extension(&flaw), context);
                 }
                 event
             }
@@ -184,7 +203,7 @@ fn with_json(raw: &Event, json: Vec<u8>, time: Option<Timestamp>) -> Event {
 
 /// Returns the name and value of the attribute that reports `reason`.
 pub fn error_extension(reason: &str) -> (String, String) {
-    (ERROR_EXTENSION.to_owned(), truncate(reason, ERROR_BYTES_MAX).replace(char::is_control, " "))
+    (DECODE_ERROR.to_owned(), truncate(reason, ERROR_BYTES_MAX).replace(char::is_control, " "))
 }
 
 /// Sets an extension attribute, unless the event has no room for it.

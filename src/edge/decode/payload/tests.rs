@@ -67,6 +67,7 @@ fn decode_with(
         confine: &|_| {},
         now,
         precision,
+        time_fields: &["/ts".to_owned()],
         event_bytes_max: 64 << 10,
     };
     let events = decoders.decode(format, raw, &context);
@@ -83,7 +84,7 @@ fn data(event: &Event) -> Value {
 }
 
 fn error(event: &Event) -> Option<&str> {
-    event.extensions.iter().find(|(name, _)| name == ERROR_EXTENSION).map(|(_, reason)| reason.as_str())
+    event.extensions.iter().find(|(name, _)| name == DECODE_ERROR).map(|(_, reason)| reason.as_str())
 }
 
 /// Returns the JSON of a single metric with a name and these fields.
@@ -252,6 +253,68 @@ fn undecodable_sparkplug_payload_is_stored_unchanged() {
     }
     let state = decode(&decoders, Payload::SparkplugB, "site", "spBv1.0/STATE/scada", b"{\"online\":true}").remove(0);
     assert_eq!((data(&state), error(&state)), (json!({"online": true}), None));
+}
+
+#[test]
+fn gap_in_sparkplug_sequence_marks_only_the_message_behind_it() {
+    let decoders = Decoders::default();
+    let messages =
+        [("NBIRTH/n", 254), ("DBIRTH/n/d", 255), ("NDATA/n", 0), ("NDATA/n", 0), ("NCMD/n", 9), ("DDATA/n/d", 1)];
+    let send = |topic, seq| send(&decoders, topic, &[defined("a", 1, 3), number(3, seq)].concat());
+    for (topic, seq) in messages {
+        assert_eq!(error(&send(topic, seq)), None, "{topic} {seq}");
+    }
+    assert_eq!(error(&send("DDEATH/n/d", 5)), Some("messages are missing: seq is 5 instead of 2"));
+    assert_eq!((error(&send("NDATA/n", 6)), error(&send("NBIRTH/n", 0))), (None, None));
+}
+
+#[test]
+fn boolean_array_with_set_padding_bits_keeps_its_bytes_and_reveals_its_sender() {
+    let decoders = Decoders::default();
+    let flags = |node: &str, count: u8, bits: u8| {
+        let array = metric(&[nested(1, "flags"), number(4, 32), nested(16, [count, 0, 0, 0, bits])]);
+        let event = send(&decoders, &format!("NDATA/{node}"), &[array, reading(1, 7)].concat());
+        let metrics = &data(&event)["metrics"];
+        assert_eq!((&metrics[1]["value"], error(&event).is_some()), (&json!(7), metrics[0]["raw"].is_string()));
+        metrics[0].get("value").unwrap_or(&metrics[0]["raw"]).clone()
+    };
+    for node in ["NBIRTH/python", "NBIRTH/java"] {
+        send(&decoders, node, &defined("a", 1, 3));
+    }
+    assert_eq!(flags("python", 3, 0x01), "AwAAAAE=");
+    assert_eq!(flags("python", 5, 0x08), "BQAAAAg=");
+    assert_eq!(flags("python", 2, 0), json!([false, false]));
+    assert_eq!(flags("java", 5, 0x08), json!([false, false, false, false, true]));
+}
+
+#[test]
+fn damaged_sparkplug_metric_costs_only_itself() {
+    let decoders = Decoders::default();
+    let latin1 = metric(&[nested(1, "unit"), number(4, 12), nested(15, b"\xb0C")]);
+    let nameless = metric(&[nested(1, b"K\xfchler")]);
+    send(&decoders, "NBIRTH/n", &[nameless.clone(), defined("a", 1, 3)].concat());
+    let event = send(&decoders, "NDATA/n", &[latin1, nameless, reading(1, 7)].concat());
+    let metrics = &data(&event)["metrics"];
+    assert_eq!((&metrics[0]["value"], &metrics[1]["raw"]), (&json!("\u{fffd}C"), &json!("CgZL/GhsZXI=")));
+    assert_eq!((&metrics[2]["name"], error(&event).is_some()), (&json!("a"), true));
+}
+
+#[test]
+fn each_reading_in_json_gets_its_own_event_with_its_bytes_and_time() {
+    let (first, second) = (r#"{"ts":1767268800000,"values":{"t":nan}}"#, r#"{"ts":5,"values":{}}"#);
+    let array = format!("[{first}, {second}]");
+    let of_gateway = format!(r#"{{"\u0007":{first},"oven":[{second}]}}"#);
+    for (format, payload) in [(Payload::JsonArray, array), (Payload::ThingsBoardGateway, of_gateway)] {
+        let events = decode(&Decoders::default(), format, "a", "telemetry", format!("{payload}\0").as_bytes());
+        let found: Vec<_> = events.iter().map(|event| (&event.data[..], event.time.unix_ms())).collect();
+        assert_eq!(found, [(first.as_bytes(), 1_767_268_800_000), (second.as_bytes(), NOW_MS)]);
+        assert!(events[1].extensions.contains(&(SENT_TIME.to_owned(), "5".to_owned())));
+        assert_eq!(error(&events[0]).is_some(), format == Payload::ThingsBoardGateway);
+    }
+    for other in ["[1,2]", "[]", "ON"] {
+        let events = decode(&Decoders::default(), Payload::JsonArray, "a", "telemetry", other.as_bytes());
+        assert_eq!((events.len(), &events[0].data[..], error(&events[0])), (1, other.as_bytes(), None));
+    }
 }
 
 #[test]

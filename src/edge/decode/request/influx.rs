@@ -44,7 +44,7 @@ impl Default for InfluxOptions {
 }
 
 impl InfluxOptions {
-    /// Applies a query parameter of InfluxDB 1 or 2. Returns `false` for any other parameter.
+    /// Applies a query parameter. Returns `false` for Tidegate's own ones, and ignores unknown ones as InfluxDB does.
     pub fn set(&mut self, name: &str, value: String) -> Result<bool, Rejection> {
         match name {
             "precision" => {
@@ -60,8 +60,8 @@ impl InfluxOptions {
                 self.unit_ns = precision.0;
             }
             "db" | "bucket" => self.bucket = Some(value).filter(|name| !name.is_empty()),
-            "org" | "orgID" | "rp" | "consistency" => {}
-            _ => return Ok(false),
+            "type" | "subject" | "source" => return Ok(false),
+            _ => {}
         }
         Ok(true)
     }
@@ -141,6 +141,7 @@ fn draft(point: Point<'_>, options: &InfluxOptions, context: &Context) -> Partia
         time,
         unusable_time: point.timestamp.filter(|_| time.is_none()).map(|count| count.to_string()),
         datacontenttype: Some("application/json".to_owned()),
+        extensions: point.flaw.as_deref().map(error_extension).into_iter().collect(),
         data: point.json.into(),
         ..PartialEvent::default()
     }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use crate::rejection::{Rejection, RejectionKind};
+use tidegate_common::event::data::json_range;
+use tidegate_common::event::repair::mask;
 
 /// Maximum nesting depth of a JSON body, equal to serde_json's recursion limit.
 ///
@@ -18,13 +20,17 @@ pub struct Peek {
 
 /// Strips trailing NUL bytes (C string terminators) and a leading byte order mark (RFC 8259 §8.1) from `body`.
 pub fn trim(body: &Bytes) -> Bytes {
-    let start = if body.starts_with("\u{feff}".as_bytes()) { "\u{feff}".len() } else { 0 };
-    let end = body.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    body.slice(start..end)
+    body.slice(json_range(body))
 }
 
 /// Validates that `body` is a single JSON value within [`DEPTH_MAX`], and scans its top-level keys.
+///
+/// Single flawed values, such as `nan`, are accepted, because the sinks repair them.
 pub fn peek(body: &[u8]) -> Result<Peek, Rejection> {
+    peek_strictly(body).or_else(|_| peek_strictly(&mask(body)))
+}
+
+fn peek_strictly(body: &[u8]) -> Result<Peek, Rejection> {
     let text = text(body)?;
     let mut json = serde_json::Deserializer::from_str(text);
     let found = if text.trim_start().starts_with('{') {
@@ -137,7 +143,7 @@ mod tests {
         let e = refused(b"{\"a\":1,\n\"b\":}");
         assert_eq!((e.kind, e.detail.contains("line 2, column 5")), (RejectionKind::MalformedBody, true), "{e}");
         assert!(refused(b"{} {}").detail.contains("trailing"));
-        assert!(refused(b"\"\xff\"").detail.contains("UTF-8 after byte 1"));
+        assert!(refused(b"[\xff]").detail.contains("UTF-8 after byte 1"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::data::{Data, Readable};
 use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_common::sys::random;
@@ -267,12 +267,13 @@ fn plain(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Eve
 
 /// Decodes a `text/plain` body, which is JSON, lines of JSON objects, Influx line protocol, or the text of one event.
 fn text(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
-    let is_object = |line: &str| line.starts_with('{') && matches!(classify(None, line.as_bytes()), Data::Json(_));
+    let is_object =
+        |line: &str| line.starts_with('{') && matches!(Readable::new(None, line.as_bytes()).data(), Data::Json(_));
     let is_lines = |text: &str| {
         text.trim_ascii_start().starts_with('{')
             && text.lines().map(str::trim_ascii).all(|line| line.is_empty() || is_object(line))
     };
-    let event = match classify(None, body) {
+    let event = match Readable::new(None, body).data() {
         Data::Empty => return Err(no_event()),
         Data::Json(_) => decode_line(context, &json::trim(body))?,
         Data::Text(text) if is_lines(text) => return lines(context, &json::trim(body)),

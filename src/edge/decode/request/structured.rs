@@ -12,8 +12,10 @@ use serde_json::value::RawValue;
 
 use super::media::is_json;
 use super::{Context, PartialEvent, json, too_many};
+use crate::json_parts::range_in;
 use crate::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Event;
+use tidegate_common::event::repair::mask;
 
 /// Base64 decoder for `data_base64` (RFC 4648 §4). Padding is optional, because many devices omit it.
 pub const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -23,24 +25,47 @@ pub const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Decodes a structured-mode body, which holds a single event.
 pub fn one(context: &Context, body: &Bytes) -> Result<Event, Rejection> {
-    let body = &json::trim(body);
-    let mut json = serde_json::Deserializer::from_str(json::text(body)?);
-    let draft = EventVisitor { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| draft));
-    finish(context, draft.map_err(|e| json::rejection(&e))?)
+    let parse = |body: &Bytes| {
+        let mut json = serde_json::Deserializer::from_str(json::text(body)?);
+        let draft = EventVisitor { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| [draft]));
+        draft.map_err(|e| json::rejection(&e))
+    };
+    let [draft] = with_flawed_data(&json::trim(body), parse)?;
+    finish(context, draft)
 }
 
 /// Decodes a JSON array of events, preserving their order. The array may be empty (JSON format §4.2).
 pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Rejection> {
-    let (body, mut progress) = (&json::trim(body), Progress::default());
-    let mut json = serde_json::Deserializer::from_str(json::text(body)?);
-    let all = Batch { body, max: context.max_events, progress: &mut progress };
-    let drafts = json.deserialize_seq(all).and_then(|drafts| json.end().map(|()| drafts));
-    let drafts = drafts.map_err(|e| match progress {
-        Progress { too_many: true, .. } => too_many(context.max_events),
-        Progress { current, .. } => json::rejection(&e).at(current.map(ItemPosition::Index)),
+    let drafts = with_flawed_data(&json::trim(body), |body| {
+        let (mut json, mut progress) = (serde_json::Deserializer::from_str(json::text(body)?), Progress::default());
+        let all = Batch { body, max: context.max_events, progress: &mut progress };
+        let drafts = json.deserialize_seq(all).and_then(|drafts| json.end().map(|()| drafts));
+        drafts.map_err(|e| match progress {
+            Progress { too_many: true, .. } => too_many(context.max_events),
+            Progress { current, .. } => json::rejection(&e).at(current.map(ItemPosition::Index)),
+        })
     })?;
     let events = drafts.into_iter().enumerate();
     events.map(|(i, draft)| finish(context, draft).map_err(|e| e.at(Some(ItemPosition::Index(i))))).collect()
+}
+
+/// Parses `body`, and accepts flawed values such as `nan` if all of them are within JSON data. The data keeps them.
+fn with_flawed_data<Drafts: AsMut<[PartialEvent]>>(
+    body: &Bytes,
+    parse: impl Fn(&Bytes) -> Result<Drafts, Rejection>,
+) -> Result<Drafts, Rejection> {
+    parse(body).or_else(|rejection| {
+        let Cow::Owned(mut restored) = mask(body) else { return Err(rejection) };
+        let masked = Bytes::from(restored.clone());
+        let mut drafts = parse(&masked)?;
+        for draft in drafts.as_mut() {
+            if let Some(range) = range_in(&masked, &draft.data) {
+                restored[range.clone()].copy_from_slice(&body[range.clone()]);
+                draft.data = body.slice(range);
+            }
+        }
+        if restored == *body { Ok(drafts) } else { Err(rejection) }
+    })
 }
 
 fn finish(context: &Context, draft: PartialEvent) -> Result<Event, Rejection> {

@@ -55,6 +55,29 @@ fn onnx_scores_match_scikit_learn() {
 }
 
 #[test]
+fn default_exports_of_scikit_learn_pipelines_agree_with_onnx_runtime() {
+    for name in ["logistic", "logistic-double", "logistic-words", "regressor", "isolation"] {
+        let (model, test) =
+            (file(&format!("{name}.onnx")), serde_json::from_slice(&file(&format!("{name}.json"))).unwrap());
+        assert_eq!(engine::check_loadable(&model), Ok(()), "{name}");
+        assert_eq!(crate::inference::self_test::run(&test, &model, BUILT_IN), Ok(()), "{name}");
+    }
+}
+
+#[test]
+fn model_that_no_gateway_can_load_is_refused_with_its_reason() {
+    for (name, reason) in [
+        ("outside.onnx", "second file"),
+        ("svm.onnx", "SVMRegressor"),
+        ("random.onnx", "Bernoulli"),
+        ("make.py", "not an ONNX"),
+    ] {
+        let error = engine::check_loadable(&file(name)).unwrap_err();
+        assert!(error.contains(reason), "{name}: {error}");
+    }
+}
+
+#[test]
 fn onnx_model_that_mismatches_configuration_is_rejected_with_reason() {
     assert!(refused("sum.onnx", &shape(3)).contains("2 columns"), "{}", refused("sum.onnx", &shape(3)));
     let output = |name: &str| ModelShape { output: Some(name.to_owned()), ..shape(2) };

@@ -21,6 +21,7 @@ use warp::{Filter, Reply};
 use super::problem::{self, FullResponse};
 use super::{HttpContext, ServerState, devices, health};
 use crate::ingest::bridge::BridgeStatus;
+use crate::ingest::modbus::{ModbusDevices, ModbusStatus};
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
@@ -188,6 +189,8 @@ pub struct Status<'a> {
     commands: CommandStatus,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     bridges: BTreeMap<String, BridgeStatus>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    modbus: BTreeMap<String, ModbusStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mqtt: Option<Mqtt>,
     identity: IdentityStatus,
@@ -308,6 +311,7 @@ fn status(shared: &ServerState) -> FullResponse {
             wear: gateway.outbox.wear(),
             commands: command_status(&gateway.commands.counts()),
             bridges: gateway.bridges.snapshot(),
+            modbus: gateway.modbus.as_ref().map(ModbusDevices::statuses).unwrap_or_default(),
             mqtt: gateway.local.as_ref().map(|local| mqtt_status(&local.counts())),
             identity: gateway.authenticator.status(),
             tls: gateway.tls.as_ref().map(ServerTls::status),

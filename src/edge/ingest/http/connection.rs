@@ -26,7 +26,7 @@ use super::events::{self, Target};
 use super::problem::{self, HttpResponse, ResponseBody};
 use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
-use super::{ServerState, admin};
+use super::{ServerState, admin, influx};
 use crate::ingest::gauge_guard::GaugeGuard;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
@@ -190,6 +190,8 @@ impl Client {
             }
         } else if dapr::is_dapr_path(request.uri().path()) {
             return dapr::serve(shared, caller, request).await;
+        } else if influx::is_probe_path(request.uri().path()) {
+            return (influx::serve(shared, caller, request).await.map(Either::Left), has_body);
         } else {
             match authorize_admin(caller, &request).await {
                 Ok(()) => {

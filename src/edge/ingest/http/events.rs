@@ -120,7 +120,10 @@ async fn submit_request(
     request: Request<Incoming>,
     (is_influx, started): (bool, Instant),
 ) -> (Result<Option<SubmittedEvents>, Rejection>, bool) {
-    let (head, mut body) = request.into_parts();
+    let (mut head, mut body) = request.into_parts();
+    if is_influx {
+        influx::take_credentials_from_query(&mut head);
+    }
     match read_request(shared, caller, &head, &mut body, is_influx).await {
         Ok(work) => (submit_body(shared, work, started).await, false),
         // `is_end_stream` is never true for a chunked body, so it only counts if reading has failed.

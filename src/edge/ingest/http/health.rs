@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::{HttpContext, admin};
 use crate::inference::Inference;
+use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::files;
 use tidegate_fleet::artifact::device_list::ListOwner;
@@ -268,6 +269,12 @@ fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {
         let refused = refused.then(|| format!("{} could not be stored; see the log", count(bridge.refused, "message")));
         let warning = |why| Problem::warning("bridge-warning", format!("Bridge {name} needs attention"), why);
         found.extend(bridge.waiting.or(bridge.warning).or(refused).map(warning));
+    }
+    let modbus = gateway.modbus.as_ref().map(ModbusDevices::statuses).unwrap_or_default();
+    let mut failing = modbus.iter().filter_map(|(name, status)| Some(format!("{name}: {}", status.problem.as_ref()?)));
+    if let Some(first) = failing.next() {
+        let title = format!("Values of {} are missing", count(1 + failing.count() as u64, "Modbus device"));
+        found.push(Problem::warning("modbus-incomplete", title, first));
     }
     for (model, why) in vitals.inference.iter().flat_map(Inference::problems) {
         found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), why));

@@ -1,10 +1,95 @@
-//! Shapes the error responses of InfluxDB's write endpoints, `/write` and `/api/v2/write`. [pure]
+//! Answers what clients of InfluxDB 1 and 2 ask before they write, and shapes the errors of their writes.
 
-use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::body::Incoming;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Request, StatusCode};
+use serde_json::json;
 
+use super::body::{Bounds, read_body};
+use super::client::ClientAuth;
 use super::problem::{self, FullResponse};
-use tidegate_decode::rejection::Rejection;
+use super::{ServerState, admin};
+use tidegate_decode::rejection::{Rejection, RejectionKind};
+use tidegate_decode::url;
+
+/// Clients read this version to choose their API. InfluxDB 1.8 has both write endpoints, and no organizations.
+const VERSION: &str = "1.8.10";
+
+const QUERY_BYTES_MAX: u64 = 4096;
+
+/// Returns `true` for the paths that [`serve`] answers.
+pub fn is_probe_path(path: &str) -> bool {
+    matches!(path.strip_suffix('/').unwrap_or(path), "/ping" | "/health" | "/ready" | "/query")
+}
+
+pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> FullResponse {
+    let (mut head, mut body) = request.into_parts();
+    take_credentials_from_query(&mut head);
+    let answer = match head.uri.path() {
+        path if path.starts_with("/query") => query(shared, caller, &head, &mut body).await,
+        _ => caller.admit_health_check(&head.method, &head.headers).await.map(|()| health(shared, &head)),
+    };
+    let mut response =
+        answer.inspect_err(|e| shared.counters.count_rejection(e, caller)).unwrap_or_else(|e| respond(&e));
+    response.headers_mut().insert("x-influxdb-version", HeaderValue::from_static(VERSION));
+    response.headers_mut().insert("x-influxdb-build", HeaderValue::from_static("Tidegate"));
+    response
+}
+
+/// Turns the parameters `u` and `p` into Basic authentication, unless the request has an `Authorization` header.
+pub fn take_credentials_from_query(head: &mut Parts) {
+    let query = head.uri.query().unwrap_or_default();
+    let Some(password) = parameter(query, "p").filter(|password| !password.is_empty()) else { return };
+    let basic = STANDARD.encode(format!("{}:{password}", parameter(query, "u").unwrap_or_default()));
+    if let Ok(value) = HeaderValue::try_from(format!("Basic {basic}")) {
+        head.headers.entry(AUTHORIZATION).or_insert(value);
+    }
+}
+
+fn parameter(query: &str, wanted: &str) -> Option<String> {
+    let (name, value) = url::query_pairs(query).find(|(name, _)| *name == wanted)?;
+    url::decode_query_value(name, value).ok()
+}
+
+fn health(shared: &ServerState, head: &Parts) -> FullResponse {
+    let is_ping = head.uri.path().starts_with("/ping");
+    if is_ping && parameter(head.uri.query().unwrap_or_default(), "verbose").is_none_or(|flag| flag == "false") {
+        return problem::empty_response(StatusCode::NO_CONTENT);
+    }
+    let (code, status, message) = match admin::not_ready(shared).filter(|_| !is_ping) {
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "fail", reason),
+        None if head.uri.path().starts_with("/ready") => (StatusCode::OK, "ready", "ready for writes".to_owned()),
+        None => (StatusCode::OK, "pass", "ready for writes".to_owned()),
+    };
+    let body = json!({"name": "influxdb", "message": message, "status": status, "checks": [], "version": VERSION});
+    problem::json_response(code, body.to_string())
+}
+
+/// Lets a client create its database, which needs no work, and refuses every other statement.
+async fn query(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    head: &Parts,
+    body: &mut Incoming,
+) -> Result<FullResponse, Rejection> {
+    let identity = caller.authenticate(&head.method, &head.headers).await?;
+    let bounds = Bounds { max_bytes: QUERY_BYTES_MAX, timeout: shared.gateway.http.current().body_timeout };
+    let form = read_body(body, bounds, &mut shared.budget.reserve_for(identity.sender())).await?;
+    let statement = parameter(head.uri.query().unwrap_or_default(), "q");
+    let statement = statement.or_else(|| parameter(&String::from_utf8_lossy(&form), "q")).unwrap_or_default();
+    let starts = |words: &str| statement.trim_start().to_ascii_uppercase().starts_with(words);
+    let result = if starts("SHOW DATABASES") {
+        json!({"statement_id": 0, "series": [{"name": "databases", "columns": ["name"], "values": []}]})
+    } else if starts("CREATE DATABASE") {
+        json!({"statement_id": 0})
+    } else {
+        return Err(Rejection::new(RejectionKind::BadRequest, "a Tidegate gateway takes writes, but no queries"));
+    };
+    Ok(problem::json_response(StatusCode::OK, json!({"results": [result]}).to_string()))
+}
 
 /// Builds an error response in the format that InfluxDB clients expect.
 ///
@@ -15,7 +100,7 @@ pub fn respond(rejection: &Rejection) -> FullResponse {
     if response.status() == StatusCode::TOO_MANY_REQUESTS {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
-    let body = serde_json::json!({"code": rejection.kind.info().slug, "message": detail, "error": detail});
+    let body = json!({"code": rejection.kind.info().slug, "message": detail, "error": detail});
     *response.body_mut() = body.to_string().into();
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response

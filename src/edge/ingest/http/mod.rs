@@ -37,6 +37,7 @@ use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
 use crate::ingest::http_settings::Settings;
 use crate::ingest::memory_budget::MemoryBudget;
+use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::scoring::Scoring;
@@ -78,6 +79,7 @@ pub struct HttpContext {
     pub upstream: EventForwarder,
     /// State of the bridges to other MQTT brokers, for the status page.
     pub bridges: BridgeStatuses,
+    pub modbus: Option<ModbusDevices>,
     /// Publishes HTTP events to local MQTT subscribers. `None` if MQTT is disabled.
     pub local: Option<LocalPublisher>,
     pub authenticator: Authenticator,

@@ -449,12 +449,13 @@ impl ForwardingRules {
 
     /// Returns the cost of [`Self::events`] for `message`, which decides whether it needs a decode permit.
     pub fn cost(&self, message: &AppMessage) -> usize {
-        payload::cost(self.mapper.payload(&message.topic), message)
+        let (format, reads_time) = self.mapper.payload(&message.topic);
+        payload::cost(format, message) + if reads_time { message.payload.len() } else { 0 }
     }
 
     /// Returns the number of bytes by which decoding can enlarge `message`.
     pub fn growth_bytes_max(&self, message: &AppMessage) -> usize {
-        payload::growth_bytes_max(self.mapper.payload(&message.topic), message.payload.len())
+        payload::growth_bytes_max(self.mapper.payload(&message.topic).0, message.payload.len())
     }
 
     /// Builds the events for `message` and selects their lane. Returns `None` if the topic is local only.
@@ -514,7 +515,7 @@ impl ForwardingRules {
         let id = name
             .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
         let (lane, topic_subject, format) = (route.lane, route.subject.clone(), route.payload);
-        let precision = route.precision;
+        let (precision, time_fields) = (route.precision, route.time_fields);
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         let mut event = mapping::event(route, view, source, now, id)?;
         if claimed.is_some() && event.subject == claimed {
@@ -547,6 +548,7 @@ impl ForwardingRules {
             confine,
             now,
             precision,
+            time_fields,
             event_bytes_max: bytes_max,
         };
         let events = self.decoders.decode(format, event, &context);

@@ -115,11 +115,7 @@ impl Committer {
     ) -> Result<(), Error> {
         let reason = error_text(error);
         let columns = batch.columns(row);
-        // PostgreSQL text values cannot contain NUL bytes.
-        let text = |at: usize| {
-            let bytes = columns.get(at)?.as_deref()?;
-            Some(String::from_utf8_lossy(bytes).replace('\0', "\u{fffd}"))
-        };
+        let text = |at: usize| Some(String::from_utf8_lossy(columns.get(at)?.as_deref()?).into_owned());
         let texts: [Option<String>; 9] = std::array::from_fn(text);
         let (data, bytes, attributes) = (columns.get(9).cloned().flatten(), text(10), text(11));
         let [node, run, lane, seq, device, ty, time, id, source] = &texts;

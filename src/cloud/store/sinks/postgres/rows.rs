@@ -51,7 +51,8 @@ impl Rows {
         let (mut data, mut bytes) = (None, None);
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
-        match attributes.data(event.payload) {
+        let readable = attributes.data(event.payload);
+        match readable.data() {
             Data::Empty => {}
             Data::Json(json) => data = Some(json.as_bytes()),
             Data::Text(text) => {
@@ -63,7 +64,7 @@ impl Rows {
         self.field(data);
         self.hex(bytes);
         scratch.clear();
-        attributes.write_extra(&mut scratch, event.payload);
+        attributes.write_extra(&mut scratch, event.payload, &readable);
         self.field(Some(&*scratch).filter(|more| !more.is_empty()));
         self.scratch = scratch;
         if let Some(last) = self.text.last_mut() {
@@ -91,8 +92,12 @@ impl Rows {
         self.text(Some(&at.index.to_string()));
     }
 
+    /// A zero byte becomes U+FFFD, because PostgreSQL cannot store it.
     fn text(&mut self, value: Option<&str>) {
-        self.field(value.map(str::as_bytes));
+        match value.filter(|text| text.contains('\0')) {
+            Some(text) => self.field(Some(text.replace('\0', "\u{fffd}").as_bytes())),
+            None => self.field(value.map(str::as_bytes)),
+        }
     }
 
     fn field(&mut self, value: Option<&[u8]>) {
@@ -246,8 +251,8 @@ mod tests {
         #[test]
         fn postgres_row_escapes_arbitrary_field_content(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
             let columns = row(&[("ce_id", &id), ("ce_type", &text), ("content-type", "text/x")], text.as_bytes());
-            prop_assert_eq!(columns[7].as_deref(), Some(&*id));
-            prop_assert_eq!(columns[5].as_deref(), Some(&*text));
+            prop_assert_eq!(&columns[7], &Some(id.replace('\0', "\u{fffd}")));
+            prop_assert_eq!(&columns[5], &Some(text.replace('\0', "\u{fffd}")));
             let data = columns[9].as_deref().map(|data| serde_json::from_str::<String>(data).unwrap());
             // Zero bytes at the end only terminate the text. Anywhere else, they make the data binary.
             let unterminated = text.trim_end_matches('\0');

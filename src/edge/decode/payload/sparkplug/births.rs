@@ -80,10 +80,8 @@ impl Birth {
 
 fn collect(message: &Bytes, prefix: &str, depth: usize, all: &mut Vec<Definition>, bytes_left: &mut usize) -> Result {
     for metric in proto::list(message, METRICS) {
-        let metric: Metric = proto::decode(&metric?)?;
-        if metric.name.is_empty() {
-            continue;
-        }
+        let metric = proto::decode::<Metric>(&metric?).ok();
+        let Some(metric) = metric.filter(|metric| !metric.name.is_empty()) else { continue };
         let path = [prefix, &metric.name].concat();
         *bytes_left = bytes_left
             .checked_sub(path.len() + METRIC_BYTES)
@@ -98,7 +96,7 @@ fn collect(message: &Bytes, prefix: &str, depth: usize, all: &mut Vec<Definition
 
 /// Returns the metric `bdSeq`, which pairs an NDEATH with the NBIRTH of the same MQTT session.
 pub fn session_number(payload: &Bytes) -> Option<u64> {
-    let mut metrics = proto::list(payload, METRICS).map_while(|metric| proto::decode::<Metric>(&metric.ok()?).ok());
+    let mut metrics = proto::list(payload, METRICS).filter_map(|metric| proto::decode::<Metric>(&metric.ok()?).ok());
     match metrics.find(|metric| metric.name == "bdSeq")?.scalar()? {
         Scalar::Integer(number) => Some(number),
         _ => None,
@@ -133,19 +131,45 @@ impl Node {
     }
 }
 
+/// What the messages of an edge node have shown. It is not saved, because it changes with each of them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    last_seq: Option<u64>,
+    /// Whether a message is missing since the last NBIRTH.
+    pub has_gap: bool,
+    pub reverses_bits: bool,
+}
+
+impl Progress {
+    /// Takes the `seq` of the next message. Returns the expected number if messages are missing before it.
+    ///
+    /// A node counts all its messages and those of its devices from 0 to 255 (Sparkplug 3.0 §6.4.5). A repeated number
+    /// is a message that MQTT delivered again.
+    pub fn advance(&mut self, seq: Option<u64>, is_node_birth: bool) -> Option<u64> {
+        if is_node_birth {
+            (self.last_seq, self.has_gap) = (seq, false);
+            return None;
+        }
+        let last = self.last_seq.replace(seq?)?;
+        let is_next = seq?.wrapping_sub(last) % 256 <= 1;
+        self.has_gap |= !is_next;
+        (!is_next).then_some(last.wrapping_add(1) % 256)
+    }
+}
+
 /// Cache of Sparkplug birth messages by edge node.
 ///
 /// When it is full, it evicts the least recently used node of the sender that uses the most memory.
 #[derive(Debug, Default)]
 pub struct Births {
-    nodes: HashMap<String, (Arc<Node>, u64)>,
+    nodes: HashMap<String, (Arc<Node>, u64, Progress)>,
     uses: u64,
     bytes: usize,
 }
 
 impl Births {
     pub fn get(&mut self, key: &str, device: &str) -> Option<Arc<Birth>> {
-        let (node, used) = self.nodes.get_mut(key)?;
+        let (node, used, _) = self.nodes.get_mut(key)?;
         self.uses += 1;
         *used = self.uses;
         node.births.get(device).cloned()
@@ -154,30 +178,36 @@ impl Births {
     /// Looks up the Sparkplug birth message of `device` in the most recently used node whose key starts with `prefix`.
     pub fn last_used(&self, prefix: &str, device: &str) -> Option<Arc<Birth>> {
         let nodes = self.nodes.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry);
-        nodes.max_by_key(|(_, used)| *used)?.0.births.get(device).cloned()
+        nodes.max_by_key(|(_, used, _)| *used)?.0.births.get(device).cloned()
     }
 
     /// Applies `change` to the edge node `key`, creating it if needed. A node left without Sparkplug birth messages is
     /// removed.
     pub fn change(&mut self, key: &str, change: impl FnOnce(&mut Node)) {
+        let progress = self.progress(key).copied().unwrap_or_default();
         let mut node = self.remove(key).unwrap_or_default();
         change(Arc::make_mut(&mut node));
         if !node.births.is_empty() {
             self.uses += 1;
             self.bytes += node.bytes();
-            self.nodes.insert(key.to_owned(), (node, self.uses));
+            self.nodes.insert(key.to_owned(), (node, self.uses, progress));
         }
         if self.bytes > BYTES_MAX {
             self.evict();
         }
     }
 
+    /// Returns `None` for a node without a known birth.
+    pub fn progress(&mut self, key: &str) -> Option<&mut Progress> {
+        self.nodes.get_mut(key).map(|(.., progress)| progress)
+    }
+
     pub fn snapshot(&self) -> HashMap<String, Arc<Node>> {
-        self.nodes.iter().map(|(key, (node, _))| (key.clone(), node.clone())).collect()
+        self.nodes.iter().map(|(key, (node, ..))| (key.clone(), node.clone())).collect()
     }
 
     fn remove(&mut self, key: &str) -> Option<Arc<Node>> {
-        let (node, _) = self.nodes.remove(key)?;
+        let (node, ..) = self.nodes.remove(key)?;
         self.bytes -= node.bytes();
         Some(node)
     }
@@ -185,7 +215,7 @@ impl Births {
     /// Evicts cached Sparkplug birth messages to free 1/16 of the memory. Evicting in bulk avoids a search for every
     /// new message.
     fn evict(&mut self) {
-        let mut by_age: Vec<_> = self.nodes.iter().map(|(key, (node, used))| (*used, key, node)).collect();
+        let mut by_age: Vec<_> = self.nodes.iter().map(|(key, (node, used, _))| (*used, key, node)).collect();
         by_age.sort_unstable_by_key(|(used, ..)| std::cmp::Reverse(*used));
         let mut owners: HashMap<&str, (usize, Vec<_>)> = HashMap::new();
         for (_, key, node) in by_age {

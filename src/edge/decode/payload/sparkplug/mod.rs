@@ -6,6 +6,7 @@
 //! | DBIRTH, DDEATH | replaces or removes the device's birth |
 //! | NDEATH with the `bdSeq` of the NBIRTH | removes the node, because its next session may use other aliases |
 //! | NDATA or DDATA that needs an unknown birth | none, but a local node is asked to repeat its births |
+//! | any whose `seq` shows that a message is missing | the same |
 
 mod births;
 mod proto;
@@ -23,7 +24,7 @@ use tokio::sync::Notify;
 
 use super::json::Result;
 use super::{MessageContext, error_extension, set_extension, with_json};
-use births::{Birth, Births, Node};
+use births::{Birth, Births, Node, Progress};
 use saved::SavedBirths;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -120,17 +121,34 @@ impl Sparkplug {
         let topic = Topic::parse(&context.message.topic);
         let payload = render::inflate(&raw.data, bytes_max);
         let birth = topic.map(|topic| self.birth_for(topic, &payload, context, bytes_max)).transpose()?;
-        let rendered = render::render(&payload?, topic, &birth.unwrap_or_default(), bytes_max)?;
-        let message = topic.map(|topic| topic.message);
+        let (payload, message) = (payload?, topic.map(|topic| topic.message));
+        let is_counted = !context.message.retain && !matches!(message, Some("NCMD" | "DCMD" | "NDEATH"));
+        let key = topic.filter(|_| is_counted).map(|topic| cache_key(topic, context)).unwrap_or_default();
+        let seq = proto::decode::<proto::Payload>(&payload)?.seq;
+        let advance = |node: &mut Progress| (node.advance(seq, message == Some("NBIRTH")), *node);
+        let (expected, progress) = lock(&self.births).progress(&key).map(advance).unwrap_or_default();
+        let rendered = render::render(&payload, topic, &birth.unwrap_or_default(), progress.reverses_bits, bytes_max)?;
+        if rendered.reverses_bits
+            && let Some(node) = lock(&self.births).progress(&key)
+        {
+            node.reverses_bits = true;
+        }
         // An NDEATH is a will, so its timestamp is the time at which the node connected.
         let time_ms = rendered.time_ms.filter(|ms| *ms != 0 && message != Some("NDEATH"));
         let time = time_ms.and_then(|ms| Timestamp::event_time(i64::try_from(ms).ok()?, 1_000_000));
         let mut event = with_json(raw, rendered.json, time);
-        if rendered.lacks_birth {
-            set_extension(&mut event, error_extension(LACKS_BIRTH), context);
-            if let Some(topic) = topic.filter(|_| matches!(message, Some("NDATA" | "DDATA")) && !context.is_bridged) {
-                self.request_rebirth(topic.node_commands(), context.sender, context.now.unix_ms());
-            }
+        let gap = expected
+            .zip(seq)
+            .map(|(expected, seq)| format!("messages are missing: seq is {seq} instead of {expected}"));
+        let reasons = [gap.as_deref(), rendered.lacks_birth.then_some(LACKS_BIRTH), rendered.flaw.as_deref()];
+        if reasons.iter().any(Option::is_some) {
+            let reasons: Vec<&str> = reasons.into_iter().flatten().collect();
+            set_extension(&mut event, error_extension(&reasons.join("; ")), context);
+        }
+        // Nodes report only changes, so nothing but a new birth brings a lost value back.
+        let needs_birth = progress.has_gap || rendered.lacks_birth && matches!(message, Some("NDATA" | "DDATA"));
+        if let Some(topic) = topic.filter(|_| needs_birth && !context.is_bridged) {
+            self.request_rebirth(topic.node_commands(), context.sender, context.now.unix_ms());
         }
         Ok(event)
     }
@@ -143,10 +161,8 @@ impl Sparkplug {
         context: &MessageContext<'_>,
         bytes_max: usize,
     ) -> Result<Arc<Birth>> {
-        // Each device and bridge has its own births, so that none can rename or remove the metrics of another.
-        let any_sender =
-            format!("{}\0{}\0", topic.node_commands(), if context.is_bridged { "bridge" } else { "local" });
-        let key = [any_sender.as_str(), context.sender].concat();
+        let key = cache_key(topic, context);
+        let any_sender = &key[..key.len() - context.sender.len()];
         // Retained messages come in any order, so they say nothing about other messages.
         let is_live = !context.message.retain;
         let session = || payload.as_ref().ok().and_then(births::session_number);
@@ -168,7 +184,7 @@ impl Sparkplug {
         }
         let birth = match topic.message {
             // A command comes from a host application, and uses the aliases of the node that receives it.
-            "NCMD" | "DCMD" if !context.is_bridged => lock(&self.births).last_used(&any_sender, topic.device),
+            "NCMD" | "DCMD" if !context.is_bridged => lock(&self.births).last_used(any_sender, topic.device),
             _ => lock(&self.births).get(&key, topic.device),
         };
         match topic.message {
@@ -207,6 +223,20 @@ impl Sparkplug {
         drop(asked);
         publish(message);
     }
+}
+
+/// Each device and bridge has its own births, so that none can rename or remove the metrics of another.
+fn cache_key(topic: Topic<'_>, context: &MessageContext<'_>) -> String {
+    format!("{}\0{}\0{}", topic.node_commands(), if context.is_bridged { "bridge" } else { "local" }, context.sender)
+}
+
+/// Returns the retained messages with which the primary host application `id` tells edge nodes whether to send, for
+/// Sparkplug 3.0 (§5.2) and 2.2.
+pub fn host_state(id: &str, is_online: bool, now_ms: i64) -> [AppMessage; 2] {
+    let current = (format!("spBv1.0/STATE/{id}"), format!(r#"{{"online":{is_online},"timestamp":{now_ms}}}"#));
+    let earlier = (format!("STATE/{id}"), if is_online { "ONLINE" } else { "OFFLINE" }.to_owned());
+    [current, earlier]
+        .map(|(topic, payload)| AppMessage::new(topic.as_str().into(), QoS::AtLeastOnce, true, payload.into()))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -12,6 +12,8 @@ use crate::payload::json::Result;
 /// Maximum nesting depth of templates and property sets. The JSON then stays below 128 levels.
 const DEPTH_MAX: usize = 16;
 
+const INVALID: &str = "not Sparkplug B";
+
 /// Names of the data types, indexed by their numbers (§6.4.16).
 #[rustfmt::skip]
 const TYPE_NAMES: [&str; 35] = [
@@ -86,7 +88,8 @@ pub enum Scalar<'a> {
     Float(f32),
     Double(f64),
     Boolean(bool),
-    Text(&'a str),
+    /// Firmware does not always send UTF-8.
+    Text(&'a [u8]),
 }
 
 /// Declares a message that has the six fields of a [`Scalar`], with the given field numbers.
@@ -105,8 +108,8 @@ macro_rules! with_scalar {
             pub double_value: Option<f64>,
             #[prost(bool, optional, tag = $boolean)]
             pub boolean_value: Option<bool>,
-            #[prost(string, optional, tag = $string)]
-            pub string_value: Option<String>,
+            #[prost(bytes = "bytes", optional, tag = $string)]
+            pub string_value: Option<Bytes>,
         }
 
         impl $name {
@@ -204,7 +207,12 @@ pub fn deeper(depth: usize) -> Result<usize> {
 }
 
 pub fn invalid(reason: impl std::fmt::Display) -> String {
-    format!("not Sparkplug B: {reason}; check the topic filter of the [[mapping]]")
+    format!("{INVALID}: {reason}; check the topic filter of the [[mapping]]")
+}
+
+/// Returns whether `error` is about the encoding, and not about a limit.
+pub fn is_invalid(error: &str) -> bool {
+    error.starts_with(INVALID)
 }
 
 /// Encodes the command that makes an edge node repeat its birth messages.

@@ -26,6 +26,10 @@ pub struct Rendered {
     pub time_ms: Option<u64>,
     /// Whether a metric has no name, or a value that cannot be read without its data type.
     pub lacks_birth: bool,
+    /// Describes the first value that is not shown as it was meant.
+    pub flaw: Option<String>,
+    /// Whether the sender is known to fill boolean arrays from the lowest bit.
+    pub reverses_bits: bool,
 }
 
 /// Returns `true` for every compressed payload, and for hardly any other. It is much faster than parsing.
@@ -47,9 +51,16 @@ pub fn inflate(payload: &Bytes, bytes_max: usize) -> Result<Bytes> {
 }
 
 /// Converts a payload that is not compressed into at most `bytes_max` bytes of JSON.
-pub fn render(message: &Bytes, topic: Option<Topic<'_>>, birth: &Birth, bytes_max: usize) -> Result<Rendered> {
+pub fn render(
+    message: &Bytes,
+    topic: Option<Topic<'_>>,
+    birth: &Birth,
+    reverses_bits: bool,
+    bytes_max: usize,
+) -> Result<Rendered> {
     let json = JsonWriter::new(bytes_max);
-    let mut out = Renderer { json, birth, newest_ms: None, lacks_birth: false, has_extension: false };
+    let mut out =
+        Renderer { json, birth, newest_ms: None, lacks_birth: false, has_extension: false, flaw: None, reverses_bits };
     let payload: Payload = out.decode(message, 5)?;
     let is_empty = payload.timestamp.is_none() && payload.seq.is_none() && payload.body.is_none();
     if is_empty && proto::list(message, proto::METRICS).next().is_none() {
@@ -71,7 +82,13 @@ pub fn render(message: &Bytes, topic: Option<Topic<'_>>, birth: &Birth, bytes_ma
     out.json.optional("payload_base64", out.has_extension.then(|| STANDARD.encode(message)))?;
     out.json.close(b'}')?;
     let time_ms = payload.timestamp.filter(|ms| *ms != 0).or(out.newest_ms);
-    Ok(Rendered { json: out.json.finish(), time_ms, lacks_birth: out.lacks_birth })
+    Ok(Rendered {
+        json: out.json.finish(),
+        time_ms,
+        lacks_birth: out.lacks_birth,
+        flaw: out.flaw,
+        reverses_bits: out.reverses_bits,
+    })
 }
 
 struct Renderer<'a> {
@@ -81,6 +98,8 @@ struct Renderer<'a> {
     lacks_birth: bool,
     /// Whether the payload has a vendor's own fields, which the JSON cannot show.
     has_extension: bool,
+    flaw: Option<String>,
+    reverses_bits: bool,
 }
 
 impl Renderer<'_> {
@@ -100,7 +119,25 @@ impl Renderer<'_> {
     /// Writes the metrics of a payload, or of the template whose members' paths start with `prefix`.
     fn metrics(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
         self.json.key("metrics")?;
-        self.array(message, proto::METRICS, &mut |out, metric| out.metric(metric, prefix, depth))
+        self.array(message, proto::METRICS, &mut |out, metric| {
+            let start = out.json.position();
+            match out.metric(metric, prefix, depth) {
+                Err(reason) if proto::is_invalid(&reason) => {
+                    out.json.rewind(start);
+                    out.json.open(b'{')?;
+                    out.raw(metric, "a metric cannot be decoded")?;
+                    out.json.close(b'}')
+                }
+                written => written,
+            }
+        })
+    }
+
+    /// Writes bytes that cannot be read, and the reason.
+    fn raw(&mut self, bytes: &[u8], reason: &str) -> Result {
+        self.flaw.get_or_insert_with(|| format!("{reason}; its bytes are in \"raw\""));
+        self.json.key("raw")?.value(STANDARD.encode(bytes))?;
+        self.json.key("error")?.value(reason)
     }
 
     fn metric(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
@@ -126,7 +163,7 @@ impl Renderer<'_> {
             self.template(template, &prefix, proto::deeper(depth)?)?;
         } else if let Some(dataset) = &metric.dataset_value {
             self.dataset(dataset)?;
-        } else if !plain_value(&mut self.json, &metric, datatype)? {
+        } else if !self.plain_value(&metric, datatype)? {
             self.lacks_birth |= datatype == 0 && defined.is_none();
         }
         self.json.optional("is_historical", metric.is_historical.then_some(true))?;
@@ -156,7 +193,8 @@ impl Renderer<'_> {
             out.json.open(b'{')?;
             out.json.key("name")?.value(parameter.name.as_str())?;
             out.json.optional("type", proto::type_name(parameter.datatype))?;
-            scalar(out.json.key("value")?, parameter.scalar(), parameter.datatype)?;
+            out.json.key("value")?;
+            out.scalar(parameter.scalar(), parameter.datatype)?;
             out.json.close(b'}')
         })?;
         self.metrics(message, prefix, depth)?;
@@ -177,7 +215,7 @@ impl Renderer<'_> {
             out.has_extension |= proto::has_extension(row, 1);
             out.array(row, proto::ELEMENTS, &mut |out, element| {
                 let element: DataSetValue = out.decode(element, 6)?;
-                scalar(&mut out.json, element.scalar(), types.next().unwrap_or(0))
+                out.scalar(element.scalar(), types.next().unwrap_or(0))
             })
         })?;
         self.json.close(b'}')
@@ -195,7 +233,7 @@ impl Renderer<'_> {
                 (_, Some(sets)) => {
                     self.array(sets, proto::PROPERTY_SETS, &mut |out, set| out.properties(set, depth))?
                 }
-                _ => scalar(&mut self.json, value.scalar().filter(|_| !value.is_null), value.datatype)?,
+                _ => self.scalar(value.scalar().filter(|_| !value.is_null), value.datatype)?,
             }
         }
         keys.try_for_each(|key| self.json.key(text(&key?)?)?.value(()))?;
@@ -219,40 +257,87 @@ impl Renderer<'_> {
         }
         self.json.close(b'}')
     }
+
+    /// Writes a value that is neither a template nor a dataset. Returns `false` if the data type does not tell how to
+    /// read it, in which case the key is `raw` instead of `value`.
+    fn plain_value(&mut self, metric: &Metric, datatype: u32) -> Result<bool> {
+        let name = proto::type_name(datatype);
+        let Some(bytes) = &metric.bytes_value else {
+            let is_readable = name.is_some() || !matches!(metric.scalar(), Some(Scalar::Integer(_)));
+            self.json.key(if is_readable { "value" } else { "raw" })?;
+            return self.scalar(metric.scalar(), datatype).map(|()| is_readable);
+        };
+        let Some(element_type) = name.and_then(|name| name.strip_suffix("Array")) else {
+            let is_readable = matches!(name, Some("Bytes" | "File"));
+            self.json.key(if is_readable { "value" } else { "raw" })?.value(STANDARD.encode(bytes))?;
+            return Ok(is_readable);
+        };
+        if element_type == "Boolean" && self.has_doubtful_bit_order(bytes) {
+            let reason = "a BooleanArray seems to be filled from the lowest bit, as Eclipse Tahu for Python does";
+            return self.raw(bytes, reason).map(|()| true);
+        }
+        let Some(elements) = unpack(bytes, element_type) else {
+            return self.raw(bytes, "an array has the wrong length for its data type").map(|()| true);
+        };
+        self.json.key("value")?.open(b'[')?;
+        for element in elements {
+            // The array types from Int8Array (22) on are in the order of their element types, from Int8 (1) on.
+            self.scalar(Some(element), datatype - 21)?;
+        }
+        self.json.close(b']').map(|()| true)
+    }
+
+    /// Returns whether a boolean array may start at the lowest bit of each byte, instead of the highest (§6.4.17).
+    ///
+    /// Only a set padding bit reveals such a sender. From then on, all its arrays count that depend on the order.
+    fn has_doubtful_bit_order(&mut self, bytes: &[u8]) -> bool {
+        let Some((count, bits)) = booleans(bytes) else { return false };
+        self.reverses_bits |= count % 8 != 0 && bits[count / 8] & (0xff >> (count % 8)) != 0;
+        self.reverses_bits && bits.iter().any(|byte| byte.reverse_bits() != *byte)
+    }
+
+    /// Writes a simple value, or null. JSON has no NaN and no infinity, so these become strings.
+    fn scalar(&mut self, value: Option<Scalar<'_>>, datatype: u32) -> Result {
+        let json = &mut self.json;
+        match value {
+            None => json.value(()),
+            Some(Scalar::Integer(bits)) if (1..=4).contains(&datatype) => json.value(signed(bits, 4 << datatype)),
+            Some(Scalar::Integer(number)) => json.value(number),
+            Some(Scalar::Float(number)) if number.is_finite() => json.value(number),
+            Some(Scalar::Float(number)) => self.scalar(Some(Scalar::Double(number.into())), datatype),
+            Some(Scalar::Double(number)) if number.is_finite() => json.value(number),
+            Some(Scalar::Double(number)) if number.is_nan() => json.value("NaN"),
+            Some(Scalar::Double(number)) => json.value(if number > 0.0 { "Infinity" } else { "-Infinity" }),
+            Some(Scalar::Boolean(flag)) => json.value(flag),
+            Some(Scalar::Text(bytes)) => {
+                let text = String::from_utf8_lossy(bytes);
+                if text.as_bytes() != bytes {
+                    self.flaw.get_or_insert_with(|| "bytes that are not UTF-8 became U+FFFD".to_owned());
+                }
+                json.value(text)
+            }
+        }
+    }
 }
 
-/// Writes a value that is neither a template nor a dataset. Returns `false` if the data type does not tell how to read
-/// it, in which case the key is `raw` instead of `value`.
-fn plain_value(json: &mut JsonWriter, metric: &Metric, datatype: u32) -> Result<bool> {
-    let name = proto::type_name(datatype);
-    let Some(bytes) = &metric.bytes_value else {
-        let is_readable = name.is_some() || !matches!(metric.scalar(), Some(Scalar::Integer(_)));
-        scalar(json.key(if is_readable { "value" } else { "raw" })?, metric.scalar(), datatype)?;
-        return Ok(is_readable);
-    };
-    if let Some(elements) = name.and_then(|name| unpack(bytes, name.strip_suffix("Array")?)) {
-        // The array types from Int8Array (22) on are in the order of their element types, from Int8 (1) on.
-        let element_type = datatype - 21;
-        json.key("value")?.open(b'[')?;
-        for element in elements {
-            scalar(json, Some(element), element_type)?;
-        }
-        return json.close(b']').map(|()| true);
-    }
-    let is_readable = matches!(name, Some("Bytes" | "File"));
-    json.key(if is_readable { "value" } else { "raw" })?.value(STANDARD.encode(bytes))?;
-    Ok(is_readable)
+/// Returns the number of elements in a packed boolean array, and the bytes that hold them.
+fn booleans(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let (count, bits) = bytes.split_first_chunk::<4>()?;
+    let count = u32::from_le_bytes(*count) as usize;
+    Some((count, bits.get(..count.div_ceil(8))?))
 }
 
 /// Returns the elements of a packed little-endian array (Sparkplug 3.0 §6.4.17), or `None` if it is malformed.
 fn unpack<'a>(bytes: &'a [u8], element_type: &str) -> Option<Box<dyn Iterator<Item = Scalar<'a>> + 'a>> {
     let (width, convert): (usize, fn(u64) -> Scalar<'a>) = match element_type {
         "Boolean" => {
-            let (count, bits) = bytes.split_first_chunk::<4>()?;
-            let count = Some(u32::from_le_bytes(*count) as usize).filter(|count| count.div_ceil(8) <= bits.len())?;
+            let (count, bits) = booleans(bytes)?;
             return Some(Box::new((0..count).map(move |at| Scalar::Boolean(bits[at / 8] & (0x80 >> (at % 8)) != 0))));
         }
-        "String" => return Some(Box::new(text(bytes).ok()?.split_terminator('\0').map(Scalar::Text))),
+        "String" => {
+            let texts = bytes.split_inclusive(|byte| *byte == 0);
+            return Some(Box::new(texts.map(|text| Scalar::Text(text.strip_suffix(b"\0").unwrap_or(text)))));
+        }
         "Float" => (4, |bits| Scalar::Float(f32::from_bits(bits as u32))),
         "Double" => (8, |bits| Scalar::Double(f64::from_bits(bits))),
         "Int8" | "UInt8" => (1, Scalar::Integer),
@@ -262,22 +347,6 @@ fn unpack<'a>(bytes: &'a [u8], element_type: &str) -> Option<Box<dyn Iterator<It
     };
     let chunks = Some(bytes.chunks_exact(width)).filter(|chunks| chunks.remainder().is_empty())?;
     Some(Box::new(chunks.map(move |chunk| convert(chunk.iter().rfold(0, |n, byte| (n << 8) | u64::from(*byte))))))
-}
-
-/// Writes a simple value, or null. JSON has no NaN and no infinity, so these become strings.
-fn scalar(json: &mut JsonWriter, value: Option<Scalar<'_>>, datatype: u32) -> Result {
-    match value {
-        None => json.value(()),
-        Some(Scalar::Integer(bits)) if (1..=4).contains(&datatype) => json.value(signed(bits, 4 << datatype)),
-        Some(Scalar::Integer(number)) => json.value(number),
-        Some(Scalar::Float(number)) if number.is_finite() => json.value(number),
-        Some(Scalar::Float(number)) => scalar(json, Some(Scalar::Double(number.into())), datatype),
-        Some(Scalar::Double(number)) if number.is_finite() => json.value(number),
-        Some(Scalar::Double(number)) if number.is_nan() => json.value("NaN"),
-        Some(Scalar::Double(number)) => json.value(if number > 0.0 { "Infinity" } else { "-Infinity" }),
-        Some(Scalar::Boolean(flag)) => json.value(flag),
-        Some(Scalar::Text(text)) => json.value(text),
-    }
 }
 
 /// Reads the two's complement of an integer of `width` bits. Some libraries extend the sign to 32 or 64 bits, and

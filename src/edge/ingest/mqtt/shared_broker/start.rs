@@ -8,8 +8,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
+use tidegate_decode::payload::sparkplug;
 use tidegate_identity::Authenticator;
-use tidegate_mqtt::broker::Broker;
+use tidegate_mqtt::broker::{Broker, Source};
 use tidegate_mqtt::limits::limits;
 use tidegate_storage::journal::{JournalMetricsFamily, OpenError, Settings};
 use tidegate_storage::outbox::RecoveredIds;
@@ -57,5 +58,12 @@ impl SharedBroker {
     pub fn set(&self, config: &EdgeConfig) {
         let limits = limits(config);
         self.lock().broker.set_limits(limits);
+    }
+
+    /// Publishes the state of the Sparkplug primary host `id`, if there is one.
+    pub fn set_sparkplug_host(&self, id: Option<&str>, is_online: bool, clock: &Clock) {
+        for message in id.into_iter().flat_map(|id| sparkplug::host_state(id, is_online, clock.unix_ms())) {
+            self.publish_nowait(Source::Gateway, message);
+        }
     }
 }

@@ -1,0 +1,77 @@
+//! Reads the time of an event from a field of its JSON data. [pure]
+
+use crate::json_parts::find;
+use tidegate_common::event::Timestamp;
+use tidegate_common::event::data::json_range;
+use tidegate_common::event::repair::mask;
+use tidegate_common::sys::text::truncate;
+
+/// Unix time in September 2001, in seconds. A device that reports an earlier time has not set its clock.
+const SECONDS_MIN: i64 = 1_000_000_000;
+
+const QUOTE_BYTES_MAX: usize = 64;
+
+/// Returns the time in the first of the fields that `data` has. The error is the text of a value that is no usable time.
+pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, String>> {
+    let json = mask(&data[json_range(data)]);
+    let value = pointers.iter().find_map(|pointer| find(&json, pointer).filter(|value| *value != b"null"))?;
+    let text = serde_json::from_slice(value).unwrap_or_else(|_| String::from_utf8_lossy(value).into_owned());
+    let time = unix_time(&text).or_else(|| with_offset(&text)).filter(|time| time.unix_ms() >= SECONDS_MIN * 1000);
+    Some(time.ok_or_else(|| truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ")))
+}
+
+/// Parses seconds, milliseconds, microseconds or nanoseconds. From 2001 to 2262, they have 10, 13, 16 and 19 digits.
+fn unix_time(text: &str) -> Option<Timestamp> {
+    let expanded = text.contains(['e', 'E']).then(|| text.parse::<f64>().map(|number| number.to_string()));
+    let expanded = expanded.transpose().ok()?;
+    let text = expanded.as_deref().unwrap_or(text);
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let digits = || whole.chars().chain(fraction.chars());
+    if ![10, 13, 16, 19].contains(&whole.len()) || !digits().all(|c| c.is_ascii_digit()) {
+        return None;
+    }
+    digits().chain(std::iter::repeat('0')).take(19).collect::<String>().parse().ok().map(Timestamp::from_unix_ns)
+}
+
+/// Parses RFC 3339, and the offset without a colon that `strftime` writes for `%z`.
+fn with_offset(text: &str) -> Option<Timestamp> {
+    let (start, minutes) = text.split_at_checked(text.len().checked_sub(2)?)?;
+    Timestamp::parse(text).or_else(|_| Timestamp::parse(&format!("{start}:{minutes}"))).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(value: &str) -> Option<Result<String, String>> {
+        let data = format!(r#"{{"b":nan,"in":[{{"a/b":{value}}}]}}"#);
+        read(data.as_bytes(), &["/ts".to_owned(), "/in/0/a~1b".to_owned()])
+            .map(|time| time.map(|time| time.to_string()))
+    }
+
+    #[test]
+    fn time_field_takes_unix_time_in_any_unit_and_text_with_an_offset() {
+        for value in [
+            "1767268800.25",
+            "1767268800250",
+            "1.76726880025e12",
+            "\"1767268800250\"",
+            "1767268800250000",
+            "1767268800250000000",
+            "\"2026-01-01T13:00:00.25+01:00\"",
+            "\"2026-01-01 13:00:00.25+0100\"",
+        ] {
+            assert_eq!(of(value), Some(Ok("2026-01-01T12:00:00.250Z".to_owned())), "{value}");
+        }
+    }
+
+    #[test]
+    fn time_field_refuses_local_times_and_clocks_that_are_not_set() {
+        for value in
+            ["12.5", "0", "-176726880", "9999999999", "\"2026-01-01T13:00:00\"", "\"1970-01-01T00:00:09Z\"", "true"]
+        {
+            assert_eq!(of(value), Some(Err(value.trim_matches('"').to_owned())));
+        }
+        assert_eq!(of("null"), None);
+    }
+}

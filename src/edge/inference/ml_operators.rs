@@ -1,0 +1,163 @@
+//! Rewrites the operators of `ai.onnx.ml` that scikit-learn's exports use, and tract 0.22 lacks, to standard ones. [pure]
+//!
+//! The rewrites follow ONNX Runtime, and use only operators that mean the same in every opset from 9 on. A node that
+//! cannot be rewritten stays, and fails the load if the selected output needs it.
+
+use tract_onnx::pb::tensor_proto::DataType;
+use tract_onnx::pb::{GraphProto, NodeProto};
+
+use super::graph::{GraphBuilder, attribute, class_labels, floats, text};
+use super::trees;
+
+/// Maximum distance between the keys of a `LabelEncoder`, which becomes a table.
+const KEY_RANGE_MAX: i64 = 1 << 16;
+
+pub fn rewrite(graph: &mut GraphProto) {
+    let mut builder = GraphBuilder::default();
+    narrow_doubles(graph, &mut builder);
+    for node in std::mem::take(&mut graph.node) {
+        match replacement(&node, graph, &mut builder) {
+            Some(values) => builder.name_values(&values, &node.output),
+            None => builder.nodes.push(node),
+        }
+    }
+    graph.node = builder.nodes;
+    graph.initializer.extend(builder.constants);
+    // tract infers the types itself. The declared ones may be text, or the maps of a `ZipMap`.
+    graph.output.iter_mut().for_each(|output| output.r#type = None);
+    graph.value_info.clear();
+}
+
+/// Makes a graph compute with 32-bit floats. An export from a NumPy array has 64, for which tract lacks many operators.
+fn narrow_doubles(graph: &mut GraphProto, builder: &mut GraphBuilder) {
+    for constant in graph.initializer.iter_mut().filter(|constant| constant.data_type == DataType::Double as i32) {
+        let name = std::mem::replace(&mut constant.name, builder.new_name());
+        graph.input.retain(|input| input.name != name);
+        let narrow = builder.cast(&constant.name, DataType::Float);
+        builder.name_values(&[narrow], &[name]);
+    }
+    let casts = graph.node.iter_mut().filter(|node| node.op_type == "Cast").flat_map(|node| &mut node.attribute);
+    casts.filter(|to| to.name == "to" && to.i == DataType::Double as i64).for_each(|to| to.i = DataType::Float as i64);
+}
+
+/// Adds the nodes that do the work of `node`, and returns the names of their outputs.
+fn replacement(node: &NodeProto, graph: &GraphProto, builder: &mut GraphBuilder) -> Option<Vec<String>> {
+    let input = node.input.first().filter(|_| node.domain == "ai.onnx.ml")?;
+    // These operators take any numbers, and compute with 32-bit floats.
+    let mut numbers = || builder.cast(input, DataType::Float);
+    let output = match node.op_type.as_str() {
+        "TreeEnsembleClassifier" => return trees::classifier(node, numbers(), builder),
+        "LinearClassifier" => return linear_classifier(node, &numbers(), builder),
+        "TreeEnsembleRegressor" => {
+            let sums = trees::regressor(node, numbers(), builder)?;
+            post_transform(node, sums, builder)?
+        }
+        "LinearRegressor" => {
+            let targets = attribute(node, "targets").map_or(1, |targets| targets.i);
+            let sums = linear(node, &numbers(), usize::try_from(targets).ok()?, builder)?;
+            post_transform(node, sums, builder)?
+        }
+        "Scaler" => {
+            let numbers = numbers();
+            let centered = builder.with_floats("Sub", &numbers, floats(node, "offset"));
+            builder.with_floats("Mul", &centered, floats(node, "scale"))
+        }
+        "Binarizer" => {
+            let (numbers, threshold) = (numbers(), attribute(node, "threshold").map_or(0.0, |threshold| threshold.f));
+            let is_above = builder.with_floats("Greater", &numbers, &[threshold]);
+            builder.cast(&is_above, DataType::Float)
+        }
+        "Normalizer" => normalizer(node, &numbers(), builder)?,
+        "Imputer" => imputer(node, &numbers(), builder)?,
+        "LabelEncoder" => label_encoder(node, input, builder)?,
+        "ArrayFeatureExtractor" => feature_extractor(node, graph, builder)?,
+        // It only pairs each column with its class.
+        "ZipMap" => input.clone(),
+        _ => return None,
+    };
+    Some(vec![output])
+}
+
+/// Multiplies the rows with one row of coefficients per output, and adds the intercepts.
+fn linear(node: &NodeProto, rows: &str, outputs: usize, builder: &mut GraphBuilder) -> Option<String> {
+    let coefficients = floats(node, "coefficients");
+    let columns = coefficients.len().checked_div(outputs).filter(|columns| columns * outputs == coefficients.len())?;
+    let transposed = (0..coefficients.len()).map(|at| coefficients[at % outputs * columns + at / outputs]);
+    let weights = builder.floats(transposed.collect(), &[columns, outputs]);
+    let products = builder.node("MatMul", &[rows, &weights]);
+    Some(match floats(node, "intercepts") {
+        [] => products,
+        intercepts => builder.with_floats("Add", &products, intercepts),
+    })
+}
+
+fn linear_classifier(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Option<Vec<String>> {
+    // skl2onnx writes both classes of a binary model. The short form with one row has other rules.
+    let classes = Some(class_labels(node)).filter(|classes| classes.len() == floats(node, "intercepts").len())?;
+    let margins = linear(node, rows, classes.len(), builder)?;
+    Some(vec![builder.winner(&margins, classes), post_transform(node, margins, builder)?])
+}
+
+fn post_transform(node: &NodeProto, scores: String, builder: &mut GraphBuilder) -> Option<String> {
+    match text(node, "post_transform").unwrap_or("NONE") {
+        "NONE" => Some(scores),
+        "LOGISTIC" => Some(builder.node("Sigmoid", &[&scores])),
+        "SOFTMAX" => Some(builder.node_with("Softmax", &[&scores], &[("axis", 1)])),
+        _ => None,
+    }
+}
+
+fn normalizer(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Option<String> {
+    let is_euclidean = text(node, "norm").filter(|norm| ["L1", "L2"].contains(norm))? == "L2";
+    let parts = if is_euclidean { builder.node("Mul", &[rows, rows]) } else { builder.node("Abs", &[rows]) };
+    // `ReduceSum` takes its axes differently in each opset, so the sum is a product with ones.
+    let (shape, second) = (builder.node("Shape", &[rows]), builder.ints(vec![1], &[1]));
+    let width = builder.node("Gather", &[&shape, &second]);
+    let column_shape = builder.node_with("Concat", &[&width, &second], &[("axis", 0)]);
+    let one = builder.floats(vec![1.0], &[1, 1]);
+    let ones = builder.node("Expand", &[&one, &column_shape]);
+    let sums = builder.node("MatMul", &[&parts, &ones]);
+    let norms = if is_euclidean { builder.node("Sqrt", &[&sums]) } else { sums };
+    // A row of zeros stays as it is.
+    let norms = builder.with_floats("Max", &norms, &[f32::MIN_POSITIVE]);
+    Some(builder.node("Div", &[rows, &norms]))
+}
+
+fn imputer(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Option<String> {
+    let values = Some(floats(node, "imputed_value_floats")).filter(|values| !values.is_empty())?;
+    let is_gap = match attribute(node, "replaced_value_float").map_or(0.0, |gap| gap.f) {
+        gap if gap.is_nan() => builder.node("IsNaN", &[rows]),
+        gap => builder.with_floats("Equal", rows, &[gap]),
+    };
+    let values = builder.floats(values.to_vec(), &[1, values.len()]);
+    Some(builder.node("Where", &[&is_gap, &values, rows]))
+}
+
+/// Looks whole numbers up in a table that has the default at both ends. Isolation forests map their leaves with it.
+fn label_encoder(node: &NodeProto, keys: &str, builder: &mut GraphBuilder) -> Option<String> {
+    let (known, values) = (&attribute(node, "keys_int64s")?.ints, &attribute(node, "values_floats")?.floats);
+    let (below, above) = (known.iter().min()?.checked_sub(1)?, known.iter().max()?.checked_add(1)?);
+    let last = above.checked_sub(below).filter(|last| *last <= KEY_RANGE_MAX)?;
+    let mut table = vec![attribute(node, "default_float").map_or(-0.0, |default| default.f); last as usize + 1];
+    known.iter().zip(values).for_each(|(key, value)| table[(key - below) as usize] = *value);
+    let [below, above] = [below, above].map(|bound| builder.ints(vec![bound], &[]));
+    let raised = builder.node("Max", &[keys, &below]);
+    let clamped = builder.node("Min", &[&raised, &above]);
+    let index = builder.node("Sub", &[&clamped, &below]);
+    let table = builder.floats(table, &[last as usize + 1]);
+    Some(builder.node("Gather", &[&table, &index]))
+}
+
+/// Selects columns by constant indexes, or a label for each row from a constant list.
+fn feature_extractor(node: &NodeProto, graph: &GraphProto, builder: &mut GraphBuilder) -> Option<String> {
+    let [data, indexes] = &node.input[..] else { return None };
+    let flat = builder.ints(vec![-1], &[1]);
+    let indexes = builder.node("Reshape", &[indexes, &flat]);
+    let Some(list) = graph.initializer.iter().find(|constant| constant.name == *data && constant.dims.len() == 1)
+    else {
+        return Some(builder.node_with("Gather", &[data, &indexes], &[("axis", -1)]));
+    };
+    let labels = if list.string_data.is_empty() { builder.node("Gather", &[data, &indexes]) } else { indexes };
+    let one_row = builder.ints(vec![1, -1], &[2]);
+    Some(builder.node("Reshape", &[&labels, &one_row]))
+}
