@@ -82,7 +82,7 @@ CASES = [
     (LGBMClassifier(sigmoid=2, **LIGHT), lightgbm, ["two classes"], WRONG),
     (LGBMClassifier(linear_tree=True, **LIGHT), lightgbm, ["two classes"], WRONG),
     (LGBMClassifier(zero_as_missing=True, **LIGHT), lightgbm, ["zeros for gaps"], WRONG),
-    (LGBMClassifier(boosting_type="rf", subsample=0.9, subsample_freq=1, **LIGHT), lightgbm, CLASSES, UNSUPPORTED),
+    (LGBMClassifier(boosting_type="rf", subsample=0.9, subsample_freq=1, **LIGHT), lightgbm, CLASSES, WRONG),
     (svm.OneClassSVM(), scikit_learn, ["two classes"], UNSUPPORTED),
     (svm.SVC(), scikit_learn, ["two classes"], UNSUPPORTED),
 ]

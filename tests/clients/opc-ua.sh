@@ -33,9 +33,9 @@ sed -n '/^# telegraf.conf/,/^bucket/p' "$root/docs/reference/modbus.md" |
   sed "s/192.168.1.30:4840/127.0.0.1:$port/; s/:8800/:$http_port/" >telegraf.conf
 start_gateway </dev/null
 NO_PROXY='*' "$client_dir/telegraf" --config telegraf.conf >telegraf.log 2>&1 &
-wait_for_events 3
+wait_for_events 4
 stop_gateway
 
 expect "the events have the machine's name and the server's time" 'map([.subject, .time]) | unique' '[["oven-1", "2026-01-01T12:00:00Z"]]'
-expect "each node has its value, unless its status is bad" 'map(.data.fields | [del(.Quality), (.Quality | test("Good"))]) | unique' \
-  '[[{}, false], [{"running": true}, true], [{"temperature": 21.7}, true]]'
+expect "each node has its value, and the one with a bad status is left out" 'map(.data.fields | [del(.Quality), (.Quality | test("Good"))]) | unique' \
+  '[[{"running": true}, true], [{"temperature": 21.7}, true]]'

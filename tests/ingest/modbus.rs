@@ -37,8 +37,7 @@ fn read_command(url: &str, words: &str) -> (i32, String) {
 }
 
 async fn spoiled_replies_give_no_wrong_value(library: &str, transport: &str) {
-    // Late replies arrive in the pause after the timeout, during the next request, and after several requests.
-    let faults = ["late:0.45", "late:0.75", "late:2", "cut", "twice", "damaged", "closed"];
+    let faults = ["late:0.45", "late:0.75,0.7,0.02,0.9,0.5", "late:2", "cut", "twice", "damaged", "closed"];
     let device = ModbusDevice::start(library, transport, &faults[..if transport == "rtu" { 6 } else { 7 }]);
     let mut gateway = Gateway::builder().sections(&device.table("press", ALIKE)).start();
     device.wait_until_done();

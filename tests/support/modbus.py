@@ -5,8 +5,8 @@ usage: modbus.py (pymodbus | libmodbus) (tcp | rtu | rtu+tcp) DIRECTORY [FAULT .
 The server is unit 1. The holding registers 0 to 299 hold their address, and 300 and 301 the library's float 21.7. The
 input registers hold 1000 more. Every third of the 32 coils is on, and the discrete inputs are their opposite.
 
-Each FAULT spoils one reply, and REPLIES_BETWEEN good ones follow it: "late:SECONDS", "cut", "closed" (TCP only),
-"twice", "damaged", or "silent", which lasts. The relay then prints "done".
+Each FAULT spoils one reply, and REPLIES_BETWEEN good ones follow it: "cut", "closed" (TCP only), "twice", "damaged", or
+"late:SECONDS,…" with one number for each reply in a row. The relay then prints "done".
 """
 
 import asyncio
@@ -83,9 +83,8 @@ def ask_server(request):
 def schedule():
     for fault in faults:
         yield from [""] * REPLIES_BETWEEN
-        yield fault
-        while fault == "silent":
-            yield fault
+        kind, _, delays = fault.partition(":")
+        yield from (f"{kind}:{seconds}" for seconds in delays.split(","))
     yield from [""] * REPLIES_BETWEEN
     print("done", flush=True)
     while True:
@@ -106,7 +105,7 @@ def relay(client):
             if fault == "closed":
                 break
             damaged = reply[:4] + bytes([reply[4] ^ 1]) + reply[5:]
-            client.write({"cut": reply[:-1], "twice": reply * 2, "damaged": damaged, "silent": b""}.get(fault, reply))
+            client.write({"cut": reply[:-1], "twice": reply * 2, "damaged": damaged}.get(fault, reply))
     except (EOFError, OSError):
         pass
     client.close()

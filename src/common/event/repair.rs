@@ -9,16 +9,20 @@ use std::ops::Range;
 /// and jq 1.6 stop.
 const DEPTH_MAX: usize = 120;
 
-/// Numbers up to this length are within the range of every parser, unless their exponent has three digits.
+/// Numbers up to this length are within the range of every parser, unless they have an exponent.
 const NUMBER_BYTES_MAX: usize = 200;
 
 /// How C libraries, Python, JavaScript and Arduino print a float that is not finite, without its sign.
-const NOT_FINITE: [&str; 10] =
-    ["nan", "inf", "infinity", "ovf", "nan(ind)", "nan(snan)", "1.#inf", "1.#ind", "1.#qnan", "1.#snan"];
+const NOT_FINITE: [&str; 8] = ["nan", "inf", "infinity", "ovf", "1.#inf", "1.#ind", "1.#qnan", "1.#snan"];
+
+/// How Python, JavaScript, Lua and C print a missing value.
+const EMPTY: [&str; 5] = ["none", "undefined", "nil", "null", "(null)"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Flaw {
     NotFinite,
+    Empty,
+    BareWord,
     OutOfRange,
     Padding,
     NoCharacter,
@@ -30,6 +34,8 @@ impl Flaw {
     fn description(self) -> &'static str {
         match self {
             Self::NotFinite => "NaN or infinity became null",
+            Self::Empty => "a missing value became null",
+            Self::BareWord => "a word without quotes became a string",
             Self::OutOfRange => "a number beyond 64-bit floats became a string",
             Self::Padding => "zero bytes at the end of a string were removed",
             Self::NoCharacter => "zero bytes or invalid Unicode in a string became U+FFFD",
@@ -42,8 +48,8 @@ impl Flaw {
         let quoted =
             || serde_json::Value::from(String::from_utf8_lossy(original).replace('\0', "\u{fffd}")).to_string();
         match self {
-            Self::NotFinite => "null".into(),
-            Self::OutOfRange | Self::TooDeep => quoted().into(),
+            Self::NotFinite | Self::Empty => "null".into(),
+            Self::BareWord | Self::OutOfRange | Self::TooDeep => quoted().into(),
             Self::Padding => "".into(),
             Self::NoCharacter => "\u{fffd}".into(),
             Self::Unescaped => quoted().trim_matches('"').to_owned().into(),
@@ -70,11 +76,7 @@ pub fn repair(json: &[u8]) -> Option<(Vec<u8>, String)> {
 pub fn mask(json: &[u8]) -> Cow<'_, [u8]> {
     let mut masked = Cow::Borrowed(json);
     scan(json, &mut |range, flaw| match flaw {
-        Flaw::NotFinite => {
-            let word = &mut masked.to_mut()[range];
-            word.fill(b' ');
-            (word[0], word[word.len() - 1]) = (b'[', b']');
-        }
+        Flaw::NotFinite | Flaw::Empty | Flaw::BareWord => masked.to_mut()[range].fill(b'1'),
         Flaw::Padding | Flaw::NoCharacter | Flaw::Unescaped => masked.to_mut()[range].fill(b'_'),
         Flaw::OutOfRange | Flaw::TooDeep => {}
     });
@@ -86,7 +88,11 @@ pub fn is_not_finite(word: &[u8]) -> bool {
     let unsigned = word.strip_prefix(b"-").or_else(|| word.strip_prefix(b"+")).unwrap_or(word);
     // Microsoft's old C library pads with zeros to the requested precision.
     let end = unsigned.iter().rposition(|byte| *byte != b'0').map_or(0, |last| last + 1);
-    let name = if unsigned.starts_with(b"1.#") { &unsigned[..end] } else { unsigned };
+    let name = match unsigned {
+        [b'1', b'.', b'#', ..] => &unsigned[..end],
+        [_, _, _, b'(', .., b')'] => &unsigned[..3],
+        _ => unsigned,
+    };
     NOT_FINITE.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
@@ -95,9 +101,13 @@ type Report<'r> = &'r mut dyn FnMut(Range<usize>, Flaw);
 /// Reports the flaws in order. They do not overlap.
 fn scan(json: &[u8], report: Report<'_>) {
     let (mut at, mut depth, mut too_deep_from) = (0, 0_usize, 0);
+    let follows = |start: usize, bytes: &[u8]| json[..start].trim_ascii_end().last().is_some_and(|b| bytes.contains(b));
     while let Some(&byte) = json.get(at) {
         let start = at;
         at += 1;
+        if matches!(byte, b',' | b'}') && depth <= DEPTH_MAX && follows(start, b":") {
+            report(start..start, Flaw::Empty);
+        }
         match byte {
             b'"' if depth > DEPTH_MAX => at = scan_string(json, at, &mut |_, _| {}),
             b'"' => at = scan_string(json, at, report),
@@ -116,7 +126,10 @@ fn scan(json: &[u8], report: Report<'_>) {
             _ if ends_word(byte) || depth > DEPTH_MAX => {}
             _ => {
                 at += json[at..].iter().take_while(|byte| !ends_word(**byte)).count();
-                if let Some(flaw) = flaw_of_word(&json[start..at]) {
+                // A text such as `[INFO]` is no array, and an unquoted name is no value.
+                let is_value = || follows(start, b":,") && !json[at..].trim_ascii_start().starts_with(b":");
+                if let Some(flaw) = flaw_of_word(&json[start..at]).filter(|flaw| *flaw != Flaw::BareWord || is_value())
+                {
                     report(start..at, flaw);
                 }
             }
@@ -129,11 +142,20 @@ fn ends_word(byte: u8) -> bool {
 }
 
 fn flaw_of_word(word: &[u8]) -> Option<Flaw> {
-    let letter = word.iter().position(u8::is_ascii_alphabetic);
-    if letter.is_some() && is_not_finite(word) {
-        return Some(Flaw::NotFinite);
+    if matches!(word, b"true" | b"false" | b"null") {
+        return None;
     }
-    if word.len() <= NUMBER_BYTES_MAX && letter.is_none_or(|at| word.len() - at <= 3) {
+    if serde_json::from_slice::<serde::de::IgnoredAny>(word).is_err() {
+        let is_empty = EMPTY.iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()));
+        return Some(if is_not_finite(word) {
+            Flaw::NotFinite
+        } else if is_empty {
+            Flaw::Empty
+        } else {
+            Flaw::BareWord
+        });
+    }
+    if word.len() <= NUMBER_BYTES_MAX && !word.iter().any(u8::is_ascii_alphabetic) {
         return None;
     }
     let text = std::str::from_utf8(word).ok()?;
@@ -211,6 +233,17 @@ mod tests {
     }
 
     #[test]
+    fn other_words_become_null_or_strings() {
+        for word in ["", " ", "None", "undefined", "NULL", "nan(0x400000)"] {
+            assert_eq!(repaired(word.as_bytes()), Value::Null, "{word}");
+        }
+        for word in ["ERR", "?", "True", "007", ".5", "+5", "0x1F"] {
+            assert_eq!(repaired(word.as_bytes()), word);
+        }
+        assert_eq!((repair(b"[INFO]"), repair(b"{a:1,b:2}")), (None, None));
+    }
+
+    #[test]
     fn flawed_strings_keep_their_other_characters() {
         for (sent, expected) in [
             (&br#""AB\u0000\u0000""#[..], "AB"),
@@ -245,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn repaired_json_is_valid_whenever_masked_json_is(text in r#"\[("(a|\\|\\u|d8|dc|00|\x00|\n|°|\?){0,6}",|nan,|1e999,|\[|\],){0,6}0\]"#) {
+        fn repaired_json_is_valid_whenever_masked_json_is(text in r#"\[("(a|\\|\\u|d8|dc|00|\x00|\n|°|\?){0,6}",|nan,|None,|x,|1e999,|\[|\],){0,6}0\]"#) {
             let sent: Vec<u8> = text.bytes().map(|byte| if byte == b'?' { 0xff } else { byte }).collect();
             let masked = mask(&sent);
             prop_assert_eq!(masked.len(), sent.len());

@@ -105,17 +105,27 @@ impl<'a> Parser<'a> {
         json.close(b'}')?;
         json.key("fields")?.open(b'{')?;
         keys.clear();
-        let mut flaw = None;
+        let (mut flaw, mut first_error, mut has_reading) = (None, None, false);
         self.0 = self.0.trim_start_matches(' ');
         while keys.is_empty() || self.skip(',') {
             let key = self.key("a field key", &mut keys)?;
-            if let Some(word) = self.unusable_number() {
-                json.key(&key)?.value(())?;
-                flaw.get_or_insert_with(|| format!("the field {key:?} became null, because it was {word}"));
-            } else {
-                self.field_value(json.key(&key)?)?;
+            let is_quoted = self.0.starts_with('"');
+            match self.field_value(json.key(&key)?) {
+                Ok(()) => has_reading = true,
+                Err(error) if is_quoted => return Err(error),
+                Err(error) => {
+                    let word;
+                    (word, self.0) = self.word();
+                    json.value(())?;
+                    has_reading |= is_not_finite(word.as_bytes());
+                    first_error.get_or_insert(error);
+                    let word = truncate(word, QUOTE_BYTES_MAX);
+                    flaw.get_or_insert_with(|| format!("the field {key:?} became null, because it was {word:?}"));
+                }
             }
         }
+        // Without any reading, it is some other text with an equals sign.
+        first_error.filter(|_| !has_reading).map_or(Ok(()), Err)?;
         json.close(b'}')?;
         json.close(b'}')?;
         Ok(Point { json: json.finish(), timestamp: self.timestamp()?, host, flaw })
@@ -145,19 +155,6 @@ impl<'a> Parser<'a> {
     /// Splits the input behind a field value without quotes.
     fn word(&self) -> (&'a str, &'a str) {
         self.0.split_at(self.0.bytes().position(|byte| b", \t\r\n".contains(&byte)).unwrap_or(self.0.len()))
-    }
-
-    /// Consumes a number that is not finite or does not fit its type, as firmware prints it for a failed sensor.
-    fn unusable_number(&mut self) -> Option<&'a str> {
-        let (word, rest) = self.word();
-        let is_whole = |digits: &str| digits.parse::<i128>().is_ok();
-        let is_unusable = is_not_finite(word.as_bytes())
-            || match (word.strip_suffix('i'), word.strip_suffix('u')) {
-                (Some(digits), _) => digits.parse::<i64>().is_err() && is_whole(digits),
-                (_, Some(digits)) => digits.parse::<u64>().is_err() && is_whole(digits),
-                _ => word.contains(['e', 'E']) && word.parse().is_ok_and(f64::is_infinite),
-            };
-        is_unusable.then(|| self.0 = rest).map(|()| word)
     }
 
     fn field_value(&mut self, json: &mut JsonWriter) -> Result {
@@ -274,11 +271,11 @@ mod tests {
 
     #[test]
     fn unusable_number_in_line_protocol_costs_only_its_field() {
-        for word in ["nan", "-Inf", "ovf", "1e999", "9223372036854775808i", "-1u"] {
+        for word in ["nan", "-Inf", "ovf", "1e999", "9223372036854775808i", "-1u", "", "None"] {
             let line = format!("m b={word},a=17.1 5");
             assert_eq!(one(&line).unwrap()["fields"], json!({"a": 17.1, "b": null}));
             let flaw = lines(line.as_bytes()).next().unwrap().point.unwrap().flaw.unwrap();
-            assert!(flaw.contains("\"b\"") && flaw.ends_with(word), "{flaw}");
+            assert!(flaw.contains("\"b\"") && flaw.ends_with(&format!("{word:?}")), "{flaw}");
         }
     }
 
@@ -292,6 +289,7 @@ mod tests {
             ("m,t= v=1", "a tag value"),
             ("m v=1,", "a field key"),
             ("m v=open", "found \"open\""),
+            ("m v=1e999", "a 64-bit number"),
             ("m v=1 12:00", "timestamp"),
             ("m v=\"a\"5", "timestamp"),
             ("m v=1,v=2", "duplicate key \"v\""),

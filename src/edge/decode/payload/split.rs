@@ -4,17 +4,15 @@
 
 use super::json::{Result, too_large};
 use super::{EVENTS_MAX, MessageContext, error_extension, set_extension, with_json};
-use crate::json_parts::{elements, members, range_in};
+use crate::json_parts::{elements, members, text};
 use tidegate_common::event::data::json_range;
-use tidegate_common::event::repair::mask;
 use tidegate_common::event::{Event, record};
 
 /// Makes an event of each object in an array. Any other payload stays as it is.
 pub(super) fn array(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) -> Result<Vec<Event>> {
     let json = &raw.data[json_range(&raw.data)];
-    let masked = mask(json);
-    match objects(&masked) {
-        Some(objects) => events(raw, (json, &masked), objects.into_iter().map(|part| (None, part)), context, bytes_max),
+    match objects(json) {
+        Some(objects) => events(raw, objects.into_iter().map(|part| (None, part)), context, bytes_max),
         None => Ok(vec![raw.clone()]),
     }
 }
@@ -25,17 +23,16 @@ pub(super) fn array(raw: &Event, context: &MessageContext<'_>, bytes_max: usize)
 /// one device, in the member `device`.
 pub(super) fn by_device(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) -> Result<Vec<Event>> {
     let json = &raw.data[json_range(&raw.data)];
-    let masked = mask(json);
-    let mut devices = members(&masked).map_err(|e| format!("{e}; send a JSON object with a member for each device"))?;
+    let mut devices = members(json).map_err(|e| format!("{e}; send a JSON object with a member for each device"))?;
     if matches!(context.message.topic.rsplit('/').next(), Some("connect" | "disconnect")) {
         let member = devices.iter().find(|(name, _)| name == "device");
-        let name: Option<String> = member.and_then(|(_, json)| serde_json::from_slice(json).ok());
-        devices = name.map(|name| (name, &masked[..])).into_iter().collect();
+        let name = member.filter(|(_, json)| json.starts_with(b"\"")).map(|(_, json)| text(json));
+        devices = name.map(|name| (name, json)).into_iter().collect();
     }
     let parts = devices.iter().flat_map(|(device, value)| {
         objects(value).unwrap_or_else(|| vec![value]).into_iter().map(|part| (Some(device.as_str()), part))
     });
-    events(raw, (json, &masked), parts, context, bytes_max)
+    events(raw, parts, context, bytes_max)
 }
 
 /// Returns the elements of an array that has at least one object.
@@ -43,10 +40,9 @@ fn objects(json: &[u8]) -> Option<Vec<&[u8]>> {
     elements(json).ok().filter(|all| all.iter().any(|element| element.starts_with(b"{")))
 }
 
-/// Builds the events for `parts`, which are slices of `masked` with the name of their device.
+/// Builds the events for `parts`, which may name their device.
 fn events<'p>(
     raw: &Event,
-    (json, masked): (&[u8], &[u8]),
     parts: impl Iterator<Item = (Option<&'p str>, &'p [u8])>,
     context: &MessageContext<'_>,
     bytes_max: usize,
@@ -56,8 +52,7 @@ fn events<'p>(
         if events.len() == EVENTS_MAX {
             return Err(format!("the message has more than {EVENTS_MAX} readings; send fewer in one message"));
         }
-        let data = range_in(masked, part).map_or(part, |range| &json[range]);
-        let mut event = Event { id: format!("{}.{}", raw.id, events.len() + 1), ..with_json(raw, data.to_vec(), None) };
+        let mut event = Event { id: format!("{}.{}", raw.id, events.len() + 1), ..with_json(raw, part.to_vec(), None) };
         event.check()?;
         if let Some(device) = device {
             (context.confine)(event.subject.insert(device.to_owned()));
@@ -65,6 +60,8 @@ fn events<'p>(
                 event.subject.clone_from(&raw.subject);
                 let reason = format!("the device's name is empty, too long or not printable: {device:?}");
                 set_extension(&mut event, error_extension(&reason), context);
+            } else if device.contains('\u{fffd}') {
+                set_extension(&mut event, error_extension("the device's name is not UTF-8"), context);
             }
         }
         bytes += record::encoded_len(&event);

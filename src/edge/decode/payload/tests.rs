@@ -290,12 +290,13 @@ fn boolean_array_with_set_padding_bits_keeps_its_bytes_and_reveals_its_sender() 
 #[test]
 fn damaged_sparkplug_metric_costs_only_itself() {
     let decoders = Decoders::default();
-    let latin1 = metric(&[nested(1, "unit"), number(4, 12), nested(15, b"\xb0C")]);
-    let nameless = metric(&[nested(1, b"K\xfchler")]);
+    let latin1 = metric(&[nested(1, b"\xb5"), number(4, 12), nested(15, b"\xb0C")]);
+    let nameless = metric(&[vec![0x10]]);
     send(&decoders, "NBIRTH/n", &[nameless.clone(), defined("a", 1, 3)].concat());
     let event = send(&decoders, "NDATA/n", &[latin1, nameless, reading(1, 7)].concat());
     let metrics = &data(&event)["metrics"];
-    assert_eq!((&metrics[0]["value"], &metrics[1]["raw"]), (&json!("\u{fffd}C"), &json!("CgZL/GhsZXI=")));
+    assert_eq!((&metrics[0]["value"], &metrics[1]["raw"]), (&json!("\u{fffd}C"), &json!("EA==")));
+    assert_eq!(metrics[0]["name"], "\u{fffd}");
     assert_eq!((&metrics[2]["name"], error(&event).is_some()), (&json!("a"), true));
 }
 
@@ -303,12 +304,13 @@ fn damaged_sparkplug_metric_costs_only_itself() {
 fn each_reading_in_json_gets_its_own_event_with_its_bytes_and_time() {
     let (first, second) = (r#"{"ts":1767268800000,"values":{"t":nan}}"#, r#"{"ts":5,"values":{}}"#);
     let array = format!("[{first}, {second}]");
-    let of_gateway = format!(r#"{{"\u0007":{first},"oven":[{second}]}}"#);
+    let of_gateway = format!(r#"{{"\u0007":{first},"oven\u0000":[{second}]}}"#);
     for (format, payload) in [(Payload::JsonArray, array), (Payload::ThingsBoardGateway, of_gateway)] {
         let events = decode(&Decoders::default(), format, "a", "telemetry", format!("{payload}\0").as_bytes());
         let found: Vec<_> = events.iter().map(|event| (&event.data[..], event.time.unix_ms())).collect();
         assert_eq!(found, [(first.as_bytes(), 1_767_268_800_000), (second.as_bytes(), NOW_MS)]);
         assert!(events[1].extensions.contains(&(SENT_TIME.to_owned(), "5".to_owned())));
+        assert_eq!(events[1].key() == "oven", format == Payload::ThingsBoardGateway);
         assert_eq!(error(&events[0]).is_some(), format == Payload::ThingsBoardGateway);
     }
     for other in ["[1,2]", "[]", "ON"] {

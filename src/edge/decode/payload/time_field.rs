@@ -1,26 +1,25 @@
 //! Reads the time of an event from a field of its JSON data. [pure]
 
-use crate::json_parts::find;
+use crate::json_parts::{self, find};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::data::json_range;
-use tidegate_common::event::repair::mask;
 use tidegate_common::sys::text::truncate;
 
-/// Unix time in September 2001, in seconds. A device that reports an earlier time has not set its clock.
-const SECONDS_MIN: i64 = 1_000_000_000;
+/// The years 2001 to 2096, in Unix milliseconds. A clock that is not set starts at 0, or has all its 32 bits set.
+const PLAUSIBLE_MS: std::ops::Range<i64> = 1_000_000_000_000..4_000_000_000_000;
 
 const QUOTE_BYTES_MAX: usize = 64;
 
 /// Returns the time in the first of the fields that `data` has. The error is the text of a value that is no usable time.
 pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, String>> {
-    let json = mask(&data[json_range(data)]);
-    let value = pointers.iter().find_map(|pointer| find(&json, pointer).filter(|value| *value != b"null"))?;
-    let text = serde_json::from_slice(value).unwrap_or_else(|_| String::from_utf8_lossy(value).into_owned());
-    let time = unix_time(&text).or_else(|| with_offset(&text)).filter(|time| time.unix_ms() >= SECONDS_MIN * 1000);
+    let json = &data[json_range(data)];
+    let value = pointers.iter().find_map(|pointer| find(json, pointer).filter(|value| *value != b"null"))?;
+    let text = json_parts::text(value);
+    let time = unix_time(&text).or_else(|| with_offset(&text)).filter(|time| PLAUSIBLE_MS.contains(&time.unix_ms()));
     Some(time.ok_or_else(|| truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ")))
 }
 
-/// Parses seconds, milliseconds, microseconds or nanoseconds. From 2001 to 2262, they have 10, 13, 16 and 19 digits.
+/// Parses seconds, milliseconds, microseconds or nanoseconds. In those years, they have 10, 13, 16 and 19 digits.
 fn unix_time(text: &str) -> Option<Timestamp> {
     let expanded = text.contains(['e', 'E']).then(|| text.parse::<f64>().map(|number| number.to_string()));
     let expanded = expanded.transpose().ok()?;
@@ -57,6 +56,7 @@ mod tests {
             "1.76726880025e12",
             "\"1767268800250\"",
             "1767268800250000",
+            "\"2026-01-01T12:00:00.25Z\\u0000\"",
             "1767268800250000000",
             "\"2026-01-01T13:00:00.25+01:00\"",
             "\"2026-01-01 13:00:00.25+0100\"",
@@ -67,9 +67,16 @@ mod tests {
 
     #[test]
     fn time_field_refuses_local_times_and_clocks_that_are_not_set() {
-        for value in
-            ["12.5", "0", "-176726880", "9999999999", "\"2026-01-01T13:00:00\"", "\"1970-01-01T00:00:09Z\"", "true"]
-        {
+        for value in [
+            "12.5",
+            "0",
+            "-176726880",
+            "4294967295",
+            "nan",
+            "\"2026-01-01T13:00:00\"",
+            "\"1970-01-01T00:00:09Z\"",
+            "true",
+        ] {
             assert_eq!(of(value), Some(Err(value.trim_matches('"').to_owned())));
         }
         assert_eq!(of("null"), None);

@@ -267,18 +267,17 @@ fn plain(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Eve
 
 /// Decodes a `text/plain` body, which is JSON, lines of JSON objects, Influx line protocol, or the text of one event.
 fn text(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
-    let is_object =
-        |line: &str| line.starts_with('{') && matches!(Readable::new(None, line.as_bytes()).data(), Data::Json(_));
-    let is_lines = |text: &str| {
-        text.trim_ascii_start().starts_with('{')
-            && text.lines().map(str::trim_ascii).all(|line| line.is_empty() || is_object(line))
+    let is_object = |line: &[u8]| line.starts_with(b"{") && json::peek(line).is_ok();
+    let is_lines = |text: &[u8]| {
+        text.trim_ascii_start().starts_with(b"{")
+            && text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).all(|line| line.is_empty() || is_object(line))
     };
     let event = match Readable::new(None, body).data() {
         Data::Empty => return Err(no_event()),
-        Data::Json(_) => decode_line(context, &json::trim(body))?,
-        Data::Text(text) if is_lines(text) => return lines(context, &json::trim(body)),
+        Data::Json(_) if json::peek(&json::trim(body)).is_ok() => decode_line(context, &json::trim(body))?,
+        _ if is_lines(&json::trim(body)) => return lines(context, &json::trim(body)),
         _ if influx::is_line_protocol(body) => return influx::decode(&InfluxOptions::default(), context, body),
-        Data::Text(_) | Data::Binary(_) => {
+        _ => {
             let (datacontenttype, data) = (Some(datacontenttype), body.clone());
             context.finish(PartialEvent { datacontenttype, data, ..PartialEvent::default() }, Some(TYPE_DEFAULT))?
         }

@@ -3,24 +3,28 @@
 //! tokio-modbus 0.17 stays one reply behind after a late one, so its client is dropped after anything but a reply or an
 //! exception. Over TCP that settles it, because the connection goes with it.
 //!
-//! An RTU reply does not say which request it answers, and a serial port cannot be closed on it. After a failure, the
-//! line must therefore fall silent for one `timeout`. The next reply of that unit may still be the late one, so it is
-//! thrown away, and the line must fall silent again.
+//! An RTU reply does not say which request it answers, and a serial port cannot be closed on it. A unit that has left a
+//! request unanswered therefore gets no other until its late reply was seen, or is long overdue. In case it comes even
+//! later, the unit's next reply is thrown away, and the line must then fall silent.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{self, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rustix::fs::{Mode, OFlags};
 use rustix::termios::{self, ControlModes, InputModes, OptionalActions};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_modbus::client::{Client as _, Context, rtu, tcp};
 use tokio_modbus::slave::SlaveContext as _;
 use tokio_modbus::{Request, Response, Slave};
@@ -30,6 +34,13 @@ use tidegate_config::units::format_duration;
 
 /// Maximum number of pauses in which an RTU line may still carry bytes before a request fails.
 const NOISY_PAUSES_MAX: usize = 4;
+
+/// An RTU reply is overdue after this many timeouts, but not before the minimum.
+const OVERDUE_TIMEOUTS: u32 = 5;
+const OVERDUE_MIN: Duration = Duration::from_secs(5);
+
+/// Maximum time for which an RTU line must be silent after a failure. A shorter timeout replaces it.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Minimum silence between RTU frames (Modbus over Serial Line 1.02, §2.5.1.1).
 const FRAME_GAP_MIN: Duration = Duration::from_micros(1750);
@@ -42,6 +53,8 @@ pub enum ReadError {
     Unreachable(String),
     #[error("no complete reply within {}; check the unit, or raise the timeout", format_duration(*.0))]
     Timeout(Duration),
+    #[error("an earlier request is still without a reply")]
+    Unanswered,
     #[error("the connection was closed")]
     Closed,
     #[error("the reply is damaged or belongs to another request")]
@@ -74,8 +87,18 @@ pub struct Line {
     rtu: Option<(File, (u32, Parity, u8))>,
     /// How long the line must be silent before the next request, because a reply may be on its way.
     silence: Duration,
-    /// The units that have left an RTU request unanswered.
-    owing: BTreeSet<u8>,
+    units: BTreeMap<u8, UnitState>,
+}
+
+/// What an RTU unit may still send.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnitState {
+    /// Its last reply answered the last request.
+    InStep,
+    /// It owes a reply, which is overdue at this time.
+    Owing(Instant),
+    /// It might owe one, also to an earlier process.
+    Doubtful,
 }
 
 impl Line {
@@ -91,9 +114,9 @@ impl Line {
 
     async fn read_once(&mut self, device: &Modbus, span: Span) -> Result<Vec<u16>, ReadError> {
         let Endpoint::Tcp(address) = &device.url else {
-            if self.owing.contains(&device.unit) {
+            if self.units.get(&device.unit) != Some(&UnitState::InStep) {
                 self.read_rtu(device, span).await.map(drop).or_else(ReadError::unless_exception)?;
-                self.silence = device.timeout;
+                self.silence = device.timeout.min(SILENCE_MAX);
             }
             return self.read_rtu(device, span).await;
         };
@@ -121,22 +144,69 @@ impl Line {
             }
         };
         let frame_gap = (Duration::from_secs(FRAME_GAP_BITS.into()) / device.baud).max(FRAME_GAP_MIN);
-        wait_for_silence(&port, self.silence.max(device.delay).max(frame_gap)).await?;
-        self.silence = device.timeout;
-        self.owing.insert(device.unit);
+        self.wait_for_silence(&port, self.silence.max(device.delay).max(frame_gap)).await?;
+        self.silence = Duration::ZERO;
+        if matches!(self.units.get(&device.unit), Some(UnitState::Owing(overdue)) if Instant::now() < *overdue) {
+            self.rtu = Some((port, device.serial_settings()));
+            return Err(ReadError::Unanswered);
+        }
+        let overdue = Instant::now() + (device.timeout * OVERDUE_TIMEOUTS).max(OVERDUE_MIN);
+        self.units.insert(device.unit, UnitState::Owing(overdue));
+        self.silence = device.timeout.min(SILENCE_MAX);
         // These types only read and write a descriptor that does not block, so they also serve a terminal or a socket.
         let reader = pipe::Receiver::from_file_unchecked(port.try_clone()?)?;
         let writer = pipe::Sender::from_file_unchecked(port.try_clone()?)?;
+        let sender = Arc::new(OnceLock::new());
+        let reader = FirstByte(reader, sender.clone());
         let result = request(&mut rtu::attach(tokio::io::join(reader, writer)), device, span).await;
         if is_answer(&result) {
             self.silence = Duration::ZERO;
-            self.owing.remove(&device.unit);
+            self.units.insert(device.unit, UnitState::InStep);
+        } else if let Some(unit) = sender.get() {
+            self.note_reply_of(*unit);
         }
         let is_serial = matches!(device.url, Endpoint::Serial(_));
         if is_answer(&result) || is_serial && result != Err(ReadError::Closed) {
             self.rtu = Some((port, device.serial_settings()));
         }
         result
+    }
+
+    /// Discards input until none has arrived for `pause`.
+    async fn wait_for_silence(&mut self, port: &File, pause: Duration) -> Result<(), ReadError> {
+        for _ in 0..NOISY_PAUSES_MAX {
+            sleep(pause).await;
+            let mut bytes = [0; 4096];
+            match (&*port).read(&mut bytes) {
+                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
+                Ok(0) | Err(_) => return Err(ReadError::Closed),
+                Ok(_) => self.note_reply_of(bytes[0]),
+            }
+        }
+        Err(ReadError::Noisy)
+    }
+
+    /// Records a frame that was not the expected reply. Its first byte names the unit.
+    fn note_reply_of(&mut self, unit: u8) {
+        self.units.insert(unit, UnitState::Doubtful);
+    }
+}
+
+/// Remembers the first byte that it reads.
+#[derive(Debug)]
+struct FirstByte(pipe::Receiver, Arc<OnceLock<u8>>);
+
+impl AsyncRead for FirstByte {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut task::Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.0).poll_read(cx, buffer);
+        if let Some(first) = buffer.filled().first() {
+            self.1.get_or_init(|| *first);
+        }
+        polled
     }
 }
 
@@ -196,8 +266,11 @@ fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
     let open = || {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let port = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-        port.try_lock()
-            .map_err(|_| io::Error::other("another program uses it; to ask through a running gateway, use --node"))?;
+        port.try_lock().map_err(|_| {
+            io::Error::other(
+                "it is in use, by another program or under another name; to ask through a running gateway, use --node",
+            )
+        })?;
         let mut settings = termios::tcgetattr(&port).map_err(|_| io::Error::other("it is not a serial port"))?;
         settings.make_raw();
         settings.set_speed(device.baud)?;
@@ -216,17 +289,4 @@ fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
         let remedy = if is_hidden { "; see \"Serial ports\" in docs/reference/modbus.md" } else { "" };
         ReadError::Unreachable(format!("cannot open {}: {e}{remedy}", path.display()))
     })
-}
-
-/// Discards input until none has arrived for `pause`.
-async fn wait_for_silence(port: &File, pause: Duration) -> Result<(), ReadError> {
-    for _ in 0..NOISY_PAUSES_MAX {
-        sleep(pause).await;
-        match (&*port).read(&mut [0; 4096]) {
-            Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
-            Ok(0) | Err(_) => return Err(ReadError::Closed),
-            Ok(_) => {}
-        }
-    }
-    Err(ReadError::Noisy)
 }

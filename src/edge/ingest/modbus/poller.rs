@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 use tokio::time::{Instant, sleep_until};
 
 use super::line::ReadError;
-use super::registers::{Block, decode, has_changed, plan};
+use super::registers::{Block, decode, flaw, has_changed, plan};
 use super::{Device, DeviceMetrics, PollContext};
 use crate::ingest::busy_retry;
 use tidegate_common::event::{Event, Timestamp};
@@ -21,10 +21,6 @@ use tidegate_storage::outbox::AppendError;
 
 /// Maximum time until a device is tried again that has not been read yet. It lets a trial see a second attempt.
 const FIRST_READ_RETRY: Duration = Duration::from_secs(5);
-
-/// After this many polls without a reply, a device leaves a shared line to the others for this many timeouts.
-const SILENT_POLLS: u32 = 3;
-const SILENT_TIMEOUTS: u32 = 10;
 
 /// Time after which reads that a device has refused as a whole are tried again.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(600);
@@ -44,7 +40,6 @@ struct Poll {
     /// In the order of `modbus.values`. `None` is a value that could not be read.
     values: Vec<Option<Json>>,
     problems: Vec<String>,
-    is_silent: bool,
 }
 
 impl Poller {
@@ -55,23 +50,20 @@ impl Poller {
 
     pub(super) async fn run(mut self) {
         let (device, mut due) = (self.device.clone(), Instant::now());
-        let (config, mut silent_polls) = (&device.config, 0_u32);
+        let config = &device.config;
         loop {
-            let Poll { values, mut problems, is_silent } = self.poll().await;
+            let Poll { values, mut problems } = self.poll().await;
             let is_read = values.iter().any(Option::is_some);
             if let Err(error) = self.store(values, &problems, due).await {
                 problems.insert(0, format!("a poll was not stored: {error}"));
                 self.metrics.unstored.inc();
             }
             let was_ever_read = self.report(is_read, &problems);
-            silent_polls = if is_silent && !is_read { silent_polls.saturating_add(1) } else { 0 };
-            let is_in_the_way = silent_polls >= SILENT_POLLS && Arc::strong_count(&device.line) > 1;
-            let rest = if is_in_the_way { config.timeout * SILENT_TIMEOUTS } else { Duration::ZERO };
             let period = if was_ever_read { config.interval } else { config.interval.min(FIRST_READ_RETRY) };
             // All devices count from one moment, so that their events share a write to the disk.
-            let earliest = self.context.epoch.elapsed() + rest;
-            let into_period = Duration::from_nanos((earliest.as_nanos() % period.as_nanos()) as u64);
-            due = self.context.epoch + earliest - into_period + period;
+            let now = self.context.epoch.elapsed();
+            let into_period = Duration::from_nanos((now.as_nanos() % period.as_nanos()) as u64);
+            due = self.context.epoch + now - into_period + period;
             sleep_until(due).await;
         }
     }
@@ -81,7 +73,7 @@ impl Poller {
         if self.blocks.is_empty() || self.planned_at.elapsed() > REPLAN_INTERVAL {
             (self.blocks, self.planned_at) = (plan(config, 0..config.values.len()), Instant::now());
         }
-        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new(), is_silent: false };
+        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new() };
         let mut left = VecDeque::from(std::mem::take(&mut self.blocks));
         let mut line = self.device.line.lock().await;
         while let Some(block) = left.pop_front() {
@@ -93,7 +85,7 @@ impl Poller {
                     for (index, value) in values.iter().map(|index| (*index, &config.values[*index])) {
                         let start = usize::from(value.address - span.address);
                         let decoded = decode(value, &registers[start..][..value.width().into()]);
-                        poll.problems.extend(decoded.is_null().then(|| format!("{}: NaN or infinity", value.name)));
+                        poll.problems.extend(flaw(&decoded).map(|flaw| format!("{}: {flaw}", value.name)));
                         poll.values[index] = Some(decoded);
                     }
                 }
@@ -105,9 +97,12 @@ impl Poller {
                 }
                 Err(error @ ReadError::Exception(..10 | 12..)) => poll.problems.push(format!("{}: {error}", names())),
                 Err(error) => {
-                    // The other reads would fail as slowly. They come first next time, in case only this one does.
-                    poll.is_silent = true;
                     poll.problems.push(format!("{span}: {error}"));
+                    if error == ReadError::Unanswered {
+                        self.blocks.extend([block].into_iter().chain(left));
+                        break;
+                    }
+                    // The other reads would fail as slowly. They come first next time, in case only this one does.
                     self.blocks.extend(left.drain(..));
                 }
             }

@@ -64,6 +64,15 @@ pub fn decode(value: &Value, registers: &[u16]) -> Json {
     }
 }
 
+/// Says what [`decode`] had to replace in a value.
+pub fn flaw(decoded: &Json) -> Option<&'static str> {
+    match decoded {
+        Json::Null => Some("NaN or infinity became null"),
+        Json::String(text) if text.contains('\u{fffd}') => Some("bytes that are not UTF-8 became U+FFFD"),
+        _ => None,
+    }
+}
+
 /// Adds the offset, and rounds to the 15 digits that both summands have. 217 × 0.1 is then 21.7.
 fn scaled(product: f64, offset: f64) -> f64 {
     let decimals = 14.0 - product.abs().max(offset.abs()).log10().floor();

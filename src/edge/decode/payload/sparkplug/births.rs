@@ -82,7 +82,7 @@ fn collect(message: &Bytes, prefix: &str, depth: usize, all: &mut Vec<Definition
     for metric in proto::list(message, METRICS) {
         let metric = proto::decode::<Metric>(&metric?).ok();
         let Some(metric) = metric.filter(|metric| !metric.name.is_empty()) else { continue };
-        let path = [prefix, &metric.name].concat();
+        let path = [prefix, &String::from_utf8_lossy(&metric.name)].concat();
         *bytes_left = bytes_left
             .checked_sub(path.len() + METRIC_BYTES)
             .ok_or("the metric names take too much memory; define fewer metrics in one birth")?;

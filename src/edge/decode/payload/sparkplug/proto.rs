@@ -126,8 +126,8 @@ macro_rules! with_scalar {
 }
 
 with_scalar!(Metric ["10" "11" "12" "13" "14" "15"] {
-    #[prost(string, tag = "1")]
-    pub name: String,
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: Bytes,
     #[prost(uint64, optional, tag = "2")]
     pub alias: Option<u64>,
     #[prost(uint64, optional, tag = "3")]
@@ -217,7 +217,7 @@ pub fn is_invalid(error: &str) -> bool {
 
 /// Encodes the command that makes an edge node repeat its birth messages.
 pub fn rebirth_command(now_ms: u64) -> Bytes {
-    let (name, timestamp) = ("Node Control/Rebirth".to_owned(), Some(now_ms));
+    let (name, timestamp) = ("Node Control/Rebirth".into(), Some(now_ms));
     let metric = Metric { name, timestamp, datatype: 11, boolean_value: Some(true), ..Metric::default() };
     let mut payload = Payload { timestamp, ..Payload::default() }.encode_to_vec();
     prost::encoding::message::encode(METRICS, &metric, &mut payload);

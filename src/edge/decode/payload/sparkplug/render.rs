@@ -1,5 +1,6 @@
 //! Writes a Sparkplug B payload as JSON, with the names and data types of its birth message. [pure]
 
+use std::borrow::Cow;
 use std::io::Read;
 
 use base64::Engine as _;
@@ -79,6 +80,10 @@ pub fn render(
     out.json.optional("uuid", payload.uuid.as_deref())?;
     out.json.optional("body", payload.body.as_ref().map(|body| STANDARD.encode(body)))?;
     out.metrics(message, "", 0)?;
+    if out.reverses_bits && !reverses_bits {
+        // The arrays before the one that revealed it are in doubt too.
+        return render(message, topic, birth, true, bytes_max);
+    }
     out.json.optional("payload_base64", out.has_extension.then(|| STANDARD.encode(message)))?;
     out.json.close(b'}')?;
     let time_ms = payload.timestamp.filter(|ms| *ms != 0).or(out.newest_ms);
@@ -133,6 +138,19 @@ impl Renderer<'_> {
         })
     }
 
+    fn key(&mut self, bytes: &[u8]) -> Result<&mut JsonWriter> {
+        let key = self.text(bytes);
+        self.json.key(&key)
+    }
+
+    fn text<'t>(&mut self, bytes: &'t [u8]) -> Cow<'t, str> {
+        let text = String::from_utf8_lossy(bytes);
+        if matches!(text, Cow::Owned(_)) {
+            self.flaw.get_or_insert_with(|| "bytes that are not UTF-8 became U+FFFD".to_owned());
+        }
+        text
+    }
+
     /// Writes bytes that cannot be read, and the reason.
     fn raw(&mut self, bytes: &[u8], reason: &str) -> Result {
         self.flaw.get_or_insert_with(|| format!("{reason}; its bytes are in \"raw\""));
@@ -142,11 +160,12 @@ impl Renderer<'_> {
 
     fn metric(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
         let (metric, birth): (Metric, _) = (self.decode(message, 18)?, self.birth);
-        let (name, defined) = if metric.name.is_empty() {
+        let sent_name = self.text(&metric.name);
+        let (name, defined) = if sent_name.is_empty() {
             let defined = metric.alias.and_then(|alias| birth.by_alias(alias));
             defined.and_then(|d| Some((d.path.strip_prefix(prefix)?, d))).unzip()
         } else {
-            (Some(metric.name.as_str()), birth.by_path(&[prefix, &metric.name].concat()))
+            (Some(&*sent_name), birth.by_path(&[prefix, &sent_name].concat()))
         };
         let datatype = if metric.datatype == 0 { defined.map_or(0, |d| d.datatype) } else { metric.datatype };
         self.lacks_birth |= name.is_none();
@@ -205,7 +224,7 @@ impl Renderer<'_> {
         let DataSet { types } = self.decode(message, 4)?;
         self.json.key("value")?.open(b'{')?;
         self.json.key("columns")?;
-        self.array(message, proto::COLUMNS, &mut |out, column| out.json.value(text(column)?))?;
+        self.array(message, proto::COLUMNS, &mut |out, column| out.scalar(Some(Scalar::Text(column)), 0))?;
         self.json.key("types")?.open(b'[')?;
         types.iter().try_for_each(|datatype| self.json.value(proto::type_name(*datatype)))?;
         self.json.close(b']')?;
@@ -227,7 +246,7 @@ impl Renderer<'_> {
         self.json.open(b'{')?;
         for value in proto::list(message, proto::PROPERTY_VALUES) {
             let value: PropertyValue = self.decode(&value?, 10)?;
-            self.json.key(text(&keys.next().ok_or_else(|| proto::invalid("a property has no name"))??)?)?;
+            self.key(&keys.next().ok_or_else(|| proto::invalid("a property has no name"))??)?;
             match (&value.set_value, &value.sets_value) {
                 (Some(set), _) => self.properties(set, depth)?,
                 (_, Some(sets)) => {
@@ -236,7 +255,7 @@ impl Renderer<'_> {
                 _ => self.scalar(value.scalar().filter(|_| !value.is_null), value.datatype)?,
             }
         }
-        keys.try_for_each(|key| self.json.key(text(&key?)?)?.value(()))?;
+        keys.try_for_each(|key| self.key(&key?)?.value(()))?;
         self.json.close(b'}')
     }
 
@@ -310,11 +329,8 @@ impl Renderer<'_> {
             Some(Scalar::Double(number)) => json.value(if number > 0.0 { "Infinity" } else { "-Infinity" }),
             Some(Scalar::Boolean(flag)) => json.value(flag),
             Some(Scalar::Text(bytes)) => {
-                let text = String::from_utf8_lossy(bytes);
-                if text.as_bytes() != bytes {
-                    self.flaw.get_or_insert_with(|| "bytes that are not UTF-8 became U+FFFD".to_owned());
-                }
-                json.value(text)
+                let text = self.text(bytes);
+                self.json.value(text)
             }
         }
     }
@@ -355,8 +371,4 @@ fn signed(bits: u64, width: u32) -> i64 {
     let needed = u64::BITS - bits.leading_zeros();
     let unused = [width, 32].into_iter().find(|width| needed <= *width).map_or(0, |width| u64::BITS - width);
     ((bits << unused) as i64) >> unused
-}
-
-fn text(bytes: &[u8]) -> Result<&str> {
-    std::str::from_utf8(bytes).map_err(proto::invalid)
 }
