@@ -9,6 +9,9 @@ package tidegate
 # The domains that gateways may connect to, including subdomains.
 our_hosts := ["example.com"]
 
+# The first numbers of the addresses that Modbus devices may have. Modbus has no TLS.
+plant_networks := ["10.", "192.168."]
+
 # The outbox must hold a weekend of telemetry while the uplink is down.
 least_outbox_bytes := (100 * 1024) * 1024
 
@@ -40,6 +43,12 @@ deny contains sprintf("%s: %s is not one of our hosts", [server.key, host(server
 	not ours(host(server.url))
 }
 
+deny contains sprintf("modbus.url: %s is not one of our hosts", [host(device.url)]) if {
+	some device in input.modbus
+	not startswith(device.url, "rtu://")
+	not in_plant(host(device.url))
+}
+
 deny contains "outbox.max_bytes is less than 100 MiB" if input.outbox.max_bytes < least_outbox_bytes
 
 deny contains "outbox.durability must stay \"disk\"" if input.outbox.durability != "disk"
@@ -49,6 +58,12 @@ deny contains "identity.mode must not be \"open\"" if input.identity.mode == "op
 deny contains "tls.client_certificates must not be \"off\"" if input.tls.client_certificates == "off"
 
 deny contains "uplink.token: write the token into a file on the gateway, as token_file" if input.uplink.token
+
+in_plant(host) if {
+	trim(host, "0123456789.") == ""
+	some network in plant_networks
+	startswith(host, network)
+}
 
 # scheme://host:port
 host(url) := split(split(url, "://")[1], ":")[0]

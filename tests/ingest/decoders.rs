@@ -169,7 +169,7 @@ async fn influxdb_clients_can_probe_and_log_in_with_query_parameters() {
         ("/write?db=rtl&u=radio&p=wrong", "m v=0", 401),
         ("/write?db=rtl&p=se%20cret&u=radio&new=1", "m a=17.1,b=nan", 204),
     ] {
-        assert_eq!(gateway.post_text(path, TELEGRAF, body).0, status, "{path}");
+        assert_eq!(gateway.post_text(path, ("authorization", "Token (null)"), body).0, status, "{path}");
     }
     assert!(!gateway.log().contains("cret&"));
     let [event] = &gateway.stop_and_read_events().await[..] else { panic!("not one event") };

@@ -96,6 +96,7 @@ fn examples(is_wanted: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
                 let required = match (header, key) {
                     ("[[bridge]]", "url") => "name = \"b\"\n",
                     ("[[bridge]]", _) => "name = \"b\"\nurl = \"mqtts://b.example.com\"\nuser_name = \"u\"\n",
+                    ("[[modbus]]", _) => "name = \"m\"\nvalues = []\n",
                     _ => "",
                 };
                 let section = header.trim_matches(['[', ']']);
@@ -173,7 +174,9 @@ async fn gateway_does_not_apply_committed_document_that_references_a_forbidden_f
 
 #[test]
 fn pushed_document_cannot_open_files_unknown_to_local_configuration() {
-    let keys = examples(|key, value| key.ends_with("_file") || value.starts_with("\"/") || value.starts_with("\"./"));
+    let is_path =
+        |key: &str, value: &str| key != "time_field" && (value.starts_with("\"/") || value.starts_with("\"./"));
+    let keys = examples(|key, value| key.ends_with("_file") || is_path(key, value));
     assert!(keys.len() >= 17, "{keys:?}");
     for (key, document) in keys {
         let errors = rejection("", &[], &document);
@@ -221,7 +224,7 @@ fn example_policy_rejects_foreign_hosts_in_every_document_address_setting() {
     assert!(keys.len() >= 4, "{keys:?}");
     let file = tempfile::NamedTempFile::new().unwrap();
     for (key, document) in keys {
-        fs::write(file.path(), document.replace("example.com", "example.net")).unwrap();
+        fs::write(file.path(), document.replace("example.com", "example.net").replace("192.168.", "203.0.")).unwrap();
         let (_, errors) = run_with(&[], &["config", "check", file.path().to_str().unwrap(), "--policy", POLICY]);
         let is_denied = errors.lines().any(|line| line.contains(&key) && line.ends_with("is not one of our hosts"));
         assert!(is_denied || errors.contains("is a local setting"), "{key}: {errors}");

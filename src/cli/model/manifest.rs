@@ -156,7 +156,8 @@ mod tests {
     fn signed_manifest_has_size_and_hash_of_model_file() {
         let dir = tempfile::tempdir().unwrap();
         let (file, key) = (dir.path().join("m.ONNX"), dir.path().join("k"));
-        std::fs::write(&file, b"weights").unwrap();
+        let model = include_bytes!("../../../tests/data/models/sum.onnx");
+        std::fs::write(&file, model).unwrap();
         std::fs::write(&key, SecretKey::pem_of_seed(&[1; 32]).as_bytes()).unwrap();
         let about = ManifestArgs {
             format: None,
@@ -169,11 +170,13 @@ mod tests {
         let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
         let trust = TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
         let manifest = SignedManifest::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
-        assert_eq!((manifest.size, manifest.blake3), (7, Hash::of(b"weights")));
+        assert_eq!((manifest.size, manifest.blake3), (model.len() as u64, Hash::of(model)));
         assert_eq!((manifest.version, manifest.parent, manifest.format), (3, Some(2), Format::Onnx));
         let twice = ManifestArgs { meta: vec![("a".into(), "1".into()), ("a".into(), "2".into())], ..about.clone() };
         assert!(sign_manifest((&name, 3), &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
         assert!(sign_manifest((&name, 2), &file, &about, &key).unwrap_err().message.contains("an earlier version"));
+        std::fs::write(&file, include_bytes!("../../../tests/data/models/outside.onnx")).unwrap();
+        assert!(sign_manifest((&name, 3), &file, &about, &key).unwrap_err().message.contains("in a second file"));
         std::fs::write(&file, b"").unwrap();
         assert!(sign_manifest((&name, 3), &file, &about, &key).unwrap_err().message.contains("is empty"));
         assert!(pair("a").is_err() && pair("=b").is_err());

@@ -74,8 +74,18 @@ pub fn repair(json: &[u8]) -> Option<(Vec<u8>, String)> {
 /// Overwrites the flaws that serde_json cannot skip, and keeps every offset. A value that is found in the result can
 /// then be cut from the original.
 pub fn mask(json: &[u8]) -> Cow<'_, [u8]> {
+    mask_all_but(json, None)
+}
+
+/// Like [`mask`], for a sender that can be told of an error. An unknown word stays, because it is probably a typing error.
+pub fn mask_known(json: &[u8]) -> Cow<'_, [u8]> {
+    mask_all_but(json, Some(Flaw::BareWord))
+}
+
+fn mask_all_but(json: &[u8], kept: Option<Flaw>) -> Cow<'_, [u8]> {
     let mut masked = Cow::Borrowed(json);
     scan(json, &mut |range, flaw| match flaw {
+        _ if Some(flaw) == kept => {}
         Flaw::NotFinite | Flaw::Empty | Flaw::BareWord => masked.to_mut()[range].fill(b'1'),
         Flaw::Padding | Flaw::NoCharacter | Flaw::Unescaped => masked.to_mut()[range].fill(b'_'),
         Flaw::OutOfRange | Flaw::TooDeep => {}

@@ -5,7 +5,7 @@ use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use crate::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::data::json_range;
-use tidegate_common::event::repair::mask;
+use tidegate_common::event::repair::mask_known;
 
 /// Maximum nesting depth of a JSON body, equal to serde_json's recursion limit.
 ///
@@ -27,7 +27,7 @@ pub fn trim(body: &Bytes) -> Bytes {
 ///
 /// Single flawed values, such as `nan`, are accepted, because the sinks repair them.
 pub fn peek(body: &[u8]) -> Result<Peek, Rejection> {
-    peek_strictly(body).or_else(|_| peek_strictly(&mask(body)))
+    peek_strictly(body).or_else(|_| peek_strictly(&mask_known(body)))
 }
 
 fn peek_strictly(body: &[u8]) -> Result<Peek, Rejection> {

@@ -15,7 +15,7 @@ use super::{Context, PartialEvent, json, too_many};
 use crate::json_parts::range_in;
 use crate::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Event;
-use tidegate_common::event::repair::mask;
+use tidegate_common::event::repair::mask_known;
 
 /// Base64 decoder for `data_base64` (RFC 4648 §4). Padding is optional, because many devices omit it.
 pub const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -55,7 +55,7 @@ fn with_flawed_data<Drafts: AsMut<[PartialEvent]>>(
     parse: impl Fn(&Bytes) -> Result<Drafts, Rejection>,
 ) -> Result<Drafts, Rejection> {
     parse(body).or_else(|rejection| {
-        let Cow::Owned(mut restored) = mask(body) else { return Err(rejection) };
+        let Cow::Owned(mut restored) = mask_known(body) else { return Err(rejection) };
         let masked = Bytes::from(restored.clone());
         let mut drafts = parse(&masked)?;
         for draft in drafts.as_mut() {

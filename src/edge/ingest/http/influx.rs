@@ -39,13 +39,15 @@ pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<I
     response
 }
 
-/// Turns the parameters `u` and `p` into Basic authentication, unless the request has an `Authorization` header.
+/// Turns the parameters `u` and `p` into Basic authentication.
+///
+/// They replace an `Authorization` header, because rtl_433 22.11 sends `Token (null)` along with them.
 pub fn take_credentials_from_query(head: &mut Parts) {
     let query = head.uri.query().unwrap_or_default();
     let Some(password) = parameter(query, "p").filter(|password| !password.is_empty()) else { return };
     let basic = STANDARD.encode(format!("{}:{password}", parameter(query, "u").unwrap_or_default()));
     if let Ok(value) = HeaderValue::try_from(format!("Basic {basic}")) {
-        head.headers.entry(AUTHORIZATION).or_insert(value);
+        head.headers.insert(AUTHORIZATION, value);
     }
 }
 
