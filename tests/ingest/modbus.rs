@@ -94,7 +94,7 @@ async fn modbus_values_of_every_table_are_read_by_wire_address() {
         wait_for_reads(&mut gateway, "meter 1", 2);
         assert!(gateway.status()["problems"].to_string().contains("meter 1: absent: exception 2"));
         if transport == "rtu" {
-            assert!(read_command(&device.url, "0").1.contains("another program uses it"));
+            assert!(read_command(&device.url, "0").1.contains("it is in use"));
         }
         let mut expected = json!({
             "float": 21.7, "last": 299, "scaled": 21.7, "wide": (1002 << 16) + 1001, "bit8": true, "bit0": false,

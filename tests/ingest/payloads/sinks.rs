@@ -75,7 +75,7 @@ async fn flawed_value_costs_only_itself_in_every_sink() {
     cloud.stop();
 
     let script =
-        r#"find . -name '*.ndjson.zst' -exec zstdcat {} + | jq -c 'select(.extensions.decodeerror) | .data.a'"#;
+        r#"find . -name '*.ndjson.zst*' -exec zstdcat {} + | jq -c 'select(.extensions.decodeerror) | .data.a'"#;
     let jq = std::process::Command::new("sh").args(["-c", script]).current_dir(dir.path()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&jq.stdout), "17.1\n".repeat(7), "{jq:?}");
     let expected = json!([null, "AB", "AB", "\u{fffd}", "1e999999"]);
