@@ -6,6 +6,7 @@ The gateway writes each poll to its outbox and delivers it to a cloud. Telegraf 
 """
 
 import asyncio
+import contextlib
 import os
 import random
 import statistics
@@ -19,6 +20,11 @@ telegraf, seconds = os.path.abspath(sys.argv[1]), int(sys.argv[2]) if len(sys.ar
 
 
 async def device(reader, writer):
+    with contextlib.suppress(ConnectionError):
+        await answer(reader, writer)
+
+
+async def answer(reader, writer):
     while len(request := await reader.read(12)) == 12:
         transaction, _, _, unit, function, _, count = struct.unpack(">HHHBBHH", request)
         floats = [round(random.gauss(20, 5), 1) for _ in range(count // 2)]
@@ -55,7 +61,8 @@ def start_telegraf(ports):
 
 async def main():
     ports = [next(rig.ports) for _ in range(DEVICES)]
-    servers = [await asyncio.start_server(device, "127.0.0.1", port) for port in ports]
+    for port in ports:
+        await asyncio.start_server(device, "127.0.0.1", port)
     gateway = start_gateway(ports)
     processes = [gateway.process, start_telegraf(ports)]
 
@@ -77,8 +84,9 @@ async def main():
     print(f"| in {seconds} s | Tidegate | Telegraf | ratio |\n|---|---|---|---|")
     for name, (ours, theirs) in rows.items():
         print(f"| {name} | {ours:.6g} | {theirs:.6g} | {ours / theirs:.2f} |")
-    for server in servers:
-        server.close()
+    for process in processes:
+        process.kill()
+    await asyncio.sleep(1)
 
 
 with rig.sandbox():

@@ -137,6 +137,7 @@ PIPELINES = [
     ([ensemble.GradientBoostingRegressor(**SMALL)], "no gaps", "amount"),
     ([ensemble.HistGradientBoostingRegressor(max_iter=7)], "gaps", "amount"),
 ]
+onnxruntime.set_default_logger_severity(3)
 for steps, given, target in PIPELINES:
     model = pipeline.make_pipeline(*map(clone, steps)).fit(INPUTS[given][:600], TARGETS[target])
     options = {"zipmap": False} if given == "64 bits" else None  # ZipMap takes only 32-bit floats

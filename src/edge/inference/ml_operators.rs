@@ -7,15 +7,12 @@ use tract_onnx::pb::tensor_proto::DataType;
 use tract_onnx::pb::{GraphProto, NodeProto};
 
 use super::graph::{GraphBuilder, attribute, class_labels, floats, text};
-use super::trees;
-
-/// Maximum distance between the keys of a `LabelEncoder`, which becomes a table.
-const KEY_RANGE_MAX: i64 = 1 << 16;
+use super::{leaf_folding, trees};
 
 pub fn rewrite(graph: &mut GraphProto) {
     let mut builder = GraphBuilder::default();
     narrow_doubles(graph, &mut builder);
-    for node in std::mem::take(&mut graph.node) {
+    for node in leaf_folding::fold(graph, &mut builder) {
         match replacement(&node, graph, &mut builder) {
             Some(values) => builder.name_values(&values, &node.output),
             None => builder.nodes.push(node),
@@ -69,7 +66,6 @@ fn replacement(node: &NodeProto, graph: &GraphProto, builder: &mut GraphBuilder)
         }
         "Normalizer" => normalizer(node, &numbers(), builder)?,
         "Imputer" => imputer(node, &numbers(), builder)?,
-        "LabelEncoder" => label_encoder(node, input, builder)?,
         "ArrayFeatureExtractor" => feature_extractor(node, graph, builder)?,
         // It only pairs each column with its class.
         "ZipMap" => input.clone(),
@@ -131,21 +127,6 @@ fn imputer(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Option<S
     };
     let values = builder.floats(values.to_vec(), &[1, values.len()]);
     Some(builder.node("Where", &[&is_gap, &values, rows]))
-}
-
-/// Looks whole numbers up in a table that has the default at both ends. Isolation forests map their leaves with it.
-fn label_encoder(node: &NodeProto, keys: &str, builder: &mut GraphBuilder) -> Option<String> {
-    let (known, values) = (&attribute(node, "keys_int64s")?.ints, &attribute(node, "values_floats")?.floats);
-    let (below, above) = (known.iter().min()?.checked_sub(1)?, known.iter().max()?.checked_add(1)?);
-    let last = above.checked_sub(below).filter(|last| *last <= KEY_RANGE_MAX)?;
-    let mut table = vec![attribute(node, "default_float").map_or(-0.0, |default| default.f); last as usize + 1];
-    known.iter().zip(values).for_each(|(key, value)| table[(key - below) as usize] = *value);
-    let [below, above] = [below, above].map(|bound| builder.ints(vec![bound], &[]));
-    let raised = builder.node("Max", &[keys, &below]);
-    let clamped = builder.node("Min", &[&raised, &above]);
-    let index = builder.node("Sub", &[&clamped, &below]);
-    let table = builder.floats(table, &[last as usize + 1]);
-    Some(builder.node("Gather", &[&table, &index]))
 }
 
 /// Selects columns by constant indexes, or a label for each row from a constant list.

@@ -20,6 +20,8 @@ pub mod failure;
 pub mod features;
 #[cfg(feature = "inference")]
 mod graph;
+#[cfg(feature = "inference")]
+mod leaf_folding;
 mod metrics;
 #[cfg(feature = "inference")]
 mod ml_operators;

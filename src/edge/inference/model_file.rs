@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
-/// The operators of `ai.onnx.ml` that tract has, or that `ml_operators` rewrites.
+/// The operators of `ai.onnx.ml` that tract has, or that `ml_operators` and `leaf_folding` replace.
 const ML_OPERATORS: [&str; 12] = [
     "ArrayFeatureExtractor",
     "Binarizer",

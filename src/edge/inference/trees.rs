@@ -2,10 +2,13 @@
 //!
 //! `tests/clients/model-exports.sh` compares the results with scikit-learn, LightGBM and XGBoost.
 
-use tract_onnx::pb::{GraphProto, NodeProto};
+use tract_onnx::pb::{AttributeProto, GraphProto, NodeProto};
 
 use super::engine::GapRule;
 use super::graph::{GraphBuilder, attribute, class_labels, floats, set_ints, text};
+
+/// The number of leaves after which a regressor's next tree starts a new ensemble.
+const PART_LEAVES: usize = 128;
 
 /// Maximum number of targets of a regressor.
 const TARGETS_MAX: i64 = 1 << 10;
@@ -55,8 +58,13 @@ pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> 
     for attribute in &mut ensemble.attribute {
         attribute.name = attribute.name.replace("target_", "class_");
     }
-    let scores = ensemble.output.last()?.clone();
-    builder.nodes.push(ensemble);
+    let mut parts = Vec::new();
+    for mut part in split(&ensemble)? {
+        part.output = vec![builder.new_name(), builder.new_name()];
+        parts.extend(part.output.last().cloned());
+        builder.nodes.push(part);
+    }
+    let scores = builder.node("Sum", &parts.iter().map(String::as_str).collect::<Vec<_>>());
     let columns = builder.ints((0..targets).collect(), &[targets as usize]);
     let sums = builder.node_with("Gather", &[&scores, &columns], &[("axis", 1)]);
     let sums = if divisor == 1 { sums } else { builder.with_floats("Div", &sums, &[divisor as f32]) };
@@ -64,6 +72,38 @@ pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> 
         [] => attribute(node, "base_values_as_tensor").is_none().then_some(sums),
         base => Some(builder.with_floats("Add", &sums, base)),
     }
+}
+
+/// Divides an ensemble into ones with few leaves. tract finds a leaf by stepping through all before it, which takes 40 ms
+/// per row in a default random forest.
+fn split(ensemble: &NodeProto) -> Option<Vec<NodeProto>> {
+    let (of_nodes, of_leaves) =
+        (&attribute(ensemble, "nodes_treeids")?.ints, &attribute(ensemble, "class_treeids")?.ints);
+    let mut firsts: Vec<i64> = of_leaves.iter().copied().step_by(PART_LEAVES).collect();
+    firsts.dedup();
+    let ends = firsts.iter().copied().skip(1).chain([i64::MAX]);
+    let part = |(first, end): (&i64, i64)| {
+        let cut = |whole: &AttributeProto| {
+            let trees = match whole.name.split_once('_') {
+                Some(("nodes", _)) => of_nodes,
+                Some(("class", _)) => of_leaves,
+                _ => return whole.clone(),
+            };
+            let range = trees.partition_point(|tree| tree < first)..trees.partition_point(|tree| *tree < end);
+            let offset = if whole.name.ends_with("_treeids") { *first } else { 0 };
+            AttributeProto {
+                ints: whole.ints.get(range.clone()).unwrap_or_default().iter().map(|n| n - offset).collect(),
+                floats: whole.floats.get(range.clone()).unwrap_or_default().to_vec(),
+                strings: whole.strings.get(range).unwrap_or_default().to_vec(),
+                name: whole.name.clone(),
+                r#type: whole.r#type,
+                ..AttributeProto::default()
+            }
+        };
+        let (op_type, input) = (ensemble.op_type.clone(), ensemble.input.clone());
+        NodeProto { op_type, input, attribute: ensemble.attribute.iter().map(cut).collect(), ..NodeProto::default() }
+    };
+    Some(firsts.iter().zip(ends).map(part).collect())
 }
 
 /// Returns `node` as a classifier that tract can read, with new outputs.

@@ -121,7 +121,7 @@ for name, inputs, answers, steps in [
     ("logistic", gappy, labels, [SimpleImputer(), StandardScaler(), LogisticRegression()]),
     ("logistic-double", rows.astype(np.float64), labels, [StandardScaler(), LogisticRegression()]),
     ("logistic-words", rows, words, [LogisticRegression()]),
-    ("regressor", gappy, rows.sum(axis=1), [SimpleImputer(), RandomForestRegressor(3, max_depth=3, random_state=7)]),
+    ("regressor", gappy, rows.sum(axis=1), [SimpleImputer(), RandomForestRegressor(4, max_depth=6, random_state=7)]),
     ("isolation", gappy, None, [StandardScaler(), IsolationForest(n_estimators=2, max_samples=16, random_state=7)]),
 ]:
     trained = make_pipeline(*steps).fit(inputs, answers)

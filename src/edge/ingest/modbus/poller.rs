@@ -22,6 +22,9 @@ use tidegate_storage::outbox::AppendError;
 /// Maximum time until a device is tried again that has not been read yet. It lets a trial see a second attempt.
 const FIRST_READ_RETRY: Duration = Duration::from_secs(5);
 
+/// Time after a poll is due at which its event is stored, together with those of the other devices.
+const GATHER_MAX: Duration = Duration::from_millis(100);
+
 /// Time after which reads that a device has refused as a whole are tried again.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -142,6 +145,7 @@ impl Poller {
             extensions: problems.first().map(|_| error_extension(&problems.join("; "))).into_iter().collect(),
             data: data.into(),
         };
+        sleep_until(due + GATHER_MAX.min(config.interval / 4)).await;
         let mut batch = router.table().lane_for(&event.ty).sent_by(&config.name).batch();
         for event in scoring.score(vec![event]).await {
             batch.push(&event)?;
