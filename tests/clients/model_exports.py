@@ -130,7 +130,7 @@ PIPELINES = [
     ([regressor], "no gaps", "two amounts"),
     ([columns, logistic], "no gaps", "two classes"),
     ([forest], "no gaps", "three words"),
-    *[([scaler, last], "no gaps", "two classes") for last in (svm.LinearSVC(), linear_model.RidgeClassifier())],
+    *[([last], "no gaps", "two classes") for last in (svm.LinearSVC(), linear_model.RidgeClassifier())],
     ([preprocessing.MinMaxScaler(), linear_model.SGDClassifier(random_state=1)], "no gaps", "three words"),
     ([preprocessing.RobustScaler(), decomposition.PCA(2), linear_model.LinearRegression()], "no gaps", "two amounts"),
     ([preprocessing.Normalizer(), preprocessing.Binarizer()], "no gaps", "amount"),
@@ -140,6 +140,7 @@ PIPELINES = [
 onnxruntime.set_default_logger_severity(3)
 for steps, given, target in PIPELINES:
     model = pipeline.make_pipeline(*map(clone, steps)).fit(INPUTS[given][:600], TARGETS[target])
+    model = model if len(steps) > 1 else model[0]
     options = {"zipmap": False} if given == "64 bits" else None  # ZipMap takes only 32-bit floats
     exported = to_onnx(model, INPUTS[given][:1], options=options, target_opset={"": 21, "ai.onnx.ml": 3})
     session, runs = onnxruntime.InferenceSession(exported.SerializeToString()), []
