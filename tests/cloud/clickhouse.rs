@@ -74,7 +74,7 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     }
     database.sql("alter table events add constraint no_seventh check seq < 6000 or seq % 100 != 7");
     send(&mut gateway, 6001..6201).await;
-    // Unpaired surrogates, which JSON allows but UTF-8 cannot represent.
+    // Unpaired surrogates, which JSON allows but UTF-8 cannot represent, are repaired. So is the number.
     for (seq, data) in [(1, r#""\ud83d""#), (2, r#""\ud83e!""#), (3, r#"{"n":1e400}"#)] {
         gateway.send_data("odd.00ff00ff00ff00ff.telemetry", seq, data).await;
     }
@@ -88,9 +88,9 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
 
     // Each row's data matches its key.
     let whole = "select count(), uniqExact(node, seq), sum(JSONExtractFloat(data, 'n') = seq), uniqExact(device) from events final";
-    assert_eq!(database.sql(whole), "18595\t18595\t18594\t1");
+    assert_eq!(database.sql(whole), "18597\t18597\t18594\t1");
     let aside = "select count(), countIf(reason like '%no_seventh%') from events_rejected final";
-    assert_eq!(database.sql(aside), "8\t6");
+    assert_eq!(database.sql(aside), "6\t6");
     let account = "select sum(delivered), sum(missing) from events_streams final";
     assert_eq!(database.sql(account), "18603\t0");
     cloud.stop();

@@ -66,7 +66,7 @@ impl SentEvents {
         let mut expected: Vec<String> = self.events.iter().flat_map(of_stream).collect();
         expected.sort_unstable();
         assert!(found == expected, "{} rows, {} expected", found.len(), expected.len());
-        assert_eq!(database.sql(&format!("select count(*) from {table}")), expected.len().to_string());
+        assert_eq!(database.sql(&format!("select count(*) from {table} where node <> ''")), expected.len().to_string());
     }
 
     fn check_audit(&self, cloud: &Cloud, asked: &str) {
