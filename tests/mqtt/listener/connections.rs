@@ -181,7 +181,11 @@ async fn gateway_answers_mqtt_ping_while_many_messages_are_queued_for_that_clien
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_connections_beyond_the_limit_wait_and_are_served_later() {
-    let server = MqttServer::start(|c| c.mqtt.max_connections = 1);
+    let server = MqttServer::start(|c| {
+        // Each further port adds a slot, which TCP can take before that port's task has started.
+        (c.mqtt.tls_listen, c.mqtt.ws_listen, c.mqtt.wss_listen) = (None, None, None);
+        c.mqtt.max_connections = 1;
+    });
     let first = server.connect(Options::new("a")).await;
     let mut second = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     second.write(&Options::new("b").bytes()).await;
