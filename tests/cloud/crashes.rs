@@ -66,7 +66,7 @@ impl SentEvents {
         let mut expected: Vec<String> = self.events.iter().flat_map(of_stream).collect();
         expected.sort_unstable();
         assert!(found == expected, "{} rows, {} expected", found.len(), expected.len());
-        assert_eq!(database.sql(&format!("select count(*) from {table} where node <> ''")), expected.len().to_string());
+        assert_eq!(database.sql(&format!("select count(*) from {table}")), expected.len().to_string());
     }
 
     fn check_audit(&self, cloud: &Cloud, asked: &str) {
@@ -231,6 +231,10 @@ fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent:
     let sink = database.sink_with_tls() + "table = \"later\"\n";
     let mut cloud = Cloud::start_second(broker, "t", &["telemetry"], dir.path(), &sink);
     cloud.wait_delivered(sent.count());
+    // This table has no constraint, so it also takes the event that the first one refused.
+    cloud.wait_for("/v1/audit", |audit| audit["totals"]["without_stream"] == 1);
+    let removed = "with gone as (delete from later where data ? 'secret' returning 1) select count(*) from gone";
+    assert_eq!(database.sql(removed), "1");
     sent.check_table(database, "later", |_| false);
     cloud.stop();
 }

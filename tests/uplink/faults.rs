@@ -69,9 +69,14 @@ async fn silent_uplink_connection_is_detected_and_replaced() {
     proxy.silence(true);
     // More than a batch: the timeout must not include the time to transmit it.
     edge.append(2000, 5, 100).await;
-    // 10 s plus slack for a busy machine; waiting for the batch would add 16 s.
-    let has_failed = |error: &Option<String>| error.is_some();
-    eventually("the silence is noticed", Duration::from_secs(24), || edge.link().last_error, has_failed).await;
+    let found = |s: &Option<String>| {
+        let seconds = s.as_deref().and_then(|e| {
+            e.split_once("received nothing from ")?.1.split_once(" for ")?.1.split_once(" s")?.0.parse().ok()
+        });
+        // 10 s plus slack for a busy machine; waiting for the batch would add 16 s.
+        seconds.is_some_and(|seconds: u64| seconds < 15)
+    };
+    eventually("the silence is noticed", Duration::from_secs(30), || edge.link().last_error, found).await;
     proxy.silence(false);
     // The half-open connection holds the producer name at the broker for up to 5 s.
     eventually("delivery again", Duration::from_secs(30), || edge.confirmed(), |c| *c == 2100).await;

@@ -174,5 +174,5 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     site.clouds[0].restart();
     site.leader();
     assert_eq!(view(&site), before);
-    assert!(length(&site) > events, "the deleted events still count, and one more names the new leader");
+    assert_eq!(length(&site), events + 1, "one more event names the new leader");
 }
