@@ -35,7 +35,7 @@ const ORDERS: [(&str, ByteOrder); 4] =
 
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ModbusCommand {
-    /// Show registers as every type and in every byte order
+    /// Read registers and show their possible values
     #[command(after_long_help = AFTER)]
     Read(Box<ReadArgs>),
 }

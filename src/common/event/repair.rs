@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn other_words_become_null_or_strings() {
+    fn unquoted_words_in_json_become_null_or_strings() {
         for word in ["", " ", "None", "undefined", "NULL", "nan(0x400000)"] {
             assert_eq!(repaired(word.as_bytes()), Value::Null, "{word}");
         }
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn common_json_is_left_alone() {
+    fn repair_leaves_json_without_bad_values_unchanged() {
         let json =
             r#"{"nan":[true,false,null,1e308,-5e-324,12345678901234567890123],"s":"\\u0000 \" \ud83d\ude00 °\n"}"#;
         assert_eq!(repair(json.as_bytes()), None);

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_end_at_gaps_and_at_125_registers_but_never_within_a_value() {
+    fn modbus_reads_are_split_at_gaps_and_125_registers_but_not_within_a_value() {
         let floats = (0..64).map(|n| json!({"address": 2 * n, "type": "f32"}));
         let others = [json!({"address": 65_535}), json!({"address": 129}), json!({"address": 128, "table": "coil"})];
         let mut device = Modbus { values: others.into_iter().chain(floats).map(value).collect(), ..Modbus::default() };

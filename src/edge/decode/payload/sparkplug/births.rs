@@ -131,7 +131,7 @@ impl Node {
     }
 }
 
-/// What the messages of an edge node have shown. It is not saved, because it changes with each of them.
+/// An edge node's position in its message sequence, and its bit order. Kept only in memory, to spare the flash.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
     last_seq: Option<u64>,
