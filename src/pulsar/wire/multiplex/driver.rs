@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep_until, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 use tokio_util::sync::CancellationToken;
@@ -39,7 +39,12 @@ const READ_BYTES: usize = 2 << 10;
 pub struct User {
     pub stream: DuplexStream,
     pub traffic: ByteCounter,
+    /// Closed once the user has dropped its end. `stream` shows that only after its last byte.
+    pub presence: oneshot::Sender<()>,
 }
+
+/// A new user, and the signal that the driver serves it. The signal is dropped if the connection ends first.
+pub type Joining = (User, oneshot::Sender<()>);
 
 /// Charges a socket's traffic to one user at a time. The users' counters thus add up to the socket's.
 pub struct TrafficShare {
@@ -110,7 +115,7 @@ impl Driver {
     /// users need the connection for their own shutdown.
     pub async fn run(
         mut self,
-        mut joining: mpsc::UnboundedReceiver<User>,
+        mut joining: mpsc::UnboundedReceiver<Joining>,
         failure: Arc<OnceLock<LinkError>>,
         stop: CancellationToken,
     ) {
@@ -122,7 +127,7 @@ impl Driver {
 
     async fn serve(
         &mut self,
-        joining: &mut mpsc::UnboundedReceiver<User>,
+        joining: &mut mpsc::UnboundedReceiver<Joining>,
         stop: &CancellationToken,
     ) -> Result<(), LinkError> {
         let mut changes = Changes::default();
@@ -147,7 +152,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 user = joining.recv(), if is_unused || !joining.is_closed() => match user {
-                    Some(user) => drop(self.users.insert(self.router.join(), user)),
+                    Some(user) => self.admit(user).await?,
                     None if is_unused => return Ok(()),
                     None => {}
                 },
@@ -161,6 +166,16 @@ impl Driver {
                 },
             }
         }
+    }
+
+    /// Adds a user, unless one that has left before it closes the connection. A lane that gives up retries at once.
+    async fn admit(&mut self, (user, admitted): Joining) -> Result<(), LinkError> {
+        while self.users.values().any(|user| user.presence.is_closed()) {
+            poll_fn(|cx| self.poll_io(cx)).await?;
+        }
+        self.users.insert(self.router.join(), user);
+        admitted.send(()).ok();
+        Ok(())
     }
 
     /// Charges the new traffic to the user for whom it has arrived, or else to the one that was active last.
@@ -210,7 +225,8 @@ impl Driver {
                 Poll::Pending => break,
             }
         }
-        if !may_send {
+        // The socket of a dead connection never makes room.
+        if !may_send && user.presence.poll_closed(cx).is_pending() {
             return Poll::Pending;
         }
         if ready!(poll_append(&mut user.stream, cx, &mut channel.from_user)).unwrap_or(0) == 0 {

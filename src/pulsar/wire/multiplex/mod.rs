@@ -17,11 +17,11 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::{Address, Connection, Connector, LinkError};
 use crate::credentials;
-use driver::{Driver, TrafficShare, User};
+use driver::{Driver, Joining, TrafficShare, User};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Secret;
@@ -74,7 +74,7 @@ enum Slot {
 }
 
 struct SharedConnection {
-    users: mpsc::UnboundedSender<User>,
+    users: mpsc::UnboundedSender<Joining>,
     broker: String,
     message_max: usize,
     is_tls: bool,
@@ -82,6 +82,9 @@ struct SharedConnection {
     reads: Arc<AtomicU64>,
     failure: Arc<OnceLock<LinkError>>,
 }
+
+/// Resolves when the driver serves a new channel, and fails if the connection has ended before.
+type Admission = oneshot::Receiver<()>;
 
 impl Multiplexer {
     /// Runs the connections in `tasks`. Each ends shortly after its last channel.
@@ -96,6 +99,22 @@ impl Multiplexer {
         address: &Address,
         proxied: Option<&str>,
     ) -> Result<Connection, LinkError> {
+        loop {
+            let (channel, admission) = self.join_or_open(connector, address, proxied).await?;
+            let Some(admission) = admission else { return Ok(channel) };
+            if admission.await.is_ok() {
+                return Ok(channel);
+            }
+        }
+    }
+
+    /// Returns a channel, with its admission if the connection was open before and may thus be about to end.
+    async fn join_or_open(
+        &self,
+        connector: &Connector,
+        address: &Address,
+        proxied: Option<&str>,
+    ) -> Result<(Connection, Option<Admission>), LinkError> {
         // The connection attempt reports files that cannot be read.
         let (started, token) = (Instant::now(), connector.credentials.token().await.ok().flatten());
         let role = token.map(|token| credentials::subject(&token).map_or(token, Secret::new));
@@ -114,16 +133,16 @@ impl Multiplexer {
         // The embedded broker answers lookups as a proxy does, but serves all topics on every connection.
         if proxied.is_some()
             && let Ok(Slot::Open(shared)) = slot(None).try_lock().as_deref()
-            && let Some(channel) = shared.is_embedded.then(|| shared.join(connector)).flatten()
+            && let Some((channel, admission)) = shared.is_embedded.then(|| shared.join(connector)).flatten()
         {
-            return Ok(channel);
+            return Ok((channel, Some(admission)));
         }
         let slot = slot(proxied);
         let mut slot = slot.lock().await;
         match &*slot {
             Slot::Open(shared) => {
-                if let Some(channel) = shared.join(connector) {
-                    return Ok(channel);
+                if let Some((channel, admission)) = shared.join(connector) {
+                    return Ok((channel, Some(admission)));
                 }
             }
             Slot::Failed(at, error) if *at > started => return Err(error.clone()),
@@ -131,7 +150,7 @@ impl Multiplexer {
         }
         let shared = self.open(connector, address, proxied).await;
         let shared = shared.inspect_err(|error| *slot = Slot::Failed(Instant::now(), error.clone()))?;
-        let channel = shared.join(connector).ok_or_else(|| shared.error());
+        let channel = shared.join(connector).map(|(channel, _)| (channel, None)).ok_or_else(|| shared.error());
         *slot = Slot::Open(shared);
         channel
     }
@@ -190,14 +209,15 @@ impl Slot {
 
 impl SharedConnection {
     /// Returns a new channel, or `None` if the connection has ended.
-    fn join(&self, connector: &Connector) -> Option<Connection> {
+    fn join(&self, connector: &Connector) -> Option<(Connection, Admission)> {
         let (stream, other_end) = tokio::io::duplex(CHANNEL_BYTES);
-        self.users.send(User { stream: other_end, traffic: connector.traffic.clone() }).ok()?;
-        let channel = Channel { stream, failure: self.failure.clone() };
+        let ((presence, present), (admitted, admission)) = (oneshot::channel(), oneshot::channel());
+        self.users.send((User { stream: other_end, traffic: connector.traffic.clone(), presence }, admitted)).ok()?;
+        let channel = Channel { stream, _present: present, failure: self.failure.clone() };
         let mut connection = Connection::new(Box::new(channel), self.broker.clone(), connector.credentials.clone());
         (connection.message_max, connection.is_tls) = (self.message_max, self.is_tls);
         connection.shared_reads = self.reads.clone();
-        Some(connection)
+        Some((connection, admission))
     }
 
     fn error(&self) -> LinkError {
@@ -208,6 +228,8 @@ impl SharedConnection {
 /// A user's end of a channel. When the connection fails, reads and writes fail with its [`LinkError`].
 struct Channel {
     stream: DuplexStream,
+    /// See [`User::presence`].
+    _present: oneshot::Receiver<()>,
     failure: Arc<OnceLock<LinkError>>,
 }
 

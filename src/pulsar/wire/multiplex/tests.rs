@@ -7,11 +7,15 @@ use pulsar::message::proto::{
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 
 use super::router::{ChannelNumber, Router};
 use super::*;
 use crate::wire::frame::{self, Frame, Frames};
 use crate::wire::requests;
+
+/// Shorter than the time after which a shared connection finds by itself that the broker is silent.
+const SOON: Duration = Duration::from_secs(15);
 
 fn command(kind: Type, set: impl FnOnce(&mut BaseCommand)) -> BaseCommand {
     let mut command = BaseCommand { r#type: kind as i32, ..BaseCommand::default() };
@@ -80,18 +84,18 @@ fn entry_reaches_its_channel_intact_while_it_is_still_arriving() {
     assert_eq!(commands(&mut router.to_broker), [requests::pong()]);
 }
 
+fn batch() -> BaseCommand {
+    let send = CommandSend { producer_id: 3, highest_sequence_id: Some(1), ..CommandSend::default() };
+    command(Type::Send, |c| c.send = Some(send))
+}
+
 #[test]
 fn leaving_channel_closes_its_producer_or_the_connection_if_messages_are_in_flight() {
     for is_confirmed in [true, false] {
         let mut router = Router::default();
         let channel = router.join();
         let producer_id = router.send(channel, &producer(3)).producer.unwrap().producer_id;
-        router.send(
-            channel,
-            &command(Type::Send, |c| {
-                c.send = Some(CommandSend { producer_id: 3, highest_sequence_id: Some(1), ..Default::default() })
-            }),
-        );
+        router.send(channel, &batch());
         if is_confirmed {
             let receipt = CommandSendReceipt { producer_id, ..CommandSendReceipt::default() };
             router.answer(&command(Type::SendReceipt, |c| c.send_receipt = Some(receipt)));
@@ -183,6 +187,37 @@ async fn unanswered_ping_fails_every_channel_of_a_shared_connection() {
         let event = std::future::poll_fn(|cx| user.poll(cx)).await;
         assert!(matches!(event, crate::wire::connection::Event::Lost(LinkError::Silent { .. })), "{event:?}");
     }
+}
+
+#[tokio::test]
+async fn user_that_leaves_with_messages_in_flight_returns_on_a_new_connection() {
+    let broker = Broker::bind(Duration::from_secs(3600)).await;
+    let (mut old, [lane, _other]) = broker.two_users(&connected()).await;
+    let mut lane = lane.unwrap();
+    lane.send(&batch()).await.unwrap();
+    assert!(old.next().await.send.is_some());
+    drop(lane);
+    let (mut new, [lane, _other]) = timeout(SOON, broker.two_users(&connected())).await.expect("no new connection");
+    lane.unwrap().send(&batch()).await.unwrap();
+    assert!(new.next().await.send.is_some());
+}
+
+#[tokio::test]
+async fn user_that_leaves_with_messages_in_flight_closes_a_connection_whose_socket_is_full() {
+    let broker = Broker::bind(Duration::from_secs(3600)).await;
+    let (_never_reads, [lane, other]) = broker.two_users(&connected()).await;
+    let (mut lane, mut other) = (lane.unwrap(), other.unwrap());
+    let payload = [0; 16 << 10];
+    loop {
+        frame::head(lane.output(), &batch(), payload.len());
+        lane.output().extend_from_slice(&payload);
+        if timeout(Duration::from_millis(500), lane.flush()).await.is_err() {
+            break;
+        }
+    }
+    drop(lane);
+    let event = timeout(SOON, std::future::poll_fn(|cx| other.poll(cx))).await.expect("the connection stays open");
+    assert!(format!("{event:?}").contains("closed by the gateway"), "{event:?}");
 }
 
 #[tokio::test]
