@@ -31,15 +31,15 @@ pub struct Line<'a> {
     /// Number of the line on which it starts, counted from 1.
     pub number: usize,
     pub text: &'a [u8],
-    pub point: Result<Point<'a>>,
+    pub point: Result<Point>,
 }
 
-pub struct Point<'a> {
+pub struct Point {
     pub json: Vec<u8>,
     /// Time since the Unix epoch, in the sender's precision.
     pub timestamp: Option<i64>,
     /// The tag `host`, with which Telegraf names the machine.
-    pub host: Option<Cow<'a, str>>,
+    pub host: Option<String>,
     /// Describes a value that had to be replaced.
     pub flaw: Option<String>,
 }
@@ -51,44 +51,36 @@ pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
     while let [front @ .., 0] = rest {
         rest = front;
     }
-    // `valid` is the start of `rest`, up to the first byte that is not UTF-8.
-    let (mut valid, mut next_number) = ("", 1);
+    let (decoded, mut start, mut next_number) = (String::from_utf8_lossy(rest), 0, 1);
     std::iter::from_fn(move || {
         while !rest.is_empty() {
-            if valid.is_empty() {
-                valid = rest.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            let input = &decoded[start..];
+            let (first, mut parser) = (rest.iter().find(|byte| !b" \t\r".contains(*byte)), Parser(input));
+            let point = (!matches!(first, None | Some(b'\n' | b'#'))).then(|| parser.point());
+            let parsed = if matches!(point, Some(Ok(_))) { input.len() - parser.0.len() } else { 0 };
+            // Decoding moves the positions, but keeps the line breaks.
+            let inner_breaks = memchr::memchr_iter(b'\n', &input.as_bytes()[..parsed]).count();
+            let end_in = |bytes: &[u8]| memchr::memchr_iter(b'\n', bytes).nth(inner_breaks).unwrap_or(bytes.len());
+            let (number, text, decoded_end) = (next_number, &rest[..end_in(rest)], end_in(input.as_bytes()));
+            next_number += 1 + inner_breaks;
+            (rest, start) = (rest.get(text.len() + 1..).unwrap_or_default(), start + decoded_end + 1);
+            let Some(mut point) = point else { continue };
+            if let Ok(point) = &mut point
+                && text != &input.as_bytes()[..decoded_end]
+            {
+                point.flaw = Some("bytes that are not UTF-8 became U+FFFD".to_owned());
             }
-            let (first, mut parser) = (rest.iter().find(|byte| !b" \t\r".contains(*byte)), Parser(valid));
-            let mut point = (!matches!(first, None | Some(b'\n' | b'#'))).then(|| parser.point());
-            let parsed = if matches!(point, Some(Ok(_))) { valid.len() - parser.0.len() } else { 0 };
-            let end = memchr::memchr(b'\n', &rest[parsed..]).map_or(rest.len(), |at| parsed + at);
-            if end > valid.len() {
-                point = point.map(|_| lossy_point(&rest[..end]));
-            }
-            let (number, text) = (next_number, &rest[..end]);
-            next_number += 1 + memchr::memchr_iter(b'\n', text).count();
-            (rest, valid) = (rest.get(end + 1..).unwrap_or_default(), valid.get(end + 1..).unwrap_or_default());
-            if let Some(point) = point {
-                return Some(Line { number, text, point: point.map_err(|reason| format!("line {number}: {reason}")) });
-            }
+            return Some(Line { number, text, point: point.map_err(|reason| format!("line {number}: {reason}")) });
         }
         None
     })
-}
-
-/// Parses a line that is not UTF-8.
-fn lossy_point(line: &[u8]) -> Result<Point<'static>> {
-    let text = String::from_utf8_lossy(line);
-    let Point { json, timestamp, host, .. } = Parser(&text).point()?;
-    let flaw = Some("bytes that are not UTF-8 became U+FFFD".to_owned());
-    Ok(Point { json, timestamp, host: host.map(|host| host.into_owned().into()), flaw })
 }
 
 struct Parser<'a>(&'a str);
 
 impl<'a> Parser<'a> {
     /// Parses one line, and stops in front of its line break.
-    fn point(&mut self) -> Result<Point<'a>> {
+    fn point(&mut self) -> Result<Point> {
         let (mut json, mut keys, mut host) = (JsonWriter::new(JSON_BYTES_MAX), HashSet::new(), None);
         self.0 = self.0.trim_start_matches([' ', '\t', '\r']);
         json.open(b'{')?;
@@ -99,7 +91,7 @@ impl<'a> Parser<'a> {
             let value = self.name("a tag value", b", ", b",= ")?;
             json.key(&key)?.value(&value)?;
             if key == "host" {
-                host = Some(value);
+                host = Some(value.into_owned());
             }
         }
         json.close(b'}')?;
@@ -229,7 +221,7 @@ mod tests {
     use super::*;
 
     fn parsed(text: impl AsRef<[u8]>) -> Vec<(usize, Result<Value>)> {
-        let json = |point: Point<'_>| serde_json::from_slice::<Value>(&point.json).unwrap();
+        let json = |point: Point| serde_json::from_slice::<Value>(&point.json).unwrap();
         lines(text.as_ref()).map(|line| (line.number, line.point.map(json))).collect()
     }
 
@@ -267,6 +259,16 @@ mod tests {
         let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
         assert_eq!(numbers, [(1, true), (2, true), (4, false), (5, false), (6, true)]);
         assert_eq!(found[1].1.as_ref().unwrap()["fields"]["s"], "21 \u{fffd}C");
+    }
+
+    #[test]
+    fn line_protocol_string_may_hold_both_line_breaks_and_invalid_utf8() {
+        let first = b"m s=\"\xb0C\n\xb0F\",v=1 5";
+        let payload = [first, &b"\nm v=2"[..]].concat();
+        let found: Vec<_> = lines(&payload).map(|line| (line.number, line.text, line.point.unwrap().flaw)).collect();
+        let flaw = Some("bytes that are not UTF-8 became U+FFFD".to_owned());
+        assert_eq!(found, [(1, &first[..], flaw), (3, &b"m v=2"[..], None)]);
+        assert_eq!(parsed(&payload)[0].1.as_ref().unwrap()["fields"], json!({"s": "\u{fffd}C\n\u{fffd}F", "v": 1.0}));
     }
 
     #[test]

@@ -131,13 +131,13 @@ pub fn decode(options: &InfluxOptions, context: &Context, body: &Bytes) -> Resul
     }
 }
 
-fn draft(point: Point<'_>, options: &InfluxOptions, context: &Context) -> PartialEvent {
+fn draft(point: Point, options: &InfluxOptions, context: &Context) -> PartialEvent {
     let time = point.timestamp.and_then(|count| Timestamp::event_time(count, options.unit_ns));
     let has_subject = context.device.is_some() || context.subject.is_some();
     let host =
         point.host.filter(|host| !has_subject && host.len() <= HOST_BYTES_MAX && !host.contains(char::is_control));
     PartialEvent {
-        subject: host.map(String::from),
+        subject: host,
         time,
         unusable_time: point.timestamp.filter(|_| time.is_none()).map(|count| count.to_string()),
         datacontenttype: Some("application/json".to_owned()),
