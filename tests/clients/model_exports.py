@@ -88,7 +88,6 @@ CASES = [
 ]
 
 
-
 def self_test(exported, inputs, outputs):
     Path("model.onnx").write_bytes(exported.SerializeToString())
     Path("self-test.json").write_text(json.dumps({"inputs": inputs.tolist(), "outputs": outputs}))
@@ -130,6 +129,8 @@ PIPELINES = [
     ([regressor], "no gaps", "two amounts"),
     ([columns, logistic], "no gaps", "two classes"),
     ([forest], "no gaps", "three words"),
+    # An odd number of trees, because rounding decides a tie.
+    ([ensemble.RandomForestClassifier(101, random_state=1)], "no gaps", "two classes"),
     *[([last], "no gaps", "two classes") for last in (svm.LinearSVC(), linear_model.RidgeClassifier())],
     ([preprocessing.MinMaxScaler(), linear_model.SGDClassifier(random_state=1)], "no gaps", "three words"),
     ([preprocessing.RobustScaler(), decomposition.PCA(2), linear_model.LinearRegression()], "no gaps", "two amounts"),

@@ -61,6 +61,16 @@ impl GraphBuilder {
         self.node("Gather", &[&classes, &column])
     }
 
+    /// Applies the function that the attribute `post_transform` of `node` names. Returns `None` if it is not supported.
+    pub fn post_transform(&mut self, node: &NodeProto, scores: String) -> Option<String> {
+        match text(node, "post_transform").unwrap_or("NONE") {
+            "NONE" => Some(scores),
+            "LOGISTIC" => Some(self.node("Sigmoid", &[&scores])),
+            "SOFTMAX" => Some(self.node_with("Softmax", &[&scores], &[("axis", 1)])),
+            _ => None,
+        }
+    }
+
     /// Makes `values` available under `names`. An empty name is an output that nothing uses.
     pub fn name_values(&mut self, values: &[String], names: &[String]) {
         for (output, value) in names.iter().zip(values).filter(|(output, _)| !output.is_empty()) {

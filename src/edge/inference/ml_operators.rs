@@ -45,14 +45,11 @@ fn replacement(node: &NodeProto, graph: &GraphProto, builder: &mut GraphBuilder)
     let output = match node.op_type.as_str() {
         "TreeEnsembleClassifier" => return trees::classifier(node, numbers(), builder),
         "LinearClassifier" => return linear_classifier(node, &numbers(), builder),
-        "TreeEnsembleRegressor" => {
-            let sums = trees::regressor(node, numbers(), builder)?;
-            post_transform(node, sums, builder)?
-        }
+        "TreeEnsembleRegressor" => trees::regressor(node, numbers(), builder)?,
         "LinearRegressor" => {
             let targets = attribute(node, "targets").map_or(1, |targets| targets.i);
             let sums = linear(node, &numbers(), usize::try_from(targets).ok()?, builder)?;
-            post_transform(node, sums, builder)?
+            builder.post_transform(node, sums)?
         }
         "Scaler" => {
             let numbers = numbers();
@@ -91,16 +88,7 @@ fn linear_classifier(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -
     // skl2onnx writes both classes of a binary model. The short form with one row has other rules.
     let classes = Some(class_labels(node)).filter(|classes| classes.len() == floats(node, "intercepts").len())?;
     let margins = linear(node, rows, classes.len(), builder)?;
-    Some(vec![builder.winner(&margins, classes), post_transform(node, margins, builder)?])
-}
-
-fn post_transform(node: &NodeProto, scores: String, builder: &mut GraphBuilder) -> Option<String> {
-    match text(node, "post_transform").unwrap_or("NONE") {
-        "NONE" => Some(scores),
-        "LOGISTIC" => Some(builder.node("Sigmoid", &[&scores])),
-        "SOFTMAX" => Some(builder.node_with("Softmax", &[&scores], &[("axis", 1)])),
-        _ => None,
-    }
+    Some(vec![builder.winner(&margins, classes), builder.post_transform(node, margins)?])
 }
 
 fn normalizer(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Option<String> {

@@ -7,11 +7,11 @@ use tract_onnx::pb::{AttributeProto, GraphProto, NodeProto};
 use super::engine::GapRule;
 use super::graph::{GraphBuilder, attribute, class_labels, floats, set_ints, text};
 
-/// The number of leaves after which a regressor's next tree starts a new ensemble.
+/// The number of leaves after which the next tree starts a new ensemble.
 const PART_LEAVES: usize = 128;
 
-/// Maximum number of targets of a regressor.
-const TARGETS_MAX: i64 = 1 << 10;
+/// Maximum number of classes or targets.
+const COLUMNS_MAX: i64 = 1 << 10;
 
 /// Attribute with one flag per tree node: whether NaN takes the "true" branch. The default is 0.
 const NAN_IS_TRUE: &str = "nodes_missing_value_tracks_true";
@@ -19,55 +19,61 @@ const NAN_IS_TRUE: &str = "nodes_missing_value_tracks_true";
 /// Adds a `TreeEnsembleClassifier` for `rows`, and returns its label and its scores.
 pub fn classifier(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> Option<Vec<String>> {
     let classes = class_labels(node);
-    let mut ensemble = prepared(node, rows, classes.clone(), builder);
-    let mut outputs = ensemble.output.clone();
-    // The leaves of a binary model may hold only the score of the second class.
+    let sums = sum_leaves(node, rows, classes.len() as i64, builder)?;
+    let margins = add_base_values(node, sums, builder)?;
+    let scores = builder.post_transform(node, margins.clone())?;
     if classes.len() != 2 || attribute(node, "class_ids")?.ints.iter().any(|class| *class != 0) {
-        builder.nodes.push(ensemble);
-        return Some(outputs);
+        return Some(vec![builder.winner(&margins, classes), scores]);
     }
-    // Converters write one base value, but tract demands one per class.
-    if let Some(base) = ensemble.attribute.iter_mut().find(|base| base.name == "base_values" && base.floats.len() == 1)
-    {
-        base.floats.push(0.0);
-    }
-    builder.nodes.push(ensemble);
-    let mut scores = outputs.pop()?;
+    // The leaves of this binary model hold only s, the score of the second class. A margin has the scores [-s, s], and a
+    // probability [1 - s, s].
     let is_untransformed = text(node, "post_transform").is_none_or(|transform| transform == "NONE");
-    if is_untransformed && floats(node, "class_weights").iter().any(|weight| *weight < 0.0) {
-        // A margin s has the scores [-s, s], but tract gives [1 - s, s].
-        let signs = builder.floats(vec![0.0, 0.0, -1.0, 1.0], &[2, 2]);
-        scores = builder.node("MatMul", &[&scores, &signs]);
-    }
-    // tract chooses the label before it derives the score of the first class. A forest would always give the first
-    // class, and boosted trees always the wrong one.
+    let is_margin = is_untransformed && floats(node, "class_weights").iter().any(|weight| *weight < 0.0);
+    let signs = builder.floats(vec![-1.0, 1.0, 0.0, 0.0], &[2, 2]);
+    let signed = builder.node("MatMul", &[&scores, &signs]);
+    let scores = if is_margin { signed } else { builder.with_floats("Add", &signed, &[1.0, 0.0]) };
     Some(vec![builder.winner(&scores, classes), scores])
 }
 
-/// Adds a `TreeEnsembleRegressor` as a classifier with one class per target. Returns its sums before `post_transform`.
+/// Adds a `TreeEnsembleRegressor` for `rows`, and returns its result.
 pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> Option<String> {
-    let targets = Some(attribute(node, "n_targets")?.i).filter(|targets| (1..=TARGETS_MAX).contains(targets))?;
     let divisor = match text(node, "aggregate_function").unwrap_or("SUM") {
         "SUM" => 1,
         "AVERAGE" => attribute(node, "nodes_treeids")?.ints.last()?.saturating_add(1),
         _ => return None,
     };
-    // tract treats fewer than three classes as a binary model.
-    let mut ensemble = prepared(node, rows, (0..targets.max(3)).collect(), builder);
-    ensemble.attribute.retain(|attribute| !["post_transform", "base_values"].contains(&attribute.name.as_str()));
+    let sums = sum_leaves(node, rows, attribute(node, "n_targets")?.i, builder)?;
+    let sums = if divisor == 1 { sums } else { builder.with_floats("Div", &sums, &[divisor as f32]) };
+    let sums = add_base_values(node, sums, builder)?;
+    builder.post_transform(node, sums)
+}
+
+/// Adds the trees of `node`, and returns the sums of the leaves that each row reaches, with a column per class or target.
+///
+/// Nothing else is left to tract, which gets the label of a binary model wrong.
+fn sum_leaves(node: &NodeProto, rows: String, columns: i64, builder: &mut GraphBuilder) -> Option<String> {
+    let columns = Some(columns).filter(|columns| (1..=COLUMNS_MAX).contains(columns))?;
+    let mut ensemble = NodeProto { op_type: "TreeEnsembleClassifier".to_owned(), input: vec![rows], ..node.clone() };
+    let unused = ["classlabels_strings", "post_transform", "base_values"];
+    ensemble.attribute.retain(|attribute| !unused.contains(&attribute.name.as_str()));
     for attribute in &mut ensemble.attribute {
         attribute.name = attribute.name.replace("target_", "class_");
     }
+    // tract treats fewer than three classes as a binary model.
+    set_ints(&mut ensemble, "classlabels_int64s", (0..columns.max(3)).collect());
+    replace_greater_or_equal(&mut ensemble);
     let mut parts = Vec::new();
     for mut part in split(&ensemble)? {
         part.output = vec![builder.new_name(), builder.new_name()];
         parts.extend(part.output.last().cloned());
         builder.nodes.push(part);
     }
-    let scores = builder.node("Sum", &parts.iter().map(String::as_str).collect::<Vec<_>>());
-    let columns = builder.ints((0..targets).collect(), &[targets as usize]);
-    let sums = builder.node_with("Gather", &[&scores, &columns], &[("axis", 1)]);
-    let sums = if divisor == 1 { sums } else { builder.with_floats("Div", &sums, &[divisor as f32]) };
+    let sums = builder.node("Sum", &parts.iter().map(String::as_str).collect::<Vec<_>>());
+    let wanted = builder.ints((0..columns).collect(), &[columns as usize]);
+    Some(builder.node_with("Gather", &[&sums, &wanted], &[("axis", 1)]))
+}
+
+fn add_base_values(node: &NodeProto, sums: String, builder: &mut GraphBuilder) -> Option<String> {
     match floats(node, "base_values") {
         [] => attribute(node, "base_values_as_tensor").is_none().then_some(sums),
         base => Some(builder.with_floats("Add", &sums, base)),
@@ -104,16 +110,6 @@ fn split(ensemble: &NodeProto) -> Option<Vec<NodeProto>> {
         NodeProto { op_type, input, attribute: ensemble.attribute.iter().map(cut).collect(), ..NodeProto::default() }
     };
     Some(firsts.iter().zip(ends).map(part).collect())
-}
-
-/// Returns `node` as a classifier that tract can read, with new outputs.
-fn prepared(node: &NodeProto, rows: String, classes: Vec<i64>, builder: &mut GraphBuilder) -> NodeProto {
-    let (op_type, output) = ("TreeEnsembleClassifier".to_owned(), vec![builder.new_name(), builder.new_name()]);
-    let mut ensemble = NodeProto { op_type, input: vec![rows], output, ..node.clone() };
-    ensemble.attribute.retain(|attribute| attribute.name != "classlabels_strings");
-    set_ints(&mut ensemble, "classlabels_int64s", classes);
-    replace_greater_or_equal(&mut ensemble);
-    ensemble
 }
 
 pub fn gap_rule(graph: &GraphProto) -> GapRule {
