@@ -133,6 +133,14 @@ refuses 'describes another program' release --out "$work/refused"
 [ ! -e "$work/refused" ] || no "a refused release left files behind"
 ok "a public key, a used directory, a wrong tag and an outdated bill of materials stop the release"
 
+# The release workflow builds and packages in two steps.
+mkdir -p "$work/copy/deploy"
+cp --parents Cargo.toml deploy/release.sh deploy/need.sh "$work/copy"
+printf '#!/bin/sh\necho "$*"\n' | install /dev/stdin "$work/copy/deploy/build.sh"
+"$work/copy/deploy/release.sh" armv7 --build-only | sort |
+  cmp - <(printf 'armv7 --with packages --dir dist%s\n' '' ' --edge' ' --edge --inference') || no "--build-only leaves out a program"
+ok "--build-only needs no key, and asks build.sh for every program that is packaged"
+
 shellcheck -x deploy/release.sh deploy/check-release.sh
 ok "shellcheck"
 if command -v actionlint >/dev/null 2>&1; then

@@ -1,21 +1,23 @@
 #!/usr/bin/env bash
 # Builds the static ARM binary, checks its size and runs it, emulated if necessary. The gateway accepts events over HTTP and MQTT,
 # is killed, restarts and drains to a real broker, where the official Pulsar client counts the events.
-# usage: deploy/check-static.sh [--full] [--binary FILE] [aarch64|x86_64|armv7]
-#   The default is the gateways' program for aarch64. --full: the program with the cloud. FILE: built by deploy/build.sh.
+# usage: deploy/check-static.sh [--full|--inference] [--binary FILE] [aarch64|x86_64|armv7]
+#   The default is the gateways' program for aarch64. --full: the program with the cloud.
+#   --inference: the gateways' program with inference, which must also pass the models' self-tests. FILE: built by deploy/build.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
-# Limits without inference. x86-64 code is about an eighth larger than ARM code.
-readonly EDGE_BYTES_MAX=14000000 FULL_BYTES_MAX=19000000
+# Limits for ARM. x86-64 code is about a seventh larger.
+readonly EDGE_BYTES_MAX=14000000 FULL_BYTES_MAX=19000000 INFERENCE_BYTES_MAX=21000000
 readonly EVENTS=300 # per protocol
 target=aarch64 binary='' name=tidegate-edge build=(--edge) bytes_max=$EDGE_BYTES_MAX
 while [ $# -gt 0 ]; do
   case $1 in
     --full) name=tidegate build=() bytes_max=$FULL_BYTES_MAX ;;
+    --inference) name=tidegate-edge-inference build=(--edge --inference) bytes_max=$INFERENCE_BYTES_MAX ;;
     --binary) binary=${2:-}; shift ;;
     aarch64|x86_64|armv7) target=$1 ;;
-    *) sed -n 4,5p "$0" >&2; exit 64 ;;
+    *) sed -n 4,6p "$0" >&2; exit 64 ;;
   esac
   shift
 done
@@ -46,6 +48,14 @@ if [ "$target" != "$(uname -m)" ]; then
   emulator=qemu-${target/armv7/arm}-static
   need "$emulator=qemu-user-static"
   run=("$emulator")
+fi
+if [ $name = tidegate-edge-inference ]; then
+  "${run[@]}" "$binary" keys signing "$work/author.key" --role artifact >"$work/edge.log" 2>&1 || no "keys signing"
+  for model in tests/data/models/{logistic,regressor,isolation,forest,boosted}; do
+    "${run[@]}" "$binary" model manifest m "$model.onnx" --version 1 --sign "$work/author.key" --self-test "$model.json" \
+      >"$work/edge.log" 2>&1 || no "the self-test of $model.onnx"
+  done
+  ok "five kinds of models pass their self-tests"
 fi
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
 http=$(free_port) mqtt=$(free_port) port=$(free_port) web=$(free_port) bookie=$(free_port)

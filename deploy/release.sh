@@ -7,6 +7,7 @@ cd "$(dirname "$0")/.."
 usage() {
   cat <<'HELP'
 usage: deploy/release.sh --key FILE [aarch64] [armv7] [x86_64] [--out DIR] [--programs DIR] [--with HOW] [--tag TAG]
+       deploy/release.sh --build-only [aarch64] [armv7] [x86_64] [--with HOW]
 
 Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
 
@@ -22,7 +23,8 @@ Makes the files of a release for the named targets (default: all three). Paths a
   --key FILE       the private key that signs the release. Keep it, because gateways remember its public half. Create it with:
                    openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out FILE
   --out DIR        where to write them; must be new or empty (default: dist/release)
-  --programs DIR   do not build; package the programs that deploy/build.sh wrote to DIR
+  --build-only     only build the programs, in dist. The key is then not present while the code of dependencies runs
+  --programs DIR   do not build; package the programs in DIR
   --with HOW       passed to deploy/build.sh (default: packages, which needs Debian 12 on x86-64)
   --tag TAG        stop unless TAG is "v" and the version in Cargo.toml
 
@@ -36,11 +38,12 @@ fail() { echo "release.sh: $1" >&2; exit "${2:-1}"; }
 # The programs of each target, and their options of build.sh.
 declare -rA VARIANTS=([tidegate]='' [tidegate-edge]=--edge [tidegate-edge-inference]='--edge --inference')
 
-targets=() out=dist/release programs='' with=packages tag='' key=''
+targets=() out=dist/release programs='' with=packages tag='' key='' build_only=''
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
     aarch64|armv7|x86_64) targets+=("$1") ;;
+    --build-only) build_only=1 ;;
     --out|--programs|--with|--tag|--key)
       [ -n "${2:-}" ] || fail "$1 needs a value; see deploy/release.sh --help" 64
       printf -v "${1#--}" %s "$2"
@@ -52,7 +55,7 @@ done
 [ ${#targets[@]} -gt 0 ] || targets=(aarch64 armv7 x86_64)
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 [ -z "$tag" ] || [ "$tag" = "v$version" ] || fail "the tag is $tag, but Cargo.toml has version $version; change one of them" 64
-[ -n "$key" ] || fail 'missing --key FILE; see deploy/release.sh --help' 64
+[ -n "$key$build_only" ] || fail 'missing --key FILE; see deploy/release.sh --help' 64
 [ -z "$(ls -A "$out" 2>/dev/null)" ] || fail "$out is not empty; delete it or choose another --out" 64
 [ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) ||
   fail 'the time of the last commit is unknown; set SOURCE_DATE_EPOCH' 64
@@ -113,6 +116,21 @@ make_deb() {
     --output "$work/out/" >/dev/null
 }
 
+build_programs() {
+  local target options
+  for target in "${targets[@]}"; do
+    for options in "${VARIANTS[@]}"; do
+      # shellcheck disable=SC2086 # a list of options
+      deploy/build.sh "$target" --with "$with" --dir dist $options
+    done
+  done
+}
+
+if [ -n "$build_only" ]; then
+  build_programs
+  exit
+fi
+
 # Find missing tools before the builds, which take minutes.
 need python3=python3 readelf=binutils cc=build-essential openssl=openssl
 # "openssl dgst" verifies on every version that a gateway may have, but not with Ed25519.
@@ -123,12 +141,7 @@ need_cargo_deb
 for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; done
 if [ -z "$programs" ]; then
   programs=dist
-  for target in "${targets[@]}"; do
-    for options in "${VARIANTS[@]}"; do
-      # shellcheck disable=SC2086 # a list of options
-      deploy/build.sh "$target" --with "$with" --dir "$programs" $options
-    done
-  done
+  build_programs
 fi
 
 for target in "${targets[@]}"; do

@@ -21,9 +21,9 @@ jobs:
           - name: Advisories
             run: cargo deny --locked check advisories
           - name: Static programs for aarch64
-            run: deploy/check-static.sh aarch64; deploy/check-static.sh --full aarch64
+            run: for variant in "" --inference --full; do deploy/check-static.sh $variant aarch64; done
           - name: Static programs for armv7
-            run: deploy/check-static.sh armv7; deploy/check-static.sh --full armv7
+            run: for variant in "" --inference --full; do deploy/check-static.sh $variant armv7; done
           - name: systemd in a virtual machine
             run: deploy/demo.sh --exit; deploy/check-systemd.sh target/debug/tidegate
           - name: Anomaly example

@@ -11,7 +11,7 @@ permissions:
 jobs:
   release:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
         with:
@@ -20,9 +20,8 @@ jobs:
       # The cross compilers and Rust's libraries for ARM are Debian's packages.
       - name: Build
         run: >-
-          docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)" debian:12 sh -ec
-          'for target in aarch64 armv7 x86_64; do for edge in "" --edge; do
-          /tidegate/deploy/build.sh $target --with packages --dir dist $edge; done; done'
+          docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
+          debian:12 /tidegate/deploy/release.sh --build-only --tag "$GITHUB_REF_NAME"
 
       # The key is present only after the builds, which run the code of dependencies.
       - name: Package and sign
