@@ -20,8 +20,9 @@ the right architecture, and prints its size. Its bill of materials is DIR/tidega
                  build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
                  and C compiler; all three targets, and the default for aarch64 and armv7
 
-A build takes seven minutes on two cores and needs 3 GiB of memory. With glibc, host names are resolved through /etc/hosts and DNS
-as configured in /etc/nsswitch.conf. Other name services (mDNS, LDAP) are not available in a static binary.
+A build takes a quarter of an hour on two cores and needs 3 GiB of memory; with --inference, twice as much of both. With glibc,
+host names are resolved through /etc/hosts and DNS as configured in /etc/nsswitch.conf. Other name services (mDNS, LDAP) are not
+available in a static binary.
 HELP
 }
 

@@ -1,8 +1,9 @@
 """Polls 100 Modbus devices with 20 values each second, with a gateway and with Telegraf at the same time.
 
-usage: sudo TIDEGATE=PROGRAM python3 -B benches/costs/modbus.py TELEGRAF [SECONDS]
+usage: sudo TIDEGATE=PROGRAM [GATEWAY=PROGRAM] python3 -B benches/costs/modbus.py TELEGRAF [SECONDS]
 
 The gateway writes each poll to its outbox and delivers it to a cloud. Telegraf only appends its lines to a file.
+GATEWAY is a program from `deploy/build.sh --edge`, to poll with instead of TIDEGATE.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ import sys
 import rig
 
 DEVICES, VALUES, WARM_UP_S = 100, 20, 20
+GATEWAY = os.path.abspath(os.environ.get("GATEWAY", rig.TIDEGATE))
 telegraf, seconds = os.path.abspath(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 120
 
 
@@ -46,7 +48,7 @@ def start_gateway(ports):
     values = ", ".join(f'{{ name = "value{n}", address = {2 * n}, type = "f32" }}' for n in range(VALUES))
     tables = [f'[[modbus]]\nname = "d{port}"\nurl = "tcp://127.0.0.1:{port}"\nvalues = [{values}]\n' for port in ports]
     config = rig.write("polls.toml", rig.read("gateway.toml") + "".join(tables))
-    gateway.process = rig.start("gateway", rig.TIDEGATE, "edge", "--config", config)
+    gateway.process = rig.start("gateway", GATEWAY, "edge", "--config", config)
     return gateway
 
 
