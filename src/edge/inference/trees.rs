@@ -7,7 +7,7 @@ use tract_onnx::pb::{AttributeProto, GraphProto, NodeProto};
 use super::engine::GapRule;
 use super::graph::{GraphBuilder, attribute, class_labels, floats, set_ints, text};
 
-/// The number of leaves after which the next tree starts a new ensemble.
+/// Approximate number of leaves in each part of a split ensemble. Trees are never split.
 const PART_LEAVES: usize = 128;
 
 /// Maximum number of classes or targets.
@@ -50,7 +50,7 @@ pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> 
 
 /// Adds the trees of `node`, and returns the sums of the leaves that each row reaches, with a column per class or target.
 ///
-/// Nothing else is left to tract, which gets the label of a binary model wrong.
+/// tract computes only these sums, because it picks the wrong label for binary models.
 fn sum_leaves(node: &NodeProto, rows: String, columns: i64, builder: &mut GraphBuilder) -> Option<String> {
     let columns = Some(columns).filter(|columns| (1..=COLUMNS_MAX).contains(columns))?;
     let mut ensemble = NodeProto { op_type: "TreeEnsembleClassifier".to_owned(), input: vec![rows], ..node.clone() };

@@ -39,11 +39,11 @@ const READ_BYTES: usize = 2 << 10;
 pub struct User {
     pub stream: DuplexStream,
     pub traffic: ByteCounter,
-    /// Closed once the user has dropped its end. `stream` shows that only after its last byte.
+    /// Closes as soon as the user drops its channel, even if `stream` still holds unread bytes.
     pub presence: oneshot::Sender<()>,
 }
 
-/// A new user, and the signal that the driver serves it. The signal is dropped if the connection ends first.
+/// A request to join: the new user, and a sender with which the driver confirms that it has added the user.
 pub type Joining = (User, oneshot::Sender<()>);
 
 /// Charges a socket's traffic to one user at a time. The users' counters thus add up to the socket's.
@@ -168,7 +168,8 @@ impl Driver {
         }
     }
 
-    /// Adds a user, unless one that has left before it closes the connection. A lane that gives up retries at once.
+    /// Adds a user after removing those that have left. If one left messages unconfirmed, the connection fails first,
+    /// so a lane that retries immediately never joins the connection that it has just abandoned.
     async fn admit(&mut self, (user, admitted): Joining) -> Result<(), LinkError> {
         while self.users.values().any(|user| user.presence.is_closed()) {
             poll_fn(|cx| self.poll_io(cx)).await?;
@@ -225,7 +226,7 @@ impl Driver {
                 Poll::Pending => break,
             }
         }
-        // The socket of a dead connection never makes room.
+        // A user that has left is drained even if the socket is full, because a dead socket stays full.
         if !may_send && user.presence.poll_closed(cx).is_pending() {
             return Poll::Pending;
         }

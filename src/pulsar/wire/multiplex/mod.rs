@@ -108,7 +108,7 @@ impl Multiplexer {
         }
     }
 
-    /// Returns a channel, with its admission if the connection was open before and may thus be about to end.
+    /// Returns a channel. On an existing connection, which may be about to close, the caller must await the admission.
     async fn join_or_open(
         &self,
         connector: &Connector,
@@ -228,7 +228,7 @@ impl SharedConnection {
 /// A user's end of a channel. When the connection fails, reads and writes fail with its [`LinkError`].
 struct Channel {
     stream: DuplexStream,
-    /// See [`User::presence`].
+    /// Dropping this tells the driver that the user has left.
     _present: oneshot::Receiver<()>,
     failure: Arc<OnceLock<LinkError>>,
 }

@@ -14,7 +14,7 @@ use super::*;
 use crate::wire::frame::{self, Frame, Frames};
 use crate::wire::requests;
 
-/// Shorter than the time after which a shared connection finds by itself that the broker is silent.
+/// Time limit for a test's waits. It is shorter than the keepalive timeout of a shared connection.
 const SOON: Duration = Duration::from_secs(15);
 
 fn command(kind: Type, set: impl FnOnce(&mut BaseCommand)) -> BaseCommand {
@@ -190,7 +190,7 @@ async fn unanswered_ping_fails_every_channel_of_a_shared_connection() {
 }
 
 #[tokio::test]
-async fn user_that_leaves_with_messages_in_flight_returns_on_a_new_connection() {
+async fn lane_retries_on_a_new_connection_after_abandoning_unconfirmed_messages() {
     let broker = Broker::bind(Duration::from_secs(3600)).await;
     let (mut old, [lane, _other]) = broker.two_users(&connected()).await;
     let mut lane = lane.unwrap();
@@ -203,7 +203,7 @@ async fn user_that_leaves_with_messages_in_flight_returns_on_a_new_connection() 
 }
 
 #[tokio::test]
-async fn user_that_leaves_with_messages_in_flight_closes_a_connection_whose_socket_is_full() {
+async fn abandoned_messages_close_a_shared_connection_even_if_its_socket_is_full() {
     let broker = Broker::bind(Duration::from_secs(3600)).await;
     let (_never_reads, [lane, other]) = broker.two_users(&connected()).await;
     let (mut lane, mut other) = (lane.unwrap(), other.unwrap());
