@@ -37,6 +37,7 @@ install_all() {
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto
   need_postgres
+  has pgbouncer || need_server pgbouncer
   is_installed libmodbus-dev || need_package libmodbus-dev
   need jq=jq tinyproxy=tinyproxy-bin faketime=faketime
   has prometheus-alertmanager || need_server prometheus-alertmanager

@@ -160,7 +160,7 @@ pub fn start(
             let (sink, clock, observers) = (sink.clone(), clock.clone(), observers.clone());
             tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, lock, clock, observers }));
         }
-        tasks.spawn_contained("retention", retention::run(sink.clone(), clock.clone(), tasks.stopping().clone()));
+        retention::start(tasks, sink, &monitors, &clock);
         if let Sink::Files(config) = sink {
             let uploads = Uploader { config: config.clone(), lanes: uploads };
             tasks.spawn_contained("completed files", uploads.run(tasks.stopping().clone()));
@@ -219,7 +219,7 @@ fn status_line(monitors: &[LaneMonitor]) -> String {
             format!("consuming {} lanes", names.len())
         }
         Some(lane) => {
-            let why = lane.problems.values().next().map_or("connecting", |problem| problem.text.as_str());
+            let why = lane.blocking_problem().map_or("connecting", |problem| problem.text.as_str());
             format!("not storing lane {} in {}: {why}", lane.lane, lane.sink)
         }
     }

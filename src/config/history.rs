@@ -132,7 +132,7 @@ impl AlertRule {
             When::Offline => "a gateway is offline".to_owned(),
             When::Unhealthy => "a gateway reports a problem".to_owned(),
             When::Gap => "events are missing".to_owned(),
-            When::DiskFull => "the disk will be full within two weeks".to_owned(),
+            When::DiskFull => "the disk will be full within two weeks, or old events cannot be deleted".to_owned(),
             When::NotStoring => "events are not being stored".to_owned(),
         };
         if !self.duration().is_zero() && !matches!(self.condition(), When::Alarm | When::DiskFull) {

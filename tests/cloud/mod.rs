@@ -10,5 +10,7 @@ mod crashes;
 mod failover;
 mod history;
 mod live_stream;
+mod partitioned_tables;
+mod pooler;
 mod restore;
 mod traces;

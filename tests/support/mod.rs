@@ -30,6 +30,7 @@ pub mod nodejs;
 pub mod openapi;
 pub mod oracle;
 pub mod outbox;
+pub mod pgbouncer;
 pub mod ports;
 pub mod postgres;
 pub mod process;

@@ -26,7 +26,7 @@ pub struct Postgres {
     server: Option<Child>,
 }
 
-const PASSWORD: &str = "s3cret";
+pub const PASSWORD: &str = "s3cret";
 
 /// Returns the newest PostgreSQL's binary directory; Debian has one per version.
 fn programs() -> PathBuf {
@@ -82,6 +82,10 @@ impl Postgres {
             command.uid(uid).gid(gid);
         }
         command
+    }
+
+    pub fn port(&self) -> u16 {
+        self.port
     }
 
     /// Returns a `[[sink]]` table for this server, to which keys can be appended.

@@ -47,7 +47,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.push(Check::blocking("process", move || {
         let status = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
         let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        [vec![process(listen, &api)], limits::check(&status, &dir)].concat()
+        [vec![process(listen, &api)], sink_problems(&status), limits::check(&status, &dir)].concat()
     }));
     let (settings, file) = (config.clone(), target.file.clone());
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
@@ -98,6 +98,23 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
     }
     gateway::port("HTTP", "http.listen", listen)
         .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
+}
+
+/// Reports the problems of the sinks that store events nevertheless. `status` is the response of `/v1/status`, or null.
+fn sink_problems(status: &Value) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for lane in status["lanes"].as_array().into_iter().flatten().filter(|lane| lane["ready"] == true) {
+        let problems = lane["problems"].as_object().into_iter().flat_map(|problems| problems.values());
+        for text in problems.filter_map(|problem| problem["text"].as_str()) {
+            let why = "events are still stored, but their disk fills up";
+            let finding =
+                Finding::from_error("sink", &text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
+            if !findings.contains(&finding) {
+                findings.push(finding);
+            }
+        }
+    }
+    findings
 }
 
 /// Returns `None` if the sink has no directory yet, or this user cannot read it.

@@ -9,7 +9,7 @@ use crate::fleet::Control;
 use crate::fleet::node_view::NodeCondition;
 use crate::history::History;
 use crate::store::lane_monitor::LaneMonitor;
-use crate::store::retention::Forecast;
+use crate::store::retention::{self, Forecast};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::text::{escape, shorten};
@@ -69,7 +69,8 @@ impl Conditions {
                 When::Silent => self.silent_devices(rule, (history, nodes.as_ref()?), now_ms, &mut found)?,
                 When::Gap => self.gaps(rule, &mut found)?,
                 When::DiskFull => {
-                    self.disks(now_ms).iter().for_each(|(sink, what)| found.add(rule, ["", "", sink], what))
+                    self.disks(now_ms).iter().for_each(|(sink, what)| found.add(rule, ["", "", sink], what));
+                    self.failed_retention(rule, &mut found);
                 }
                 When::NotStoring => self.stopped_storage(rule, history, &mut found),
             }
@@ -137,9 +138,21 @@ impl Conditions {
         &self.disks.get_or_insert_with(|| (Instant::now(), self.files.iter().filter_map(urgent).collect())).1
     }
 
+    fn failed_retention(&self, rule: &AlertRule, found: &mut Found) {
+        for status in self.monitors.iter().map(LaneMonitor::status) {
+            if let Some(problem) = status.problems.get(retention::PART) {
+                found.add(rule, ["", "", &status.sink], &format!("the sink {} {}", status.sink, problem.text));
+            }
+        }
+        // A restart does not end the alert, which names no gateway.
+        if self.monitors.iter().any(LaneMonitor::is_retention_pending) {
+            found.unknown.push(String::new());
+        }
+    }
+
     fn stopped_storage(&self, rule: &AlertRule, history: &History, found: &mut Found) {
         for status in self.monitors.iter().map(LaneMonitor::status).filter(|status| !status.ready) {
-            let why = status.problems.values().next().map_or("it is connecting", |problem| &problem.text);
+            let why = status.blocking_problem().map_or("it is connecting", |problem| &problem.text);
             found.add(rule, ["", "", &status.sink], &format!("the sink {} is not storing events: {why}", status.sink));
         }
         if let Some(why) = history.progress().problem {

@@ -18,8 +18,8 @@ pub struct Position {
     pub index: u32,
     /// The entry's [`fingerprint`].
     pub fingerprint: u32,
-    /// The first entry that a reader needs to continue after this one. It is the next entry, or the first chunk of a
-    /// message that is still incomplete.
+    /// The first entry that a reader needs to continue after this one. It is the next entry, this entry if it has
+    /// further messages, or the first chunk of a message that is still incomplete.
     pub resume: EntryId,
 }
 

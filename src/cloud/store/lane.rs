@@ -36,7 +36,7 @@ pub const CHUNKS: usize = 8;
 const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
-/// the lock.
+/// the lease.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time without a Pulsar connection after which this process releases a lane to a standby process.
@@ -96,6 +96,7 @@ pub async fn run(mut setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     let stopping = setup.consume.stopping.clone();
     while !stopping.is_cancelled() {
         let started = Instant::now();
+        let stored_before = setup.consume.metrics.stored.get();
         let ended = run_session(&setup).await;
         // Being fenced once is a normal takeover. Repeated fencing means that two processes compete for the lane.
         let is_takeover = matches!(&ended, Err(LaneError::Storing(e)) if e.is_overtaken())
@@ -116,7 +117,9 @@ pub async fn run(mut setup: LaneSetup) -> Result<(), std::convert::Infallible> {
                 TAKEOVER_POLL_INTERVAL
             }
             Err(e) => {
-                if started.elapsed() >= STABLE_AFTER {
+                // A sink that stores events is not down. Its limit of events per commit may have risen too far.
+                let has_stored = setup.consume.metrics.stored.get() > stored_before;
+                if has_stored || started.elapsed() >= STABLE_AFTER {
                     backoff.reset();
                 }
                 setup.consume.metrics.sink_failures.inc();

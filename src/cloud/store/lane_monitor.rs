@@ -8,6 +8,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Position;
+use super::commit_limit::CommitLimit;
+use super::retention;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
@@ -36,6 +38,10 @@ struct Inner {
     /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
     problems: BTreeMap<String, Problem>,
     last_problem: Option<Problem>,
+    /// Whether the sink has limits, and this process has not tried to enforce them yet.
+    is_retention_pending: bool,
+    /// The limit that one lane writer leaves to the next.
+    commit_limit: CommitLimit,
     /// Whether the checkpoint has been loaded from the sink.
     is_read: bool,
     /// Whether this process is on standby because another process is writing the lane's events to the sink.
@@ -150,6 +156,18 @@ pub struct LaneStatus {
     pub last_problem: Option<Problem>,
 }
 
+impl LaneStatus {
+    /// Returns the first problem that keeps the lane from storing events.
+    pub fn blocking_problem(&self) -> Option<&Problem> {
+        self.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
+    }
+}
+
+/// Returns whether a problem of the component `part` keeps events from being stored.
+fn is_blocking(part: &str) -> bool {
+    part != bucket::PART && part != retention::PART
+}
+
 impl LaneMonitor {
     pub fn new(lane: &str, sink: &str, clock: Clock) -> Self {
         Self { name: lane.into(), sink: sink.into(), clock, reported: Arc::default(), inner: Arc::default() }
@@ -262,6 +280,23 @@ impl LaneMonitor {
         }
     }
 
+    pub fn set_retention_pending(&self, is_pending: bool) {
+        self.lock().is_retention_pending = is_pending;
+    }
+
+    /// Returns whether it is still unknown if old events can be deleted.
+    pub fn is_retention_pending(&self) -> bool {
+        self.lock().is_retention_pending
+    }
+
+    pub(super) fn commit_limit(&self) -> CommitLimit {
+        self.lock().commit_limit
+    }
+
+    pub(super) fn set_commit_limit(&self, limit: CommitLimit) {
+        self.lock().commit_limit = limit;
+    }
+
     pub fn count_forged(&self, Forgery { node, reason }: Forgery, events: u64) {
         let (forged, mut key) = (&mut self.lock().forged, (node, reason));
         if forged.len() >= FORGED_NAMES_MAX && !forged.contains_key(&key) {
@@ -365,12 +400,12 @@ impl LaneMonitor {
 
     /// Records whether this process is on standby for the lane.
     ///
-    /// Entering standby clears all recorded problems, except for object storage errors.
+    /// Entering standby clears all recorded problems, except those of uploads and of retention.
     pub fn set_standby(&self, is_elsewhere: bool) {
         let mut inner = self.lock();
         let was_elsewhere = std::mem::replace(&mut inner.is_standby, is_elsewhere);
         if is_elsewhere {
-            inner.problems.retain(|part, _| part == bucket::PART);
+            inner.problems.retain(|part, _| !is_blocking(part));
         }
         drop(inner);
         let (lane, sink) = (&*self.name, &*self.sink);
@@ -394,7 +429,7 @@ impl LaneMonitor {
     /// Returns whether this process stores the lane, or would if it could.
     pub fn is_owner(&self) -> bool {
         let inner = self.lock();
-        !inner.is_standby && inner.is_served.unwrap_or(!inner.problems.is_empty())
+        !inner.is_standby && inner.is_served.unwrap_or(inner.problems.keys().any(|part| is_blocking(part)))
     }
 
     /// Returns the number of missing events of each gateway that has any.
@@ -414,7 +449,7 @@ impl LaneMonitor {
         if inner.is_read {
             return None;
         }
-        let problem = inner.problems.iter().find(|(part, _)| part.starts_with(&*self.sink));
+        let problem = inner.problems.iter().find(|(part, _)| is_blocking(part) && part.starts_with(&*self.sink));
         Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
     }
 
@@ -432,7 +467,7 @@ impl LaneMonitor {
         LaneStatus {
             lane: self.name.to_string(),
             sink: self.sink.to_string(),
-            ready: inner.problems.keys().all(|part| part == bucket::PART)
+            ready: !inner.problems.keys().any(|part| is_blocking(part))
                 && (inner.is_standby || inner.partitions.is_some_and(|p| connected >= p as usize)),
             standby: inner.is_standby,
             partitions: inner.partitions,

@@ -2,7 +2,8 @@
 //! consumers acknowledge.
 //!
 //! Each writer has its own thread, so compression, disk and database never block other work. A database sink processes
-//! one commit while the next one is being filled.
+//! one commit while the next one is being filled. After a failed commit, the next writer makes smaller ones
+//! (`commit_limit`).
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -14,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::{Checkpoint, Position};
+use super::commit_limit::CommitLimit;
 use super::lane_monitor::LaneMonitor;
 use super::metrics::LaneMetrics;
 use super::ndjson::{self, Attributes, EventOrigin};
@@ -75,6 +77,9 @@ pub struct LaneWriter {
     line: Vec<u8>,
     raw_bytes: u64,
     stored: u64,
+    /// Whether the next commit has a message that is no redelivery.
+    advances: bool,
+    limit: CommitLimit,
     dirty_since: Option<Instant>,
     pending_commit: Option<PendingCommit>,
     refreshed: Instant,
@@ -102,6 +107,7 @@ struct PendingCommit {
     entries: Vec<(Acks, EntryId, u64)>,
     raw_bytes: u64,
     events: u64,
+    advances: bool,
     spans: Vec<(Option<u64>, Span)>,
 }
 
@@ -127,6 +133,8 @@ impl LaneWriter {
             line: Vec::new(),
             raw_bytes: 0,
             stored: 0,
+            advances: false,
+            limit: monitor.commit_limit(),
             dirty_since: None,
             pending_commit: None,
             refreshed: Instant::now(),
@@ -224,7 +232,7 @@ impl LaneWriter {
     }
 
     fn is_full(&self) -> bool {
-        self.raw_bytes >= COMMIT_BYTES || self.sink.is_full()
+        self.raw_bytes >= COMMIT_BYTES || self.limit.is_reached(self.stored) || self.sink.is_full()
     }
 
     fn due(&self) -> Option<Instant> {
@@ -269,25 +277,31 @@ impl LaneWriter {
         }
         self.dirty_since.get_or_insert_with(Instant::now);
         self.metrics.received.inc_by(chunk.messages.len() as u64);
-        let mut partition = self.partitions.remove(&chunk.partition).unwrap_or_default();
+        let partition = self.partitions.entry(chunk.partition).or_default();
         partition.acks = Some(chunk.acks);
         if chunk.topic_replaced {
             self.checkpoint.through.remove(&chunk.partition);
             partition.complete = None;
         }
         for message in chunk.messages {
+            if self.limit.is_reached(self.stored) {
+                self.commit()?;
+                self.dirty_since = Some(Instant::now());
+            }
             let again = !message.at.is_after(self.checkpoint.through.get(&chunk.partition));
             self.handle(chunk.partition, &message, again)?;
             if !again {
                 self.checkpoint.through.insert(chunk.partition, message.at);
+                self.advances = true;
             }
             if message.ends_entry {
+                let partition = self.partitions.entry(chunk.partition).or_default();
                 partition.complete = partition.complete.max(Some(message.at.entry));
                 partition.entries += u64::from(!again);
             }
         }
+        let partition = self.partitions.entry(chunk.partition).or_default();
         partition.complete = partition.complete.max(chunk.empty);
-        self.partitions.insert(chunk.partition, partition);
         Ok(())
     }
 
@@ -360,7 +374,7 @@ impl LaneWriter {
         self.end_commit()?;
         let at = Instant::now();
         self.handle_reports();
-        let committed = self.sink.commit(&self.checkpoint)?;
+        let committed = self.sink.commit(&self.checkpoint).inspect_err(|e| self.lower_limit(e, self.stored))?;
         let mut entries = Vec::new();
         for partition in self.partitions.values_mut() {
             if let (Some(entry), Some(acks)) = (partition.complete.take(), &partition.acks) {
@@ -374,6 +388,7 @@ impl LaneWriter {
             entries,
             raw_bytes: take(&mut self.raw_bytes),
             events: take(&mut self.stored),
+            advances: take(&mut self.advances),
             spans: take(&mut self.spans),
         };
         self.dirty_since = None;
@@ -386,15 +401,29 @@ impl LaneWriter {
 
     fn end_commit(&mut self) -> Result<(), SinkError> {
         if let Some(begun) = self.pending_commit.take() {
-            let committed = self.sink.finish_commit()?;
+            let committed = self.sink.finish_commit().inspect_err(|e| self.lower_limit(e, begun.events))?;
             self.publish_commit(begun, committed);
         }
         Ok(())
     }
 
+    /// Makes the next writer split the `events` of a failed commit.
+    fn lower_limit(&mut self, error: &SinkError, events: u64) {
+        // A directory takes its events as a stream, so the size of a commit makes no difference there.
+        if !error.is_overtaken() && !self.sink.is_local() {
+            self.limit.record_failure(events);
+            self.monitor.set_commit_limit(self.limit);
+        }
+    }
+
     /// Finishes a commit that is now durable: lets the consumers acknowledge its messages to Pulsar, and updates the
     /// status and metrics.
-    fn publish_commit(&self, begun: PendingCommit, committed: CommitStats) {
+    fn publish_commit(&mut self, begun: PendingCommit, committed: CommitStats) {
+        // Redeliveries alone must not raise the limit, or each attempt could fail before it reaches a new event.
+        if begun.advances {
+            self.limit.record_success(begun.events);
+            self.monitor.set_commit_limit(self.limit);
+        }
         let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));
         let missing = self.monitor.update_streams(streams, begun.without_stream);
         self.monitor.committed();

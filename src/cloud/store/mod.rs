@@ -23,6 +23,7 @@
 //! - A checkpoint's position counts only while the topic has an entry with that ID and fingerprint.
 
 pub mod checkpoint;
+mod commit_limit;
 mod contiguity;
 pub(crate) mod dead_letters;
 pub(crate) mod gap_reader;

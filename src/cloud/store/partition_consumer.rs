@@ -610,10 +610,25 @@ impl PartitionConsumer {
 
 fn in_order(first: Position, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
     let last = messages.len().saturating_sub(1);
-    let received = move |(index, payload)| ReceivedMessage {
-        at: Position { index, ..first },
-        ends_entry: index as usize == last,
-        payload,
+    let received = move |(index, payload)| {
+        let ends_entry = index as usize == last;
+        // A commit can end within an entry, whose rest must then be read again.
+        let resume = if ends_entry { first.resume } else { first.resume.min(first.entry) };
+        ReceivedMessage { at: Position { index, resume, ..first }, ends_entry, payload }
     };
     (0..).zip(messages).map(received)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_resumes_within_an_entry_that_is_stored_in_part() {
+        let entry = EntryId { ledger: 7, entry: 3 };
+        let message = || Payload { metadata: Default::default(), data: Default::default() };
+        let messages = in_order(Position::new(entry, 0, 0), vec![message(), message()]);
+        let next: Vec<_> = messages.map(|message| ContiguityTracker::new(Some(message.at)).next().entry).collect();
+        assert_eq!(next, [3, 4]);
+    }
 }

@@ -3,21 +3,29 @@
 //! The audit is part of a sink's checkpoint, so deleted events do not become missing.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::sinks::postgres;
+use super::lane_monitor::LaneMonitor;
+use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::{FilesSink, Sink};
+
+/// The component under which a lane's status shows that old events cannot be deleted. No sink can have this name.
+pub const PART: &str = "old events";
 
 /// A limit is enforced in steps of this share, because only completed files are deleted.
 const STEPS: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Maximum pause after a failure. It is short, so that a single failure raises no alert.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks of a size limit, per MiB of it.
 const INTERVAL_PER_MIB: Duration = Duration::from_millis(2);
 /// The growth of the files is measured over the last week, but at least over an hour.
@@ -25,6 +33,17 @@ const GROWTH_WINDOW_MS: (i64, i64) = (3_600_000, 7 * 86_400_000);
 /// A disk that is full sooner than this is worth a warning.
 const WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 const FREE_BYTES_MIN: u64 = 16 << 20;
+
+#[derive(Debug, thiserror::Error)]
+enum RetentionError {
+    #[error(
+        "cannot delete the files beyond keep_for or max_bytes in {}: {source}; check the disk and the permissions",
+        dir.display()
+    )]
+    Files { dir: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Postgres(#[from] ExpiryError),
+}
 
 /// Returns `config` with files that are completed often enough for its limits.
 pub fn with_small_files(config: &FilesSink) -> FilesSink {
@@ -35,8 +54,15 @@ pub fn with_small_files(config: &FilesSink) -> FilesSink {
     }
 }
 
-/// Enforces the limits of `sink` until `stopping` is canceled. Several processes may do that at once.
-pub async fn run(sink: Sink, clock: Clock, stopping: CancellationToken) {
+/// Starts the task that enforces the limits of `sink`. Several processes may do that at once.
+///
+/// A failure is a problem of each of the sink's lanes in `monitors`.
+pub fn start(tasks: &Tasks, sink: &Sink, monitors: &[LaneMonitor], clock: &Clock) {
+    let monitors = monitors.iter().filter(|monitor| monitor.sink() == sink.name()).cloned().collect();
+    tasks.spawn_contained("retention", run(sink.clone(), monitors, clock.clone(), tasks.stopping().clone()));
+}
+
+async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: CancellationToken) {
     let (keep_for, max_bytes) = match &sink {
         Sink::Files(files) => (files.keep_for, files.max_bytes),
         Sink::Postgres(table) => (table.keep_for, None),
@@ -45,16 +71,34 @@ pub async fn run(sink: Sink, clock: Clock, stopping: CancellationToken) {
     let for_size = max_bytes.map(|max| INTERVAL_PER_MIB.saturating_mul(u32::try_from(max >> 20).unwrap_or(u32::MAX)));
     let Some(interval) = keep_for.map(|time| time / STEPS).into_iter().chain(for_size).min() else { return };
     let interval = interval.clamp(Duration::from_secs(1), INTERVAL_MAX);
-    while stopping.run_until_cancelled(tokio::time::sleep(interval)).await.is_some() {
-        let (own, now_ms, stopping, runtime) = (sink.clone(), clock.unix_ms(), stopping.clone(), Handle::current());
-        let delete = move || match &own {
-            Sink::Files(files) => delete_files(files, now_ms).map_err(|e| e.to_string()),
-            Sink::Postgres(table) => postgres::expire(table, &runtime, &stopping).map_err(|e| e.to_string()),
-            Sink::ClickHouse(_) => Ok(()),
-        };
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(delete).await {
-            tracing::warn!(sink = sink.name(), error, "cannot delete the events beyond the sink's limits");
+    monitors.iter().for_each(|monitor| monitor.set_retention_pending(true));
+    let mut pause = interval;
+    while stopping.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        let (own, now_ms, own_stopping, runtime) = (sink.clone(), clock.unix_ms(), stopping.clone(), Handle::current());
+        let deleting = tokio::task::spawn_blocking(move || delete(&own, now_ms, &runtime, &own_stopping));
+        // The panic hook has logged a panic.
+        let Ok(deleted) = deleting.await else { continue };
+        if stopping.is_cancelled() {
+            return;
         }
+        for monitor in &monitors {
+            match &deleted {
+                Ok(()) => monitor.clear_problem(PART),
+                Err(error) => monitor.set_problem(PART, error.to_string()),
+            }
+            monitor.set_retention_pending(false);
+        }
+        pause = if deleted.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX) };
+    }
+}
+
+fn delete(sink: &Sink, now_ms: i64, runtime: &Handle, stopping: &CancellationToken) -> Result<(), RetentionError> {
+    match sink {
+        Sink::Files(files) => {
+            delete_files(files, now_ms).map_err(|source| RetentionError::Files { dir: files.dir.clone(), source })
+        }
+        Sink::Postgres(table) => Ok(postgres::expire(table, runtime, stopping)?),
+        Sink::ClickHouse(_) => Ok(()),
     }
 }
 

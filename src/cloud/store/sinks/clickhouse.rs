@@ -21,11 +21,12 @@ use serde::Deserialize;
 use ureq::Agent;
 
 use super::shared::{Row, RowChange, SharedCheckpoint, WRITERS};
-use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http};
+use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http, unlikely_time};
 use crate::audit::SnapshotError;
 use crate::store::checkpoint::Checkpoint;
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls::TlsError;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::ClickHouseSink;
 
@@ -155,10 +156,14 @@ struct Table {
     lines: Vec<u8>,
     /// End offset of each line in `lines`.
     ends: Vec<usize>,
+    is_partitioned_by_time: bool,
+    /// The lines that such a table does not get.
+    unlikely: Vec<Vec<u8>>,
+    clock: Clock,
 }
 
 /// Connects to ClickHouse, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
-pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<OpenOutcome, SinkError> {
+pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let server = Server::new(config)?;
     for table in TABLES {
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
@@ -166,9 +171,25 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     // Inserts skip unknown fields, so they would not notice.
     let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
     server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
-    let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
-    let (shared, mut checkpoint) = (SharedCheckpoint::new(random::bits()), Checkpoint::default());
-    let mut table = Table { server, subscription, lane, shared, merged: 0, lines: Vec::new(), ends: Vec::new() };
+    let select = format!(
+        "select partition_key from system.tables where database = currentDatabase() and name = '{}'",
+        config.table
+    );
+    let partition_key = server.query(&select, b"").map_err(server.failed("cannot read the partition key"))?;
+    let mut words = partition_key.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let mut table = Table {
+        server,
+        subscription: subscription.to_owned(),
+        lane: lane.to_owned(),
+        shared: SharedCheckpoint::new(random::bits()),
+        merged: 0,
+        lines: Vec::new(),
+        ends: Vec::new(),
+        is_partitioned_by_time: words.any(|word| word == "time"),
+        unlikely: Vec::new(),
+        clock: clock.clone(),
+    };
+    let mut checkpoint = Checkpoint::default();
     table.refresh(&mut checkpoint)?;
     Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
 }
@@ -215,7 +236,7 @@ impl Table {
     /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
     fn store(&self) -> Result<Option<RejectedEvents>, ClickHouseError> {
         let table = &self.server.config.table;
-        let mut refused: Option<RejectedEvents> = None;
+        let mut rejected: Vec<(&[u8], String)> = Vec::new();
         let mut left: Vec<Range<usize>> = std::iter::once(0..self.ends.len()).collect();
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
             let token = random::hex16();
@@ -229,14 +250,11 @@ impl Table {
                     let middle = part.start + part.len() / 2;
                     left.extend([middle..part.end, part.start..middle]);
                 }
-                Err(no) => {
-                    self.reject(self.part(&part), &no.why)?;
-                    let location = format!("table {table}_rejected");
-                    refused.get_or_insert(RejectedEvents { events: 0, location, reason: no.why }).events += 1;
-                }
+                Err(no) => rejected.push((self.part(&part), no.why)),
             }
         }
-        Ok(refused)
+        rejected.extend(self.unlikely.iter().map(|line| (&line[..], unlikely_time::REASON.to_owned())));
+        self.reject(&rejected)
     }
 
     fn part(&self, part: &Range<usize>) -> &[u8] {
@@ -244,7 +262,8 @@ impl Table {
         &self.lines[start..self.ends[part.end - 1]]
     }
 
-    fn reject(&self, line: &[u8], reason: &str) -> Result<(), ClickHouseError> {
+    /// Inserts lines with their reasons into the `_rejected` table.
+    fn reject(&self, rejected: &[(&[u8], String)]) -> Result<Option<RejectedEvents>, ClickHouseError> {
         /// The fields that identify a rejected row. Other fields are not parsed, because device JSON may hold values
         /// that no Rust number or string can represent.
         #[derive(Deserialize)]
@@ -252,15 +271,21 @@ impl Table {
             lane: &'l str,
             place: String,
         }
-        let line = String::from_utf8_lossy(line);
-        let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: String::new() });
-        let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
-        let query =
-            format!("insert into {}_rejected settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
-        self.server
-            .query(&query, row.to_string().as_bytes())
-            .map_err(self.server.failed("cannot store a rejected event"))?;
-        Ok(())
+        let Some((_, first_reason)) = rejected.first() else { return Ok(None) };
+        let mut rows = String::new();
+        for (line, reason) in rejected {
+            let line = String::from_utf8_lossy(line);
+            let Key { lane, place } =
+                serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: String::new() });
+            let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
+            // Writing to a string cannot fail.
+            let _ = writeln!(rows, "{row}");
+        }
+        let table = &self.server.config.table;
+        let query = format!("insert into {table}_rejected settings {INSERT_SETTINGS} format JSONEachRow");
+        self.server.query(&query, rows.as_bytes()).map_err(self.server.failed("cannot store rejected events"))?;
+        let location = format!("table {table}_rejected");
+        Ok(Some(RejectedEvents { events: rejected.len() as u64, location, reason: first_reason.clone() }))
     }
 
     /// Stores `changes`, unless another process has changed one of their rows.
@@ -314,20 +339,27 @@ impl LaneSink for Table {
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
-        let before = self.lines.len();
         let (partition, at) = event.at;
         // A gateway sends an event again if a restored broker has lost it, so its position does not identify it.
         let place = match event.place.stream {
             Some(stream) => format!("{stream}:{}", event.place.seq),
             None => at.name(partition),
         };
+        if self.is_partitioned_by_time && unlikely_time::is_unlikely(event, self.clock.unix_ms()) {
+            let mut line = Vec::new();
+            event.write_line_with(("place", &place), &mut line);
+            let bytes = line.len() as u64;
+            self.unlikely.push(line);
+            return Ok(bytes);
+        }
+        let before = self.lines.len();
         event.write_line_with(("place", &place), &mut self.lines);
         self.ends.push(self.lines.len());
         Ok((self.lines.len() - before) as u64)
     }
 
     fn is_full(&self) -> bool {
-        self.ends.len() >= self.server.config.batch as usize
+        self.ends.len() + self.unlikely.len() >= self.server.config.batch as usize
     }
 
     fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
@@ -343,7 +375,8 @@ impl LaneSink for Table {
         if !changes.is_empty() {
             self.store_checkpoint(&changes)?;
         }
-        let bytes = self.lines.len() as u64;
+        let bytes = (self.lines.len() + self.unlikely.iter().map(Vec::len).sum::<usize>()) as u64;
+        self.unlikely.clear();
         self.lines.clear();
         self.ends.clear();
         Ok(Some(CommitStats { bytes, rejected, ..CommitStats::default() }))
@@ -393,7 +426,7 @@ mod tests {
         let config = ClickHouseSink { url: format!("http://{address}"), ..ClickHouseSink::default() };
         for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
             is_full.store(!is_stored, Ordering::Relaxed);
-            let opened = open(&config, "tidegate-cloud", "lane").unwrap();
+            let opened = open(&config, "tidegate-cloud", "lane", &Clock::set_to(0).0).unwrap();
             let OpenOutcome::Owned(mut table, mut account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {

@@ -15,6 +15,7 @@ mod recovery;
 mod s3;
 mod shared;
 pub mod state;
+mod unlikely_time;
 
 use std::time::{Duration, Instant};
 
@@ -193,8 +194,8 @@ pub fn open(
     match sink {
         Sink::Files(config) if config.shared => Ok(bucket_sink::open(config, &pulsar.subscription, lane, clock)?),
         Sink::Files(config) => open_files(config, lane_lock, lane, clock),
-        Sink::Postgres(config) => postgres::open(config, pulsar, lane, runtime, stopping),
-        Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane),
+        Sink::Postgres(config) => postgres::open(config, pulsar, lane, clock, runtime, stopping),
+        Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane, clock),
     }
 }
 

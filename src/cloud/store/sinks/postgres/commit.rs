@@ -6,20 +6,16 @@ use std::pin::{Pin, pin};
 use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::try_join;
-use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, CopyInSink, Error, Statement};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, CopyInSink, Error};
 
-use super::rows::Batch;
-use super::schema::{CLEAR_STAGING, Statements};
-use super::session::error_text;
+use super::rows::{Batch, COLUMNS};
+use super::schema::Statements;
+use super::session::{BEGIN, Parameter, error_text};
 use crate::store::sinks::shared::RowChange;
-use crate::store::sinks::{CommitStats, RejectedEvents};
+use crate::store::sinks::{CommitStats, RejectedEvents, unlikely_time};
 
-/// Starts a transaction with immediate constraints, because a deferred violation could not be traced to a row.
-const BEGIN: &str = "begin; set constraints all immediate";
-
-/// Prepared statements and names shared by all commits of one lane.
+/// Statements and names shared by all commits of one lane.
 pub struct Committer {
     pub statements: Statements,
     pub table: String,
@@ -27,114 +23,166 @@ pub struct Committer {
     pub lane: String,
 }
 
+/// The content of one transaction.
+pub struct Commit {
+    pub batch: Batch,
+    /// The events that go to the `_rejected` table because of their times.
+    pub unlikely: Batch,
+    pub checkpoint: CheckpointRows,
+}
+
 impl Committer {
-    /// Stores `batch` and the checkpoint in one transaction. Returns `None` and commits nothing if a row of the
-    /// checkpoint has changed in the database. The session must then be closed.
-    pub async fn run(
-        &self,
-        client: &Client,
-        batch: &Batch,
-        checkpoint: &CheckpointRows,
-    ) -> Result<Option<CommitStats>, Error> {
-        let mut done = CommitStats { bytes: batch.bytes(), ..CommitStats::default() };
-        if batch.len() > 0 {
-            // Three round trips instead of eight, for the usual case that the table accepts every row. The client sends
-            // requests in the order in which they are first polled, and after a failed statement the server executes and
-            // commits nothing.
-            let (begin, copy) = (client.batch_execute(BEGIN), client.copy_in(&self.statements.store));
-            let ((), copy) = try_join(begin, copy).await?;
-            let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
-            copy.send(batch.part(0..batch.len())).await?;
-            match try_join(copy.finish(), self.store_checkpoint(client, checkpoint)).await {
-                Ok((_, true)) => return client.batch_execute("commit").await.map(|()| Some(done)),
-                Ok((_, false)) => return Ok(None),
-                Err(e) if is_row_error(&e) => client.batch_execute("rollback").await?,
-                Err(e) => return Err(e),
+    /// Stores `commit` in one transaction. Returns `None` and commits nothing if a row of the checkpoint has changed in
+    /// the database. The session must then be closed.
+    pub async fn run(&self, client: &Client, commit: &Commit) -> Result<Option<CommitStats>, Error> {
+        let Commit { batch, unlikely, checkpoint } = commit;
+        let mut done = CommitStats { bytes: batch.bytes() + unlikely.bytes(), ..CommitStats::default() };
+        let mut rejected = RejectedRows::default();
+        let is_current = match self.begin_with_copy(client, batch, checkpoint).await {
+            Err(e) if is_row_error(&e) => {
+                client.batch_execute(&format!("rollback; {BEGIN}")).await?;
+                let is_current = self.store_checkpoint(client, checkpoint).await?;
+                if is_current {
+                    done.duplicates = self.store_each(client, batch, &mut rejected).await?;
+                }
+                is_current
             }
-        }
-        client.batch_execute(BEGIN).await?;
-        if !self.store_checkpoint(client, checkpoint).await? {
+            copied => copied?,
+        };
+        if !is_current {
             return Ok(None);
         }
-        self.store(client, batch, &mut done).await?;
+        for row in 0..unlikely.len() {
+            rejected.push(unlikely, row, unlikely_time::REASON.to_owned());
+        }
+        done.rejected = self.reject(client, &rejected).await?;
         client.batch_execute("commit").await?;
         Ok(Some(done))
     }
 
-    /// Inserts all rows of `batch`. If PostgreSQL rejects a row, bisects the batch to isolate that row.
+    /// Starts the transaction, and writes `batch` and the checkpoint for the usual case that the table accepts every
+    /// row. Returns the result of [`Committer::store_checkpoint`].
+    ///
+    /// Requests share round trips. The client sends them in the order in which they are first polled, and after a
+    /// failed statement the server executes nothing.
+    async fn begin_with_copy(
+        &self,
+        client: &Client,
+        batch: &Batch,
+        checkpoint: &CheckpointRows,
+    ) -> Result<bool, Error> {
+        let begin = client.batch_execute(BEGIN);
+        if batch.len() == 0 {
+            let ((), is_current) = try_join(begin, self.store_checkpoint(client, checkpoint)).await?;
+            return Ok(is_current);
+        }
+        let ((), copy) = try_join(begin, client.copy_in(&self.statements.copy)).await?;
+        let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
+        copy.send(batch.part(0..batch.len())).await?;
+        let (_, is_current) = try_join(copy.finish(), self.store_checkpoint(client, checkpoint)).await?;
+        Ok(is_current)
+    }
+
+    /// Inserts the rows of `batch`, and returns the number that the table already had. If PostgreSQL rejects a row,
+    /// bisects the batch to isolate that row.
     ///
     /// Every savepoint is released, because an open savepoint holds a lock, and the server has a limited number of
     /// locks for all its clients.
-    async fn store(&self, client: &Client, batch: &Batch, done: &mut CommitStats) -> Result<(), Error> {
+    async fn store_each(&self, client: &Client, batch: &Batch, rejected: &mut RejectedRows) -> Result<u64, Error> {
+        let mut duplicates = 0;
         let mut left: Vec<Range<usize>> = std::iter::once(0..batch.len()).collect();
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
+            let mut arrays = ColumnArrays::default();
+            part.clone().for_each(|row| arrays.push(batch, row));
             client.batch_execute("savepoint part").await?;
-            match self.insert_new(client, batch.part(part.clone())).await {
+            match client.execute_typed(&self.statements.insert_new, &arrays.parameters()).await {
                 Ok(new) => {
-                    done.duplicates += part.len() as u64 - new;
-                    if !left.is_empty() {
-                        client.batch_execute(&format!("release part; {CLEAR_STAGING}")).await?;
-                    }
+                    duplicates += (part.len() as u64).saturating_sub(new);
+                    client.batch_execute("release part").await?;
                 }
                 Err(e) if is_row_error(&e) => {
                     client.batch_execute("rollback to part; release part").await?;
-                    match part.len() {
-                        1 => self.reject(client, batch, part.start, &e, done).await?,
-                        rows => {
-                            let middle = part.start + rows / 2;
-                            left.extend([middle..part.end, part.start..middle]);
-                        }
+                    if part.len() == 1 {
+                        rejected.push(batch, part.start, error_text(&e));
+                    } else {
+                        let middle = part.start + part.len() / 2;
+                        left.extend([middle..part.end, part.start..middle]);
                     }
                 }
                 Err(e) => return Err(e),
             }
         }
-        Ok(())
+        Ok(duplicates)
     }
 
-    /// Inserts `rows`, skipping duplicates, and returns the number inserted.
-    ///
-    /// Duplicates are rare, so a direct `COPY` is tried before the staging table.
-    async fn insert_new(&self, client: &Client, rows: Bytes) -> Result<u64, Error> {
-        match copy(client, &self.statements.store, rows.clone()).await {
-            Err(e) if e.code() == Some(&SqlState::UNIQUE_VIOLATION) => {}
-            done => return done,
-        }
-        client.batch_execute("rollback to part").await?;
-        copy(client, &self.statements.copy, rows).await?;
-        client.execute(&self.statements.merge, &[]).await
-    }
-
-    async fn reject(
-        &self,
-        client: &Client,
-        batch: &Batch,
-        row: usize,
-        error: &Error,
-        done: &mut CommitStats,
-    ) -> Result<(), Error> {
-        let reason = error_text(error);
-        let columns = batch.columns(row);
-        let text = |at: usize| Some(String::from_utf8_lossy(columns.get(at)?.as_deref()?).into_owned());
-        let texts: [Option<String>; 9] = std::array::from_fn(text);
-        let (data, bytes, attributes) = (columns.get(9).cloned().flatten(), text(10), text(11));
-        let [node, run, lane, seq, device, ty, time, id, source] = &texts;
-        let row: [&(dyn ToSql + Sync); 13] =
-            [node, run, lane, seq, device, ty, time, id, source, &data, &bytes, &attributes, &reason];
-        client.execute(&self.statements.reject, &row).await?;
+    async fn reject(&self, client: &Client, rows: &RejectedRows) -> Result<Option<RejectedEvents>, Error> {
+        let Some(reason) = rows.reasons.first().cloned() else { return Ok(None) };
+        let mut parameters = rows.columns.parameters();
+        parameters.push((&rows.reasons, Type::TEXT_ARRAY));
+        client.execute_typed(&self.statements.reject, &parameters).await?;
         let location = format!("table {}_rejected", self.table);
-        done.rejected.get_or_insert(RejectedEvents { events: 0, location, reason }).events += 1;
-        Ok(())
+        Ok(Some(RejectedEvents { events: rows.reasons.len() as u64, location, reason }))
     }
 
     /// Returns whether all rows had the expected versions.
     async fn store_checkpoint(&self, client: &Client, checkpoint: &CheckpointRows) -> Result<bool, Error> {
         let CheckpointRows { names, numbers, states, previous, version } = checkpoint;
-        let mut values: Vec<&(dyn ToSql + Sync)> = vec![&self.subscription, &self.lane, names];
-        values.extend(numbers.iter().map(|column| column as &(dyn ToSql + Sync)));
-        values.extend::<[&(dyn ToSql + Sync); 3]>([states, previous, version]);
-        let written: i64 = client.query_one(&self.statements.checkpoint, &values).await?.try_get(0)?;
+        let mut parameters: Vec<Parameter<'_>> =
+            vec![(&self.subscription, Type::TEXT), (&self.lane, Type::TEXT), (names, Type::TEXT_ARRAY)];
+        for column in numbers {
+            parameters.push((column, Type::INT8_ARRAY));
+        }
+        parameters.push((states, Type::BYTEA_ARRAY));
+        parameters.push((previous, Type::INT8_ARRAY));
+        parameters.push((version, Type::INT8));
+        let written: i64 = client.query_typed_one(&self.statements.checkpoint, &parameters).await?.try_get(0)?;
         Ok(usize::try_from(written) == Ok(names.len()))
+    }
+}
+
+/// Rows with one array per column, in the order of [`COLUMNS`].
+#[derive(Default)]
+struct ColumnArrays {
+    /// The array at the place of `data` stays empty.
+    texts: [Vec<Option<String>>; COLUMNS.len()],
+    /// Bytes, because the database's encoding may lack a character of the data.
+    data: Vec<Option<Vec<u8>>>,
+}
+
+impl ColumnArrays {
+    fn push(&mut self, batch: &Batch, row: usize) {
+        for ((name, texts), value) in COLUMNS.into_iter().zip(&mut self.texts).zip(batch.columns(row)) {
+            if name == "data" {
+                self.data.push(value);
+            } else {
+                texts.push(value.map(|text| String::from_utf8_lossy(&text).into_owned()));
+            }
+        }
+    }
+
+    fn parameters(&self) -> Vec<Parameter<'_>> {
+        let mut parameters: Vec<Parameter<'_>> = Vec::new();
+        for (name, texts) in COLUMNS.into_iter().zip(&self.texts) {
+            if name == "data" {
+                parameters.push((&self.data, Type::BYTEA_ARRAY));
+            } else {
+                parameters.push((texts, Type::TEXT_ARRAY));
+            }
+        }
+        parameters
+    }
+}
+
+#[derive(Default)]
+struct RejectedRows {
+    columns: ColumnArrays,
+    reasons: Vec<String>,
+}
+
+impl RejectedRows {
+    fn push(&mut self, batch: &Batch, row: usize, reason: String) {
+        self.columns.push(batch, row);
+        self.reasons.push(reason);
     }
 }
 
@@ -164,13 +212,6 @@ impl CheckpointRows {
         }
         rows
     }
-}
-
-/// Runs a `COPY` with `rows` and returns the number of rows copied.
-async fn copy(client: &Client, into: &Statement, rows: Bytes) -> Result<u64, Error> {
-    let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(client.copy_in(into).await?);
-    copy.send(rows).await?;
-    copy.finish().await
 }
 
 /// Returns whether PostgreSQL rejected a row because of its content.

@@ -5,11 +5,13 @@
 //! response to a commit is lost, the checkpoint shows at the next start whether it succeeded. The next batch is built
 //! while the database processes a commit.
 //!
-//! Processes share a lane through the versions of its checkpoint's rows (`shared`). An advisory lock keeps out those
+//! Processes share a lane through the versions of its checkpoint's rows (`shared`). A `lease` keeps out those
 //! that read the same subscription from another Pulsar cluster.
 
 mod commit;
-mod queries;
+mod expiry;
+mod export;
+mod lease;
 mod rows;
 mod schema;
 mod session;
@@ -22,29 +24,31 @@ use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::commit::{CheckpointRows, Committer};
+use self::commit::{CheckpointRows, Commit, Committer};
+use self::lease::Lease;
 use self::rows::Rows;
 use self::schema::{NewerSchemaError, Statements};
 use self::session::{DbSession, RunningQuery, SessionError};
 use super::shared::SharedCheckpoint;
-use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
+use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, unlikely_time};
 use crate::audit::SnapshotError;
 use crate::store::checkpoint::Checkpoint;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::{PostgresSink, Pulsar};
 
-pub use self::queries::{RowSelection, expire, scan};
+pub use self::expiry::{ExpiryError, expire};
+pub use self::export::{RowSelection, scan};
 
-/// Number of attempts to lock a lane before its audit is read for display, and the pause after each.
-const LOCK_ATTEMPTS: u32 = 20;
-const LOCK_PAUSE: Duration = Duration::from_millis(500);
+/// Number of attempts to get a lane's lease before its audit is read for display, and the pause after each.
+const LEASE_ATTEMPTS: u32 = 10;
+const LEASE_PAUSE: Duration = Duration::from_secs(1);
 
-/// A paused process must not keep the rows of its transaction locked. No timeout of PostgreSQL 15 applies while a `COPY`
-/// waits for its client, so a writer that starts ends such sessions.
-const WRITER_SETTINGS: &str = "set idle_in_transaction_session_timeout = '30s'; \
-    select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'tidegate' \
-    and usename = current_user and datname = current_database() and state = 'active' and wait_event = 'ClientRead' \
-    and query like 'copy %' and query_start < now() - interval '30s'";
+/// A paused process must not keep the rows of its transaction locked. No timeout of PostgreSQL 15 applies while a
+/// statement waits for its data, so a writer that starts ends such sessions.
+const END_PAUSED_SESSIONS: &str = "select count(pg_terminate_backend(pid)) from pg_stat_activity \
+    where application_name = 'tidegate' and usename = current_user and datname = current_database() \
+    and state = 'active' and wait_event = 'ClientRead' and query_start < now() - interval '30s'";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
@@ -80,6 +84,8 @@ fn remedy(error: &SessionError) -> &'static str {
         Some("3D000") => "create the database, or correct url",
         Some("42501") => "make the user the owner of the database, or grant the missing privileges",
         Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
+        Some("08P01" | "26000" | "42P05") => "if url names a pooler, check its log and use transaction or session mode",
+        Some("53200") => "if the error stays, give the server more memory or raise its max_locks_per_transaction",
         Some("42703") => "undo the schema change, or rename the column incarnation of an earlier version to run",
         Some("42P10") => "give the table a primary key that includes node, run, lane and seq",
         Some("42P01" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
@@ -100,7 +106,13 @@ struct Table {
     shared: SharedCheckpoint,
     commit: Arc<Committer>,
     config: PostgresSink,
+    lease: Lease,
     rows: Rows,
+    /// Whether the table's key has the time, as that of a hypertable does.
+    is_partitioned_by_time: bool,
+    /// The rows that such a table does not get.
+    unlikely: Rows,
+    clock: Clock,
 }
 
 impl Table {
@@ -111,17 +123,32 @@ impl Table {
     fn changed(&self) -> SinkError {
         PostgresError::Changed { url: self.config.url.clone(), table: self.config.table.clone() }.into()
     }
+
+    /// Adds the commits of other processes to `checkpoint`, and returns the streams that they have changed.
+    fn read_checkpoint(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
+        let (mut session, seen) = (self.session()?, self.shared.seen());
+        let Committer { table, subscription, lane, .. } = &*self.commit;
+        let rows =
+            session.wait(async |client| schema::read_checkpoint(client, table, [subscription, lane], &seen).await);
+        let rows = rows.map_err(failed(&self.config, "cannot read the checkpoint"))?;
+        if self.shared.is_restored(&rows) {
+            return Err(self.changed());
+        }
+        self.session = Some(session);
+        let invalid = |source| PostgresError::Checkpoint { url: self.config.url.clone(), table: table.clone(), source };
+        Ok(self.shared.merge(rows, checkpoint).map_err(invalid)?)
+    }
 }
 
-/// Returns `false` if the processes of another Pulsar cluster hold the lock for all attempts.
-fn lock_lane(session: &mut DbSession, name: &str, service: &str) -> Result<bool, SessionError> {
+/// Returns `false` if the processes of another Pulsar cluster hold the lease for all attempts.
+fn wait_for_lease(session: &mut DbSession, lease: &Lease) -> Result<bool, SessionError> {
     session.wait_with_grace(Duration::ZERO, async |client| {
-        client.batch_execute(WRITER_SETTINGS).await?;
-        for _ in 0..LOCK_ATTEMPTS {
-            if schema::lock_lane(client, name, service).await? {
+        session::query(client, END_PAUSED_SESSIONS, &[]).await?;
+        for _ in 0..LEASE_ATTEMPTS {
+            if lease.acquire(client).await? {
                 return Ok(true);
             }
-            tokio::time::sleep(LOCK_PAUSE).await;
+            tokio::time::sleep(LEASE_PAUSE).await;
         }
         Ok(false)
     })
@@ -129,7 +156,7 @@ fn lock_lane(session: &mut DbSession, name: &str, service: &str) -> Result<bool,
 
 /// Checks that the database is reachable and accepts the credentials.
 pub async fn check(config: &PostgresSink) -> Result<(), PostgresError> {
-    session::connect(config).await.map(|_| ()).map_err(failed(config, "cannot connect"))
+    session::check(config).await.map_err(failed(config, "cannot connect"))
 }
 
 /// Connects to PostgreSQL, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
@@ -137,14 +164,14 @@ pub fn open(
     config: &PostgresSink,
     pulsar: &Pulsar,
     lane: &str,
+    clock: &Clock,
     runtime: &Handle,
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
     let (url, table) = (config.url.clone(), config.table.clone());
     let failed = |action| failed(config, action);
     let mut session = DbSession::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
-    let probe =
-        session.wait(async |client| Ok((schema::encoding(client).await?, schema::version(client, &table).await?)));
+    let probe = session.wait(async |client| schema::inspect(client, &table).await);
     let (encoding, version) = probe.map_err(failed("cannot query the encoding"))?;
     if encoding != "UTF8" {
         if version == 0 {
@@ -157,19 +184,34 @@ pub fn open(
             "the database encoding is not UTF8; events that it cannot represent go to the table of rejected events"
         );
     }
-    let prepared = session.wait(async |client| schema::prepare(client, &table).await);
+    let prepared = session.wait(async |client| schema::migrate(client, &table, version).await);
     if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
         return Err(PostgresError::NewerSchema { url, table, version }.into());
     }
-    let (subscription, lane) = (pulsar.subscription.clone(), lane.to_owned());
-    let locked = lock_lane(&mut session, &format!("{table} {subscription} {lane}"), &pulsar.service);
-    let may_write = locked.map_err(failed("cannot lock the lane"))?;
-    let statements = session.wait(async |client| Statements::prepare(client, &table).await);
-    let statements = statements.map_err(failed("cannot prepare the statements"))?;
-    let (commit, config) = (Arc::new(Committer { statements, table, subscription, lane }), config.clone());
-    let (shared, mut checkpoint) = (SharedCheckpoint::new(random::bits()), Checkpoint::default());
-    let mut sink = Table { session: Some(session), committing: None, shared, commit, config, rows: Rows::default() };
-    sink.refresh(&mut checkpoint)?;
+    let lease = Lease::new(config, pulsar, lane);
+    let may_write = wait_for_lease(&mut session, &lease).map_err(failed("cannot take the lane's lease"))?;
+    let key = session.wait(async |client| schema::unique_key(client, &table).await);
+    let key = key.map_err(failed("cannot read the table's key"))?;
+    let committer = Committer {
+        statements: Statements::new(&table, &key),
+        table,
+        subscription: pulsar.subscription.clone(),
+        lane: lane.to_owned(),
+    };
+    let mut sink = Table {
+        session: Some(session),
+        committing: None,
+        shared: SharedCheckpoint::new(random::bits()),
+        commit: Arc::new(committer),
+        config: config.clone(),
+        lease,
+        rows: Rows::default(),
+        is_partitioned_by_time: key.iter().any(|column| column == "time"),
+        unlikely: Rows::default(),
+        clock: clock.clone(),
+    };
+    let mut checkpoint = Checkpoint::default();
+    sink.read_checkpoint(&mut checkpoint)?;
     Ok(if may_write { OpenOutcome::Owned(Box::new(sink), checkpoint) } else { OpenOutcome::OwnedByOther(checkpoint) })
 }
 
@@ -183,35 +225,37 @@ impl LaneSink for Table {
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
-        Ok(self.rows.add(event) as u64)
+        let is_kept_apart = self.is_partitioned_by_time && unlikely_time::is_unlikely(event, self.clock.unix_ms());
+        let rows = if is_kept_apart { &mut self.unlikely } else { &mut self.rows };
+        Ok(rows.add(event) as u64)
     }
 
     fn is_full(&self) -> bool {
-        self.rows.len() >= self.config.batch as usize
+        self.rows.len() + self.unlikely.len() >= self.config.batch as usize
     }
 
     fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
-        let (mut session, seen) = (self.session()?, self.shared.seen());
-        let Committer { table, subscription, lane, .. } = &*self.commit;
-        let rows =
-            session.wait(async |client| schema::read_checkpoint(client, table, [subscription, lane], &seen).await);
-        let rows = rows.map_err(failed(&self.config, "cannot read the checkpoint"))?;
-        if self.shared.is_restored(&rows) {
+        let mut session = self.session()?;
+        let renewed = session.wait(async |client| self.lease.acquire(client).await);
+        if !renewed.map_err(failed(&self.config, "cannot renew the lane's lease"))? {
             return Err(self.changed());
         }
         self.session = Some(session);
-        let invalid = |source| PostgresError::Checkpoint { url: self.config.url.clone(), table: table.clone(), source };
-        Ok(self.shared.merge(rows, checkpoint).map_err(invalid)?)
+        self.read_checkpoint(checkpoint)
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
-        let (session, commit) = (self.session()?, self.commit.clone());
+        let (session, committer) = (self.session()?, self.commit.clone());
         let changes = self.shared.take_changes(checkpoint);
         let version = self.shared.version_after(self.shared.newest(&[]));
         self.shared.record(&changes, version);
-        let (batch, checkpoint) = (self.rows.take(), CheckpointRows::of(changes, version));
+        let commit = Commit {
+            batch: self.rows.take(),
+            unlikely: self.unlikely.take(),
+            checkpoint: CheckpointRows::of(changes, version),
+        };
         self.committing =
-            Some(session.spawn(move |client| async move { commit.run(client, &batch, &checkpoint).await }.boxed()));
+            Some(session.spawn(move |client| async move { committer.run(client, &commit).await }.boxed()));
         Ok(None)
     }
 

@@ -1,17 +1,14 @@
-//! Creates and migrates the PostgreSQL tables, and prepares the statements used by commits.
+//! Creates and migrates the PostgreSQL tables, and writes the statements used by commits.
 
-use tokio_postgres::{Client, Error, SimpleQueryMessage, Statement};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Error};
 
 use super::rows::COLUMNS;
+use super::session::{BEGIN, Parameter, query};
 use crate::store::sinks::shared::{Row, WRITERS};
 
 /// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";
-
-/// Name of the temporary table used to filter out duplicate rows before they are inserted.
-///
-/// It is private to each session and emptied by every commit.
-const STAGING: &str = "tidegate_arrived";
 
 /// Advisory lock key that serializes schema migrations. The value is arbitrary but must not be used by other
 /// applications.
@@ -19,7 +16,7 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 
 /// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
 /// change.
-const MIGRATIONS: [&str; 2] = [
+const MIGRATIONS: [&str; 3] = [
     r#"
 create table "{}" (
   node text not null, run text not null, lane text not null, seq bigint not null,
@@ -43,93 +40,100 @@ create table "{}_streams" (
 alter table "{}_streams" add column version bigint not null default 0;
 delete from "{}_streams" where stream = '';
 "#,
+    r#"
+create table "{}_leases" (
+  subscription text not null, lane text not null, service text not null, expires_at timestamptz not null,
+  primary key (subscription, lane));
+"#,
 ];
 
 /// Error for tables whose schema version is newer than this build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewerSchemaError(pub i32);
 
-pub async fn encoding(client: &Client) -> Result<String, Error> {
-    client.query_one("select current_setting('server_encoding')", &[]).await?.try_get(0)
+/// Returns the encoding of the database, and the schema version of `table`.
+pub async fn inspect(client: &Client, table: &str) -> Result<(String, i32), Error> {
+    client.batch_execute(BEGIN).await?;
+    let encoding = client.query_typed_one("select current_setting('server_encoding')", &[]).await?.try_get(0)?;
+    let version = version(client, table).await?;
+    client.batch_execute("commit").await?;
+    Ok((encoding, version))
 }
 
-/// Creates `table` and its companion tables, or migrates them to the latest schema version.
-pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), NewerSchemaError>, Error> {
+/// Creates `table` and its companion tables, or migrates them from the version `found` to the latest one.
+pub async fn migrate(client: &Client, table: &str, found: i32) -> Result<Result<(), NewerSchemaError>, Error> {
     let latest = MIGRATIONS.len() as i32;
-    match version(client, table).await? {
-        version if version == latest => return Ok(Ok(())),
-        version if version > latest => return Ok(Err(NewerSchemaError(version))),
-        _ => {}
+    if found == latest {
+        return Ok(Ok(()));
     }
-    client.batch_execute(&format!("begin; select pg_advisory_xact_lock({MIGRATION_LOCK})")).await?;
+    client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({MIGRATION_LOCK})")).await?;
     // Another lane may have migrated the tables while this one waited for the lock.
-    let there = usize::try_from(version(client, table).await?).unwrap_or_default();
+    let current = version(client, table).await?;
+    if current > latest {
+        client.batch_execute("rollback").await?;
+        return Ok(Err(NewerSchemaError(current)));
+    }
     let mut steps = format!("create table if not exists {VERSIONS} (name text primary key, version int not null);");
-    MIGRATIONS.iter().skip(there).for_each(|step| steps += &step.replace("{}", table));
+    for step in MIGRATIONS.iter().skip(usize::try_from(current).unwrap_or_default()) {
+        steps += &step.replace("{}", table);
+    }
     steps += &format!(
         "insert into {VERSIONS} values ('{table}', {latest}) on conflict (name) do update set version = excluded.version"
     );
-    let made = match client.batch_execute(&steps).await {
-        Ok(()) => client.batch_execute("commit").await,
-        failed => failed,
-    };
-    made.map(Ok)
+    client.batch_execute(&steps).await?;
+    client.batch_execute("commit").await?;
+    Ok(Ok(()))
 }
 
 /// Returns the schema version of `table`, or 0 if the table has not been created.
-pub async fn version(client: &Client, table: &str) -> Result<i32, Error> {
-    let is_there = client.query_one("select to_regclass($1) is not null", &[&VERSIONS]).await?;
+async fn version(client: &Client, table: &str) -> Result<i32, Error> {
+    let is_there = client.query_typed_one("select to_regclass($1) is not null", &[(&VERSIONS, Type::TEXT)]).await?;
     if !is_there.try_get::<_, bool>(0)? {
         return Ok(0);
     }
-    let row = client.query_opt(&format!("select version from {VERSIONS} where name = $1"), &[&table]).await?;
+    let select = format!("select version from {VERSIONS} where name = $1");
+    let row = client.query_typed_opt(&select, &[(&table, Type::TEXT)]).await?;
     row.map_or(Ok(0), |row| row.try_get(0))
 }
 
+/// The SQL of a commit.
 pub struct Statements {
-    /// Copies rows directly into the events table. Fails if any row already exists.
-    pub store: Statement,
-    /// Copies rows into the staging table.
-    pub copy: Statement,
-    /// Inserts the staged rows that the events table does not contain yet.
-    pub merge: Statement,
-    /// Inserts a row into the `_rejected` table.
-    pub reject: Statement,
+    /// Copies rows into the events table. Fails if any row already exists.
+    pub copy: String,
+    /// Inserts the rows that the events table does not contain yet. Takes one array per column.
+    pub insert_new: String,
+    /// Inserts rows into the `_rejected` table. Takes one array per column, and one with the reasons.
+    pub reject: String,
     /// Writes those rows of the `_streams` table that have the expected versions, and returns their number.
-    pub checkpoint: Statement,
+    pub checkpoint: String,
 }
 
-pub const CLEAR_STAGING: &str = "delete from tidegate_arrived";
-
 impl Statements {
-    /// Creates the session's staging table and prepares the statements.
-    pub async fn prepare(client: &Client, table: &str) -> Result<Self, Error> {
+    /// `key` is the result of [`unique_key`].
+    pub fn new(table: &str, key: &[String]) -> Self {
+        const ARRAYS: &str = "$1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12";
+        const HEAD: &str = "node, run, lane, seq::bigint, device, type, time::timestamptz, id, source";
         let columns = COLUMNS.join(", ");
-        client
-            .batch_execute(&format!(
-                "create temp table {STAGING} on commit delete rows as select {columns} from \"{table}\" with no data"
-            ))
-            .await?;
-        let store = format!("copy \"{table}\" ({columns}) from stdin");
-        let copy = format!("copy {STAGING} ({columns}) from stdin");
-        let key = unique_key(client, table).await?;
-        let take_over = format!(
-            "insert into \"{table}\" ({columns}) select {columns} from {STAGING} on conflict ({key}) do nothing"
+        let key: Vec<String> = key.iter().map(|column| format!("\"{}\"", column.replace('"', "\"\""))).collect();
+        let key = key.join(", ");
+        let copy = format!("copy \"{table}\" ({columns}) from stdin");
+        let insert_new = format!(
+            "insert into \"{table}\" ({columns}) \
+             select {HEAD}, convert_from(data, 'UTF8')::jsonb, bytes::bytea, attributes::jsonb \
+             from unnest({ARRAYS}) arrived ({columns}) on conflict ({key}) do nothing"
         );
-        // The caller sanitizes the text columns, so no event content can make this insert fail.
         let reject = format!(
             "insert into \"{table}_rejected\" ({columns}, reason) \
-             values ($1, $2, $3, $4::text::bigint, $5, $6, $7::text::timestamptz, $8, $9, $10, $11::text::bytea, $12, $13) \
-             on conflict do nothing"
+             select {HEAD}, data, bytes::bytea, attributes, reason \
+             from unnest({ARRAYS}, $13) arrived ({columns}, reason) on conflict do nothing"
         );
-        let account = format!(
+        let checkpoint = format!(
             "with changed as (select *, to_timestamp(nullif(last_ms, 0) / 1000.0) last_at \
-               from unnest($3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], \
-                 $10::bigint[], $11::bytea[], $12::bigint[]) \
+               from unnest($3, $4, $5, $6, $7, $8, $9, $10, $11, $12) \
                  s (stream, delivered, missing, first_seq, last_seq, twice, late, last_ms, state, previous)), \
              updated as (update \"{table}_streams\" t set (delivered, missing, first_seq, last_seq, duplicates_removed, \
                  order_violations, last_at, state, version) \
-               = (c.delivered, c.missing, c.first_seq, c.last_seq, c.twice, c.late, c.last_at, c.state, $13::bigint) \
+               = (c.delivered, c.missing, c.first_seq, c.last_seq, c.twice, c.late, c.last_at, c.state, $13) \
                from changed c where (t.subscription, t.lane, t.stream, t.version) = ($1, $2, c.stream, c.previous) \
                returning 1), \
              added as (insert into \"{table}_streams\" \
@@ -137,13 +141,7 @@ impl Statements {
                from changed where previous is null on conflict do nothing returning 1) \
              select (select count(*) from updated) + (select count(*) from added)"
         );
-        Ok(Self {
-            store: client.prepare(&store).await?,
-            copy: client.prepare(&copy).await?,
-            merge: client.prepare(&take_over).await?,
-            reject: client.prepare(&reject).await?,
-            checkpoint: client.prepare(&account).await?,
-        })
+        Self { copy, insert_new, reject, checkpoint }
     }
 }
 
@@ -151,27 +149,15 @@ impl Statements {
 /// columns by which it is partitioned.
 ///
 /// `on conflict` needs this key, or it would silently drop rows that violate another unique constraint.
-async fn unique_key(client: &Client, table: &str) -> Result<String, Error> {
-    let query = "select string_agg(quote_ident(attname), ', ') from pg_index join pg_attribute on attrelid = indrelid \
+pub async fn unique_key(client: &Client, table: &str) -> Result<Vec<String>, Error> {
+    let select = "select array_agg(attname::text) from pg_index join pg_attribute on attrelid = indrelid \
          and attnum = any ((indkey::int2[])[:indnkeyatts - 1]) \
          where indrelid = to_regclass(quote_ident($1)) and indisunique and indpred is null and indexprs is null \
          group by indexrelid having array_agg(attname::text) @> '{node, run, lane, seq}' order by count(*) limit 1";
-    let found = client.query_opt(query, &[&table]).await?;
-    found.map_or_else(|| Ok("node, run, lane, seq".to_owned()), |row| row.try_get(0))
-}
-
-/// Takes the lane's advisory lock, which the sessions that read from one Pulsar `service` share. Returns `false` if
-/// those of another service have it, whose positions mean other events.
-pub async fn lock_lane(client: &Client, lane: &str, service: &str) -> Result<bool, Error> {
-    let [lane, service] = [lane, service].map(|name| (crc32fast::hash(name.as_bytes()) >> 1).max(1));
-    let query = format!(
-        "select pg_advisory_xact_lock({lane}, 0); \
-         select pg_advisory_lock_shared({lane}, {service}) where not exists (select from pg_locks \
-           where locktype = 'advisory' and classid = {lane} and objid not in (0, {service}) and objsubid = 2 \
-           and database = (select oid from pg_database where datname = current_database()))"
-    );
-    let answers = client.simple_query(&query).await?;
-    Ok(matches!(answers.last(), Some(SimpleQueryMessage::CommandComplete(1))))
+    match query(client, select, &[(&table, Type::TEXT)]).await?.first() {
+        Some(row) => row.try_get(0),
+        None => Ok(["node", "run", "lane", "seq"].map(String::from).into()),
+    }
 }
 
 /// Reads the rows of the lane's partitions, and those of its streams that are newer than `seen`.
@@ -181,11 +167,12 @@ pub async fn read_checkpoint(
     [subscription, lane]: [&str; 2],
     seen: &[i64],
 ) -> Result<Vec<Row>, Error> {
-    let query = format!(
+    let select = format!(
         "select stream, version, state from \"{table}_streams\" \
-         left join unnest($3::bigint[]) seen on seen % {WRITERS} = version % {WRITERS} \
+         left join unnest($3) seen on seen % {WRITERS} = version % {WRITERS} \
          where subscription = $1 and lane = $2 and (stream like '#%' or version > coalesce(seen, -1))"
     );
-    let rows = client.query(&query, &[&subscription, &lane, &seen]).await?;
+    let parameters: [Parameter<'_>; 3] = [(&subscription, Type::TEXT), (&lane, Type::TEXT), (&seen, Type::INT8_ARRAY)];
+    let rows = query(client, &select, &parameters).await?;
     rows.iter().map(|row| Ok(Row { name: row.try_get(0)?, version: row.try_get(1)?, state: row.try_get(2)? })).collect()
 }

@@ -1,18 +1,23 @@
 //! Blocking wrapper around one PostgreSQL connection.
+//!
+//! Architecture invariant: nothing outlives a transaction, because a pooler can give each transaction another server
+//! session. So there are no session locks and no temporary tables. Settings are local to their transaction. Statements
+//! have no name (`query_typed`), except for a `COPY`, whose statement is closed before its transaction ends.
 
 use std::error::Error as _;
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::Future;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join3};
+use futures_util::{Future, FutureExt as _};
 use tokio::runtime::Handle;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep_until};
 use tokio_postgres::config::ChannelBinding;
-use tokio_postgres::{Client, Config, Error};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Config, Error, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -32,17 +37,24 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// On an idle connection, this equals three missed keepalive probes at 10-second intervals.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Settings applied at the start of every session.
+/// Lets the server detect a dead client within a minute, and not after two hours. Behind a pooler, these settings stay
+/// on one of the pooler's own connections, where they do no harm.
+const KEEPALIVES: &str = "set tcp_keepalives_idle = 30; set tcp_keepalives_interval = 10; set tcp_keepalives_count = 3";
+
+/// Starts a transaction with its settings.
 ///
 /// - `lock_timeout`: a longer table lock is reported in the status, and the commit is retried.
 /// - `statement_timeout`: no statement runs indefinitely.
-/// - TCP keepalives: the server detects a dead client within a minute. Otherwise the next process would wait two hours
-///   for its locks.
+/// - `idle_in_transaction_session_timeout`: a paused process does not keep its rows locked.
 /// - `synchronous_commit`: commits must be durable regardless of the server's default, because they are acknowledged to
 ///   Pulsar.
-const SETTINGS: &str = "set lock_timeout = '10s'; set statement_timeout = '5min'; set client_encoding = 'UTF8'; \
-    set tcp_keepalives_idle = 30; set tcp_keepalives_interval = 10; set tcp_keepalives_count = 3; \
-    select set_config('synchronous_commit', 'on', false) where current_setting('synchronous_commit') = 'off'";
+/// - Constraints are immediate, because a deferred violation could not be traced to a row.
+pub const BEGIN: &str = "begin isolation level read committed; \
+    set local lock_timeout = '10s'; \
+    set local statement_timeout = '5min'; \
+    set local idle_in_transaction_session_timeout = '30s'; \
+    select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') = 'off'; \
+    set constraints all immediate";
 
 /// Client-side timeout for a response. It exceeds `statement_timeout`, so it only fires if the server is connected but
 /// hung.
@@ -73,6 +85,9 @@ pub enum SessionError {
     Timeout(Duration),
 }
 
+/// A parameter of a statement, with its type.
+pub type Parameter<'v> = (&'v (dyn ToSql + Sync), Type);
+
 /// Future that performs the I/O of a connection until the connection closes.
 type Driver = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
@@ -100,7 +115,7 @@ impl ShutdownTimer {
 }
 
 /// Connects to the database. Reads the password and CA files on every call, so that rotated files take effect.
-pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionError> {
+async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionError> {
     let mut config: Config = sink.url.parse()?;
     config.application_name("tidegate").connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(DEAD_PEER_TIMEOUT);
     config.keepalives_idle(DEAD_PEER_TIMEOUT / 3).keepalives_interval(DEAD_PEER_TIMEOUT / 3).keepalives_retries(3);
@@ -118,8 +133,31 @@ pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionErr
     Ok((client, Box::pin(connection)))
 }
 
+/// Runs one statement in a transaction of its own, in one round trip. If the statement fails, the transaction is rolled
+/// back, and the connection stays usable.
+pub async fn query(client: &Client, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+    // The client sends requests in the order in which they are first polled.
+    let begin = client.batch_execute(BEGIN);
+    let rows = client.query_typed(statement, parameters);
+    let commit = client.batch_execute("commit");
+    let ((), rows, ()) = try_join3(begin, rows, commit).await?;
+    Ok(rows)
+}
+
+/// Checks that the database accepts a connection and a transaction.
+pub async fn check(sink: &PostgresSink) -> Result<(), SessionError> {
+    let (client, mut driver) = connect(sink).await?;
+    let never = ShutdownTimer { requested: CancellationToken::new(), since: OnceLock::new() };
+    // A pooler in statement mode objects only to a transaction that outlasts its request.
+    let transaction = async {
+        client.batch_execute(BEGIN).await?;
+        client.batch_execute("commit").await
+    };
+    drive((&mut driver, &never), SHUTDOWN_GRACE, transaction).await
+}
+
 impl DbSession {
-    /// Connects and applies [`SETTINGS`], blocking the calling thread.
+    /// Connects, blocking the calling thread.
     pub fn open(sink: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<Self, SessionError> {
         let (client, driver) = runtime.block_on(async {
             tokio::select! {
@@ -129,7 +167,7 @@ impl DbSession {
         })?;
         let shutdown = ShutdownTimer { requested: stopping.clone(), since: OnceLock::new() };
         let mut session = Self { client, driver, runtime: runtime.clone(), shutdown };
-        session.wait(async |client| client.batch_execute(SETTINGS).await)?;
+        session.wait(async |client| client.batch_execute(KEEPALIVES).await)?;
         Ok(session)
     }
 
@@ -203,11 +241,16 @@ async fn drive<T>(
     grace: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, SessionError> {
+    let mut work = pin!(work);
     tokio::select! {
         biased;
-        done = work => Ok(done?),
-        // `work` would only report a closed connection, whereas the driver knows the cause.
-        ended = driver => Err(ended.err().map_or(SessionError::Closed, SessionError::Database)),
+        done = &mut work => Ok(done?),
+        ended = driver => match work.now_or_never() {
+            // A pooler sends its reason and closes the connection at once.
+            Some(Err(reason)) if reason.as_db_error().is_some() => Err(reason.into()),
+            // `work` would only report a closed connection, whereas the driver knows the cause.
+            _ => Err(ended.err().map_or(SessionError::Closed, SessionError::Database)),
+        },
         () = tokio::time::sleep(RESPONSE_TIMEOUT) => Err(SessionError::Timeout(RESPONSE_TIMEOUT)),
         () = ending.after(grace) => Err(SessionError::ShuttingDown),
     }

@@ -1,15 +1,16 @@
-//! Reads stored rows for an export, and deletes expired ones. Both block, on a connection of their own.
+//! Reads stored rows for an export. It blocks, on a connection of its own.
 
 use std::io;
 
 use tokio::runtime::Handle;
+use tokio_postgres::types::Type;
 use tokio_util::sync::CancellationToken;
 
-use super::session::{DbSession, SessionError};
+use super::session::{BEGIN, DbSession, SessionError};
 use tidegate_common::event::Timestamp;
 use tidegate_config::cloud::PostgresSink;
 
-/// Number of rows per request, which bounds memory and the time for which rows are locked.
+/// Number of rows per request, which bounds memory.
 const ROWS: u64 = 2000;
 
 /// The SQL that turns a row into the JSON of the files sink.
@@ -42,34 +43,21 @@ pub fn scan(
         config.table
     );
     let begun = session.wait(async |client| {
-        client.batch_execute("begin read only").await?;
-        client.execute(&declare, &[&device]).await
+        // The reader of the export sets the pace, so the transaction may be idle for long.
+        let settings = "set transaction read only; set local idle_in_transaction_session_timeout to default";
+        client.batch_execute(&format!("{BEGIN}; {settings}")).await?;
+        client.execute_typed(&declare, &[(&device, Type::TEXT)]).await
     });
     begun.map_err(failed)?;
     loop {
-        let rows = session.wait(async |client| client.query(&format!("fetch {ROWS} from stored"), &[]).await);
+        let rows = session.wait(async |client| client.query_typed(&format!("fetch {ROWS} from stored"), &[]).await);
         let rows = rows.map_err(failed)?;
         if rows.is_empty() {
-            return Ok(());
+            // A pooler closes the server's connection if its client leaves within a transaction.
+            return session.wait(async |client| client.batch_execute("commit").await).map_err(failed);
         }
         for row in rows {
             take(row.try_get::<_, &str>(0).map_err(|e| failed(e.into()))?.as_bytes())?;
         }
     }
-}
-
-/// Deletes the events and the rejected events that are older than `keep_for`.
-pub fn expire(config: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<(), SessionError> {
-    let Some(seconds) = config.keep_for.map(|time| time.as_secs()) else { return Ok(()) };
-    let mut session = DbSession::open(config, runtime, stopping)?;
-    // An event with a wrong clock gets its full time too.
-    let is_old = format!("time < now() - interval '{seconds} s' and received_at < now() - interval '{seconds} s'");
-    for table in [config.table.clone(), format!("{}_rejected", config.table)] {
-        let delete = format!(
-            "delete from \"{table}\" where (node, run, lane, seq) in \
-             (select node, run, lane, seq from \"{table}\" where {is_old} limit {ROWS})"
-        );
-        while !stopping.is_cancelled() && session.wait(async |client| client.execute(&delete, &[]).await)? >= ROWS {}
-    }
-    Ok(())
 }
