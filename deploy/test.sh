@@ -149,6 +149,8 @@ if [ $# = 0 ] && [[ $mode = all || $mode = install ]]; then
   read -ra versions <<<"${TIDEGATE_TEST_PULSAR_VERSIONS-2.10.5 5.0.1}"
 fi
 [ "$mode" != pulsar ] || export TIDEGATE_TEST_BROKER=pulsar
+# A gateway reports a data directory in memory as a problem, and Debian 13 keeps /tmp there.
+[ "$(stat -f -c %T "${TMPDIR:-/tmp}")" != tmpfs ] || export TMPDIR=/var/tmp
 work=$(mktemp -d)
 trap clean_up EXIT
 

@@ -36,6 +36,8 @@ jobs:
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 TIDEGATE_TEST_JOINS=200
               deploy/test.sh --all --profile campaign kill_nine:: ::kill::
+          - name: Restarts
+            run: TIDEGATE_TEST_RESTARTS=5000 deploy/test.sh --all --profile campaign backups::restarts::
           - name: Power cuts and damage
             run: >-
               TIDEGATE_TEST_CUTS=2000 TIDEGATE_TEST_MACHINE_CUTS=50 TIDEGATE_TEST_DAMAGE=5000 TIDEGATE_TEST_FAULTS=1

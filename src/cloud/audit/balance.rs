@@ -4,7 +4,9 @@
 //! So an event counts as lost only if it was reported *and* did not arrive.
 
 use super::RANGES_MAX;
-use super::losses;
+use super::lineage::{self, Origin};
+use super::losses::{self, Region};
+use super::retired::{Delivery, RetiredRuns};
 use super::run::RunAudit;
 use super::stream::StreamAudit;
 
@@ -18,11 +20,13 @@ pub struct Balance {
     pub missing: u64,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct RunBalance {
-    /// The run's first sequence number, as far as it is known.
-    pub first: u64,
+    pub origin: Origin,
     pub totals: Balance,
+    /// Whether the gateway may still deliver some of its events. They can count as lost meanwhile, because a thinned
+    /// range does not say which of its events are gone.
+    pub is_on_disk: bool,
     /// The first [`RANGES_MAX`] ranges that hold missing events.
     pub missing_ranges: Vec<(u64, u64)>,
     /// An upper bound for the numbers of the missing events, if there are any.
@@ -71,10 +75,18 @@ impl Balance {
 
 /// Returns the balance of each run of `stream`, in the same order.
 pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
-    let delivered = |run: &RunAudit| Balance { delivered: run.seen.count(), ..Balance::default() };
-    let start = |run| RunBalance { first: first_of(stream, run), totals: delivered(run), ..RunBalance::default() };
+    let start = |run: &RunAudit| RunBalance {
+        origin: lineage::origin(stream, run),
+        totals: Balance { delivered: run.seen.count(), ..Balance::default() },
+        is_on_disk: false,
+        missing_ranges: Vec::new(),
+        last_missing: None,
+    };
     let mut balances: Vec<RunBalance> = stream.runs.iter().map(start).collect();
     let mut spans = spans(stream, &balances);
+    if spans.is_empty() {
+        return balances;
+    }
     spans.sort_by_key(|span| (span.fate, span.first));
     for reporter in (0..stream.runs.len()).filter(|at| !stream.runs[*at].losses.is_empty()) {
         count_losses(stream, reporter, &balances, &mut spans);
@@ -84,7 +96,10 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
         of.totals.lost += span.lost;
         match span.fate {
             Fate::Accepted => of.totals.accepted += left,
-            Fate::Waiting => of.totals.waiting += left,
+            Fate::Waiting => {
+                of.totals.waiting += left;
+                of.is_on_disk = true;
+            }
             Fate::Missing if left == 0 => {}
             Fate::Missing => {
                 (of.totals.missing, of.last_missing) = (of.totals.missing + left, Some(span.last));
@@ -97,21 +112,10 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
     balances
 }
 
-/// Returns the first sequence number of `run`. If that is unknown, the run is assumed to follow the nearest run
-/// below it, so that the numbers in between count as missing.
-fn first_of(stream: &StreamAudit, run: &RunAudit) -> u64 {
-    let lowest = run.lowest().max(1);
-    match run.first {
-        0 => stream.runs.iter().map(RunAudit::last).filter(|last| *last < lowest).max().unwrap_or(0) + 1,
-        first if run.seen.count() == 0 => first,
-        first => first.min(lowest),
-    }
-}
-
 /// Returns the ranges that have absent events. Usually there are none.
 fn spans(stream: &StreamAudit, balances: &[RunBalance]) -> Vec<Span> {
     let disk = stream.disk.as_ref().filter(|disk| disk.confirmed < disk.last);
-    let on_disk = disk.and_then(|disk| Some((disk, ends(stream, stream.position(&disk.run)?))));
+    let on_disk = disk.map(|disk| (disk, lineage::ends(stream, disk.run)));
     let mut spans = Vec::new();
     for (at, (run, of)) in stream.runs.iter().zip(balances).enumerate() {
         // Each cut is the last number before the fate can change.
@@ -119,11 +123,11 @@ fn spans(stream: &StreamAudit, balances: &[RunBalance]) -> Vec<Span> {
             .as_ref()
             .map_or((0, 0), |(disk, ends)| (disk.confirmed.max(run.seen.highest()), ends[at].min(disk.last)));
         let rechecked = (run.accepted.reported, run.reported);
-        let mut cuts = [of.first - 1, waiting.0, waiting.1, rechecked.0, rechecked.1, run.accepted.through, run.last()];
+        let start = of.origin.first;
+        let mut cuts = [start - 1, waiting.0, waiting.1, rechecked.0, rechecked.1, run.accepted.through, run.last()];
         cuts.sort_unstable();
         for (first, last) in cuts.windows(2).map(|cut| (cut[0].saturating_add(1), cut[1])) {
-            let absent =
-                if of.first <= first && last <= run.last() { run.seen.absent(of.first, first, last) } else { 0 };
+            let absent = if start <= first && last <= run.last() { run.seen.absent(start, first, last) } else { 0 };
             let is_within = |(before, end)| before < first && last <= end;
             let fate = match () {
                 () if absent == 0 => continue,
@@ -137,30 +141,39 @@ fn spans(stream: &StreamAudit, balances: &[RunBalance]) -> Vec<Span> {
     spans
 }
 
-/// Returns each run's last sequence number on the disk whose newest run has the index `at`. Runs of other disks get 0.
-fn ends(stream: &StreamAudit, at: usize) -> Vec<u64> {
-    let mut ends = vec![0; stream.runs.len()];
-    stream.lineage(at).into_iter().for_each(|(at, end)| ends[at] = end);
-    ends
-}
-
 /// Counts the events in `spans` that the run with the index `reporter` has reported as lost.
 ///
 /// Two copies of a disk both report the losses from before the copy. A span therefore keeps the highest count of any
 /// one run, not their sum.
 fn count_losses(stream: &StreamAudit, reporter: usize, balances: &[RunBalance], spans: &mut [Span]) {
-    let (ends, mut regions) = (ends(stream, reporter), losses::regions(&stream.runs[reporter].losses));
+    let ends = lineage::ends(stream, stream.runs[reporter].key);
+    let mut regions = losses::regions(&stream.runs[reporter].losses);
+    deduct_retired(&stream.retired, &mut regions);
     for span in spans {
         let (mut lost, mut explained) = (0, Vec::new());
         for region in &mut regions {
             let (first, last) = (region.first.max(span.first), region.last.min(span.last).min(ends[span.run]));
-            let absent = stream.runs[span.run].seen.absent(balances[span.run].first, first, last);
+            let absent = stream.runs[span.run].seen.absent(balances[span.run].origin.first, first, last);
             let counts = absent.min(region.events).min(span.absent - lost);
             (region.events, lost) = (region.events - counts, lost + counts);
             explained.extend((absent > 0 && counts == absent).then_some((first, last)));
         }
         if lost > span.lost {
             (span.lost, span.explained) = (lost, explained);
+        }
+    }
+}
+
+/// Deducts the losses that retired runs have counted from the sorted `regions`, so that they explain no other gap.
+fn deduct_retired(retired: &RetiredRuns, regions: &mut [Region]) {
+    for (_, run) in retired.iter() {
+        let Delivery::Partial { mut lost } = run.delivery else { continue };
+        let skipped = regions.partition_point(|region| region.last < run.origin.first);
+        for region in regions[skipped..].iter_mut().take_while(|region| region.first <= run.last) {
+            let overlap = region.last.min(run.last) - region.first.max(run.origin.first) + 1;
+            let counted = lost.min(overlap).min(region.events);
+            region.events -= counted;
+            lost -= counted;
         }
     }
 }

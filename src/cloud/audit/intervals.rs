@@ -33,6 +33,11 @@ pub struct Intervals {
 }
 
 impl Intervals {
+    /// Returns the set of all numbers in `first..=last`, which must not be empty or contain 0.
+    pub fn of_range(first: u64, last: u64) -> Self {
+        Self { top: Some((first, last)), count: last - first + 1, ..Self::default() }
+    }
+
     /// Inserts `n`, which must not be 0.
     pub fn insert(&mut self, n: u64) -> Outcome {
         if n <= self.floor {

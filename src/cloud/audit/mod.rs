@@ -12,7 +12,9 @@
 mod balance;
 mod dedup_cache;
 mod intervals;
+mod lineage;
 mod losses;
+mod retired;
 mod run;
 mod snapshot;
 mod stream;
@@ -24,7 +26,8 @@ use std::collections::HashMap;
 use serde::Serialize;
 
 use self::dedup_cache::DedupCache;
-use self::stream::StreamAudit;
+use self::run::RunKey;
+use self::stream::{Size, StreamAudit};
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::names::RunStart;
@@ -37,11 +40,11 @@ pub const STREAMS_MAX: usize = 100_000;
 /// Name under which the audit counts the events of all streams that it has no capacity for.
 pub const OTHERS: &str = "(others)";
 
-/// Maximum number of runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get one.
+/// Maximum number of tracked runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get one.
 const RUNS_MAX: usize = 1 << 20;
 
-/// Number of finished runs that a stream keeps once the lane comes close to [`RUNS_MAX`].
-const RUNS_FAIR: usize = 6;
+/// Number of retired runs (about 130 bytes each) of a lane from which each stream keeps only an equal share of them.
+const RETIRED_MAX: usize = 2 << 20;
 
 /// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
 ///
@@ -93,7 +96,7 @@ pub enum AuditAction {
 /// Counts of the events of one stream by their fate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Lowest sequence number received, ignoring old ranges and runs that were discarded to save memory.
+    /// Lowest sequence number received, ignoring old ranges that were discarded to save memory.
     pub first: u64,
     /// Highest sequence number received.
     pub last: u64,
@@ -152,10 +155,10 @@ pub struct LaneAudit {
     /// The index of each stream, by its name `node.lane`.
     names: HashMap<Box<str>, usize>,
     streams: Vec<StreamAudit>,
-    /// Numbers of open streams, of runs and of ranges, which are checked against their limits.
+    /// Number of open streams.
     open: usize,
-    runs: usize,
-    intervals: usize,
+    /// The sum of all streams.
+    size: Size,
     /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
     /// Detects duplicates in event streams that exceed the audit's size limits. Kept only in memory.
@@ -171,31 +174,28 @@ pub struct SnapshotError;
 impl LaneAudit {
     /// Records the arrival of the event `seq` of `run`, which is `node.run.lane`, and returns whether it is new.
     pub fn observe(&mut self, run: &str, seq: u64, arrival: EventArrival) -> Verdict {
-        let located = self.locate(run);
-        let known = located.and_then(|(index, id)| Some((index, self.streams[index].position(id)?)));
-        let found = known.or_else(|| {
-            let (index, id) = located?;
-            self.update(index, |stream, may_add| stream.run(id, may_add).map(drop))?;
-            Some((index, self.streams[index].position(id)?))
-        });
-        let Some((index, at)) = found else {
-            if run.len() <= STREAM_BYTES_MAX && self.dedup_cache.observe(run, seq) {
+        let Some((index, id)) = self.locate(run) else { return self.observe_unchecked(None, run, seq, arrival) };
+        let key = RunKey::of(id);
+        let stream = &self.streams[index];
+        let tracked = match stream.position(key) {
+            Some(at) => Some(at),
+            None if stream.retired.has_delivered(key, seq) => {
+                self.mark_changed(index).duplicates += u64::from(!arrival.is_redelivery);
                 return Verdict::Duplicate;
             }
-            let index = located.map_or_else(|| self.others(), |(index, _)| index);
-            self.mark_changed(index).unchecked += u64::from(!arrival.is_redelivery);
-            self.reopen(index);
-            return Verdict::Unchecked;
+            None if stream.retired.covers(key, seq) => None,
+            None => self.update(index, |stream, may_add| stream.track(id, may_add)),
         };
+        let Some(at) = tracked else { return self.observe_unchecked(Some(index), run, seq, arrival) };
         self.mark_changed(index);
         let stream = &mut self.streams[index];
         let seen_before = stream.runs[at].seen.interval_count();
         let (verdict, is_overtaken) = stream.runs[at].observe(seq, arrival);
         let seen = &mut stream.runs[at].seen;
-        if self.intervals >= INTERVALS_MAX && seen.interval_count() > seen_before {
+        if self.size.intervals >= INTERVALS_MAX && seen.interval_count() > seen_before {
             seen.shrink_to(INTERVALS_FAIR);
         }
-        self.intervals = self.intervals + seen.interval_count() - seen_before;
+        self.size.intervals = self.size.intervals + seen.interval_count() - seen_before;
         if verdict == Verdict::Duplicate {
             stream.duplicates += u64::from(!arrival.is_redelivery);
             return verdict;
@@ -206,6 +206,17 @@ impl LaneAudit {
         stream.last_ms = stream.last_ms.max(arrival.at_ms);
         self.reopen(index);
         verdict
+    }
+
+    /// Records an event whose run cannot be tracked. `index` is its stream, if that is tracked.
+    fn observe_unchecked(&mut self, index: Option<usize>, run: &str, seq: u64, arrival: EventArrival) -> Verdict {
+        if run.len() <= STREAM_BYTES_MAX && self.dedup_cache.observe(run, seq) {
+            return Verdict::Duplicate;
+        }
+        let index = index.unwrap_or_else(|| self.others());
+        self.mark_changed(index).unchecked += u64::from(!arrival.is_redelivery);
+        self.reopen(index);
+        Verdict::Unchecked
     }
 
     /// Records where `run`, which is `node.run.lane`, starts.
@@ -273,8 +284,7 @@ impl LaneAudit {
     }
 
     fn insert(&mut self, stream: StreamAudit) -> bool {
-        let (runs, intervals) = stream.size();
-        (self.runs, self.intervals) = (self.runs + runs, self.intervals + intervals);
+        self.resize(Size::default(), stream.size());
         self.open += usize::from(!stream.closed);
         let is_new = self.names.insert(stream.name.clone(), self.streams.len()).is_none();
         self.streams.push(stream);
@@ -288,16 +298,27 @@ impl LaneAudit {
     /// Changes a stream and keeps the totals. `change` is told whether the lane has capacity for more of its runs.
     fn update<T>(&mut self, index: usize, change: impl FnOnce(&mut StreamAudit, bool) -> T) -> T {
         self.mark_changed(index);
+        let retired_share = RETIRED_MAX / self.streams.len();
         let stream = &mut self.streams[index];
         let (before, was_closed) = (stream.size(), stream.closed);
-        if self.runs >= RUNS_MAX / 4 * 3 {
-            stream.retire_beyond(RUNS_FAIR);
+        if self.size.runs >= RUNS_MAX / 4 * 3 {
+            stream.retire_early();
         }
-        let result = change(stream, self.runs < RUNS_MAX || stream.runs.len() < before.0.max(1));
+        if self.size.retired >= RETIRED_MAX {
+            stream.retired.forget_beyond(retired_share);
+        }
+        let result = change(stream, self.size.runs < RUNS_MAX || stream.runs.len() < before.runs.max(1));
         let after = stream.size();
-        (self.runs, self.intervals) = (self.runs + after.0 - before.0, self.intervals + after.1 - before.1);
         self.open = self.open + usize::from(was_closed) - usize::from(stream.closed);
+        self.resize(before, after);
         result
+    }
+
+    /// Records that a stream's size has changed.
+    fn resize(&mut self, before: Size, after: Size) {
+        self.size.runs = self.size.runs + after.runs - before.runs;
+        self.size.retired = self.size.retired + after.retired - before.retired;
+        self.size.intervals = self.size.intervals + after.intervals - before.intervals;
     }
 
     fn mark_changed(&mut self, index: usize) -> &mut StreamAudit {

@@ -1,16 +1,44 @@
 //! Tracks the sequence numbers of one run of a gateway. [pure]
 
+use std::fmt;
+
 use super::intervals::{Intervals, Outcome};
 use super::losses::Loss;
+use super::retired::RetiredRun;
 use super::{EventArrival, Verdict};
+
+/// A run's ID as a number. A gateway's IDs are 16 hexadecimal digits, and any other ID is hashed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RunKey(pub u64);
+
+impl RunKey {
+    pub fn of(id: &str) -> Self {
+        if id.len() == 16
+            && let Ok(number) = u64::from_str_radix(id, 16)
+        {
+            return Self(number);
+        }
+        let mut hash = [0; 8];
+        blake3::Hasher::new().update(id.as_bytes()).finalize_xof().fill(&mut hash);
+        Self(u64::from_le_bytes(hash))
+    }
+}
+
+/// Writes an ID that has this key.
+impl fmt::Display for RunKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunAudit {
     pub id: Box<str>,
+    pub key: RunKey,
     /// The run's first sequence number, or 0 until an event or a report names it.
     pub first: u64,
     /// The run that holds the event before `first`.
-    pub after: Option<Box<str>>,
+    pub after: Option<RunKey>,
     pub seen: Intervals,
     /// Highest sequence number that the gateway has reported for this run.
     pub reported: u64,
@@ -36,6 +64,32 @@ pub struct Acceptance {
 }
 
 impl RunAudit {
+    pub fn new(id: &str) -> Self {
+        Self { id: id.into(), key: RunKey::of(id), ..Self::default() }
+    }
+
+    /// Tracks a run again that was complete when it was retired.
+    pub fn from_retired(id: &str, run: &RetiredRun) -> Self {
+        Self {
+            first: run.origin.first,
+            after: run.origin.after,
+            seen: Intervals::of_range(run.origin.first, run.last),
+            reported: run.last,
+            closed: run.closed,
+            ..Self::new(id)
+        }
+    }
+
+    /// Returns whether every event from `first` to the last known one has arrived.
+    pub fn is_complete_from(&self, first: u64) -> bool {
+        self.seen.floor() == 0 && self.seen.iter().eq([(first, self.last())])
+    }
+
+    /// Returns whether the gateway has stopped, or has started another run.
+    pub fn has_ended(&self) -> bool {
+        self.closed || self.succeeded_at > 0
+    }
+
     /// Records an event. Also returns whether it arrived after a later one in the same partition.
     pub fn observe(&mut self, seq: u64, arrival: EventArrival) -> (Verdict, bool) {
         match self.seen.insert(seq) {

@@ -4,46 +4,125 @@ use prost::encoding::encode_varint;
 
 use super::balance::Balance;
 use super::intervals::Intervals;
+use super::lineage::Origin;
 use super::losses::{self, Loss};
-use super::run::{Acceptance, RunAudit};
+use super::retired::{Delivery, RETIRED_MAX, RetiredRun, RetiredRuns};
+use super::run::{Acceptance, RunAudit, RunKey};
 use super::stream::{DiskState, RUNS_MAX, StreamAudit};
 use tidegate_common::sys::fields::FieldReader;
 
+/// Flag of a stream or a retired run.
+const CLOSED: u64 = 1;
+/// Flag of a stream: its retired runs follow the tracked ones.
+const HAS_RETIRED: u64 = 2;
+/// Flag of a retired run: its number of lost events follows.
+const PARTIAL: u64 = 2;
+/// Flag of a retired run: its predecessor is the run before it in the list.
+const AFTER_PREVIOUS: u64 = 4;
+/// Flag of a retired run: the key of its predecessor follows.
+const AFTER_OTHER: u64 = 8;
+
 pub fn write(stream: &StreamAudit, out: &mut Vec<u8>) {
-    let Balance { delivered, lost, accepted, .. } = stream.retired;
+    let Balance { delivered, lost, accepted, .. } = stream.retired.totals;
+    let has_retired = stream.retired.count() > 0 || stream.retired.forgotten_through > 0;
+    let flags = flag(CLOSED, stream.closed) | flag(HAS_RETIRED, has_retired);
     write_text(&stream.name, out);
     write_numbers([stream.duplicates, stream.violations, stream.unchecked, delivered, lost, accepted], out);
-    write_numbers([stream.first_ms.cast_unsigned(), stream.last_ms.cast_unsigned(), stream.closed.into()], out);
+    write_numbers([stream.first_ms.cast_unsigned(), stream.last_ms.cast_unsigned(), flags], out);
     let disk = stream.disk.as_ref();
-    write_text(disk.map_or("", |disk| &disk.run), out);
+    write_id(disk.map(|disk| disk.run), out);
     write_numbers(disk.map_or([0, 0], |disk| [disk.last, disk.confirmed]), out);
     write_numbers([stream.runs.len() as u64], out);
     stream.runs.iter().for_each(|run| write_run(run, out));
+    if has_retired {
+        write_retired(&stream.retired, out);
+    }
 }
 
 pub fn read(fields: &mut FieldReader<'_>) -> Option<StreamAudit> {
     let name = read_text(fields)?.into();
     let [duplicates, violations, unchecked, delivered, lost, accepted] = read_numbers(fields)?;
-    let [first_ms, last_ms, closed] = read_numbers(fields)?;
+    let [first_ms, last_ms, flags] = read_numbers(fields)?;
     let (run, [last, confirmed, runs]) = (read_text(fields)?, read_numbers(fields)?);
+    let runs = (0..runs.min(RUNS_MAX as u64)).map(|_| read_run(fields)).collect::<Option<_>>()?;
+    let mut retired = if flags & HAS_RETIRED == 0 { RetiredRuns::default() } else { read_retired(fields)? };
+    retired.totals = Balance { delivered, lost, accepted, ..Balance::default() };
     Some(StreamAudit {
         name,
-        runs: (0..runs.min(RUNS_MAX as u64)).map(|_| read_run(fields)).collect::<Option<_>>()?,
-        disk: (!run.is_empty()).then(|| DiskState { run: run.into(), last, confirmed }),
-        retired: Balance { delivered, lost, accepted, ..Balance::default() },
+        runs,
+        disk: (!run.is_empty()).then(|| DiskState { run: RunKey::of(run), last, confirmed }),
+        retired,
         duplicates,
         violations,
         unchecked,
         first_ms: first_ms.cast_signed(),
         last_ms: last_ms.cast_signed(),
-        closed: closed != 0,
+        closed: flags & CLOSED != 0,
         changed: false,
     })
 }
 
+/// Writes each run relative to the one before it, which is usually its predecessor. That takes about 13 bytes.
+fn write_retired(retired: &RetiredRuns, out: &mut Vec<u8>) {
+    write_numbers([retired.forgotten_through, retired.count() as u64], out);
+    let mut previous_key = None;
+    let mut previous_last = 0;
+    for (key, run) in retired.iter() {
+        let other = run.origin.after.filter(|after| Some(*after) != previous_key);
+        let flags = flag(CLOSED, run.closed)
+            | flag(PARTIAL, run.delivery != Delivery::Complete)
+            | flag(AFTER_PREVIOUS, run.origin.after.is_some() && other.is_none())
+            | flag(AFTER_OTHER, other.is_some());
+        out.extend_from_slice(&key.0.to_le_bytes());
+        write_numbers([flags, run.origin.first.wrapping_sub(previous_last), run.last - run.origin.first], out);
+        if let Delivery::Partial { lost } = run.delivery {
+            write_numbers([lost], out);
+        }
+        if let Some(other) = other {
+            out.extend_from_slice(&other.0.to_le_bytes());
+        }
+        previous_key = Some(key);
+        previous_last = run.last;
+    }
+}
+
+fn read_retired(fields: &mut FieldReader<'_>) -> Option<RetiredRuns> {
+    let mut retired = RetiredRuns::default();
+    let [forgotten_through, count] = read_numbers(fields)?;
+    retired.forgotten_through = forgotten_through;
+    let mut previous_key = None;
+    let mut previous_last = 0_u64;
+    for _ in 0..count.min(RETIRED_MAX as u64) {
+        let key = RunKey(fields.u64()?);
+        let [flags, distance, length] = read_numbers(fields)?;
+        let first = Some(previous_last.wrapping_add(distance)).filter(|first| *first > 0)?;
+        let last = first.checked_add(length)?;
+        let delivery = if flags & PARTIAL == 0 {
+            Delivery::Complete
+        } else {
+            let [lost] = read_numbers(fields)?;
+            Delivery::Partial { lost }
+        };
+        let after = if flags & AFTER_OTHER == 0 {
+            previous_key.filter(|_| flags & AFTER_PREVIOUS != 0)
+        } else {
+            Some(RunKey(fields.u64()?))
+        };
+        retired
+            .insert(key, RetiredRun { origin: Origin { first, after }, last, closed: flags & CLOSED != 0, delivery });
+        previous_key = Some(key);
+        previous_last = last;
+    }
+    Some(retired)
+}
+
+fn flag(bit: u64, is_set: bool) -> u64 {
+    if is_set { bit } else { 0 }
+}
+
 fn write_run(run: &RunAudit, out: &mut Vec<u8>) {
     write_text(&run.id, out);
-    write_text(run.after.as_deref().unwrap_or_default(), out);
+    write_id(run.after, out);
     write_numbers([run.first, run.reported, run.succeeded_at, run.closed.into()], out);
     write_numbers([run.accepted.through, run.accepted.reported, run.latest.0.into(), run.latest.1], out);
     write_numbers([run.seen.floor(), run.seen.count(), run.seen.interval_count() as u64, run.losses.len() as u64], out);
@@ -77,8 +156,9 @@ fn read_run(fields: &mut FieldReader<'_>) -> Option<RunAudit> {
     };
     Some(RunAudit {
         id: id.into(),
+        key: RunKey::of(id),
         first,
-        after: (!after.is_empty() && first > 0).then(|| after.into()),
+        after: (!after.is_empty() && first > 0).then(|| RunKey::of(after)),
         seen: Intervals::from_parts(floor, count, intervals)?,
         reported,
         succeeded_at,
@@ -99,6 +179,11 @@ pub fn read_numbers<const N: usize>(fields: &mut FieldReader<'_>) -> Option<[u64
         *number = prost::encoding::decode_varint(&mut fields.0).ok()?;
     }
     Some(numbers)
+}
+
+/// Writes the ID of a run as text, which is empty if there is none.
+fn write_id(key: Option<RunKey>, out: &mut Vec<u8>) {
+    write_text(&key.map(|key| key.to_string()).unwrap_or_default(), out);
 }
 
 fn write_text(text: &str, out: &mut Vec<u8>) {

@@ -1,23 +1,27 @@
-//! Tracks the runs of one lane of one gateway. [pure]
-//!
-//! Each run names its predecessor. With copies of a disk the runs form a tree, and a run that has a successor may
-//! still grow on another machine.
+//! Tracks the runs of one lane of one gateway, and retires those that are settled. [pure]
 
-use super::balance::{self, Balance};
+use super::balance::{self, RunBalance};
+use super::lineage;
 use super::losses::{self, Loss};
-use super::run::{Acceptance, RunAudit};
+use super::retired::{Delivery, RETIRED_MAX, RetiredRun, RetiredRuns};
+use super::run::{Acceptance, RunAudit, RunKey};
 use super::{AuditAction, RUNS_LISTED_MAX, RunSummary, Summary};
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::names::RunStart;
 
-/// Number of newest runs whose events are always recognized as duplicates. Older ones shrink to their totals once they
-/// have ended and nothing of them is missing.
-pub const RUNS_KEPT: usize = 256;
+/// Number of newest runs that stay tracked. A report names at most as many.
+pub const RUNS_KEPT: usize = 32;
 
-/// Maximum number of runs per stream, so that one gateway cannot crowd out the others.
+/// Number of settled runs with gaps that stay tracked. Late events of older ones count as unchecked.
+pub const PARTIAL_RUNS_KEPT: usize = 256;
+
+/// Number of settled runs that stay tracked if the stream is closed, or its lane is short of memory.
+const RUNS_FAIR: usize = 6;
+
+/// Maximum number of tracked runs per stream, so that one gateway cannot crowd out the others.
 pub const RUNS_MAX: usize = 1024;
 
-/// Number of new runs between two attempts to shrink the old ones.
+/// Number of new runs between two attempts to retire the old ones.
 const RETIRE_EVERY: usize = 64;
 
 /// Maximum length of a run's ID in bytes. A gateway's has 16.
@@ -26,12 +30,11 @@ const RUN_BYTES_MAX: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamAudit {
     pub name: Box<str>,
-    /// In the order in which they became known.
+    /// The tracked runs, in the order in which they became known.
     pub runs: Vec<RunAudit>,
     /// What the gateway's disk held at its latest report.
     pub disk: Option<DiskState>,
-    /// Totals of the runs that are no longer tracked.
-    pub retired: Balance,
+    pub retired: RetiredRuns,
     pub duplicates: u64,
     pub violations: u64,
     pub unchecked: u64,
@@ -44,23 +47,40 @@ pub struct StreamAudit {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskState {
-    /// ID of the run that accepted the newest event on the disk.
-    pub run: Box<str>,
+    /// The run that accepted the newest event on the disk.
+    pub run: RunKey,
     /// Sequence number of that event.
     pub last: u64,
     /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: u64,
 }
 
+/// The items of a stream that count toward the limits of its lane.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    pub runs: usize,
+    pub retired: usize,
+    /// Number of ranges of sequence numbers that the tracked runs hold.
+    pub intervals: usize,
+}
+
 impl StreamAudit {
-    pub fn position(&self, id: &str) -> Option<usize> {
-        self.runs.iter().rposition(|run| *run.id == *id)
+    pub fn position(&self, key: RunKey) -> Option<usize> {
+        self.runs.iter().rposition(|run| run.key == key)
     }
 
-    /// Returns the run `id`. Adds it if `may_add` is set and the stream's limit allows it.
-    pub fn run(&mut self, id: &str, may_add: bool) -> Option<&mut RunAudit> {
-        if let Some(at) = self.position(id) {
-            return self.runs.get_mut(at);
+    /// Returns whether the event `seq` of the run `key` belongs to a retired run, or may belong to a forgotten one.
+    pub fn is_retired(&self, key: RunKey, seq: u64) -> bool {
+        self.position(key).is_none() && self.retired.covers(key, seq)
+    }
+
+    /// Returns the position of the run `id`. Adds it if `may_add` is set and the stream's limit allows it.
+    ///
+    /// A retired run is tracked again if it was complete. For any other retired run, the result is `None`.
+    pub fn track(&mut self, id: &str, may_add: bool) -> Option<usize> {
+        let key = RunKey::of(id);
+        if let Some(at) = self.position(key) {
+            return Some(at);
         }
         if !may_add || self.runs.len() >= RUNS_MAX || id.len() > RUN_BYTES_MAX {
             return None;
@@ -68,19 +88,33 @@ impl StreamAudit {
         if self.runs.len() % RETIRE_EVERY == RETIRE_EVERY - 1 {
             self.retire();
         }
-        self.runs.push(RunAudit { id: id.into(), ..RunAudit::default() });
-        self.runs.last_mut()
+        if self.retired.get(key).is_some() {
+            let retired = self.retired.take_complete(key)?;
+            self.runs.insert(0, RunAudit::from_retired(id, &retired));
+            return Some(0);
+        }
+        self.runs.push(RunAudit::new(id));
+        Some(self.runs.len() - 1)
     }
 
     /// Records where the run `id` starts, which is also how far its predecessor got.
     pub fn start(&mut self, id: &str, RunStart { first, after }: RunStart<'_>, may_add: bool) {
         let after = after.filter(|after| *after != id && after.len() <= RUN_BYTES_MAX);
-        if let Some(before) = after.and_then(|after| self.run(after, may_add)) {
-            before.succeeded_at = before.succeeded_at.max(first - 1);
+        if let Some(before) = after
+            && !self.is_retired(RunKey::of(before), first - 1)
+            && let Some(at) = self.track(before, may_add)
+        {
+            self.runs[at].succeeded_at = self.runs[at].succeeded_at.max(first - 1);
         }
+        if self.is_retired(RunKey::of(id), first) {
+            return;
+        }
+        let Some(at) = self.track(id, may_add) else { return };
+        let run = &mut self.runs[at];
         // The lowest claim wins, because a higher one would hide gaps.
-        if let Some(run) = self.run(id, may_add).filter(|run| run.first == 0 || first < run.first) {
-            (run.first, run.after) = (first, after.map(Into::into));
+        if run.first == 0 || first < run.first {
+            run.first = first;
+            run.after = after.map(RunKey::of);
         }
     }
 
@@ -90,18 +124,34 @@ impl StreamAudit {
         self.retire();
         for reported in &progress.runs {
             self.start(&reported.id, RunStart { first: reported.first, after: reported.after.as_deref() }, may_add);
-            let Some(run) = self.run(&reported.id, may_add) else {
+            let key = RunKey::of(&reported.id);
+            if self.is_retired(key, reported.last) {
+                if reported.closed {
+                    self.retired.close(key, reported.last);
+                }
+                continue;
+            }
+            let Some(at) = self.track(&reported.id, may_add) else {
                 self.unchecked = self.unchecked.max(reported.last - reported.first + 1);
                 continue;
             };
+            let run = &mut self.runs[at];
             let has_grown = reported.last > run.reported;
-            (run.reported, run.closed) = (run.reported.max(reported.last), reported.closed || run.closed && !has_grown);
+            run.reported = run.reported.max(reported.last);
+            run.closed = reported.closed || run.closed && !has_grown;
             self.closed &= !has_grown;
         }
-        let newest = progress.runs.last();
-        self.disk =
-            newest.map(|run| DiskState { run: (*run.id).into(), last: run.last, confirmed: progress.confirmed });
-        if let Some(at) = newest.and_then(|run| self.position(&run.id)).filter(|_| !progress.losses.is_empty()) {
+        let Some(newest) = progress.runs.last() else {
+            self.disk = None;
+            return;
+        };
+        let key = RunKey::of(&newest.id);
+        self.disk = Some(DiskState { run: key, last: newest.last, confirmed: progress.confirmed });
+        let is_known = self.position(key).is_some() || self.retired.get(key).is_some();
+        if is_known
+            && !progress.losses.is_empty()
+            && let Some(at) = self.track(&newest.id, may_add)
+        {
             self.record_losses(at, losses::sorted(progress.losses.iter().map(Loss::from)));
         }
     }
@@ -109,7 +159,8 @@ impl StreamAudit {
     /// Records the cumulative `losses` of the run at `at`, which replace those that its predecessors reported.
     fn record_losses(&mut self, at: usize, losses: Vec<Loss>) {
         let sum = |losses: &[Loss]| losses.iter().fold(0_u64, |sum, loss| sum.saturating_add(loss.events));
-        for (before, end) in self.lineage(at).into_iter().skip(1) {
+        let ends = lineage::ends(self, self.runs[at].key);
+        for (before, end) in ends.into_iter().enumerate().filter(|(before, _)| *before != at) {
             let known = &mut self.runs[before].losses;
             if known.iter().all(|loss| loss.last <= end) && sum(known) <= sum(&losses) {
                 *known = Vec::new();
@@ -120,38 +171,49 @@ impl StreamAudit {
         }
     }
 
-    /// Returns the index `at` and those of its predecessors, newest first. Each comes with the sequence number after
-    /// which its successor starts.
-    pub fn lineage(&self, at: usize) -> Vec<(usize, u64)> {
-        let before = |&(at, end): &(usize, u64)| {
-            let run = &self.runs[at];
-            // The numbers must fall, or forged runs could form a cycle.
-            let id = run.after.as_ref().filter(|_| run.first <= end)?;
-            let older = self.runs[..at].iter().rposition(|run| run.id == *id);
-            Some((older.or_else(|| self.position(id))?, run.first - 1))
-        };
-        std::iter::successors(Some((at, u64::MAX)), before).collect()
-    }
-
-    /// Shrinks the old runs that have ended and are complete to their totals.
     fn retire(&mut self) {
-        self.retire_beyond(RUNS_KEPT);
+        self.retire_beyond(RUNS_KEPT, PARTIAL_RUNS_KEPT);
     }
 
-    pub fn retire_beyond(&mut self, kept: usize) {
+    /// Retires as many runs as it can, to make room for other streams.
+    pub fn retire_early(&mut self) {
+        self.retire_beyond(RUNS_FAIR, RUNS_FAIR);
+    }
+
+    /// Retires the settled runs, except those among the newest `kept` runs, and the newest `partial_kept` with gaps.
+    fn retire_beyond(&mut self, kept: usize, partial_kept: usize) {
         let old = self.runs.len().saturating_sub(kept);
-        if old > 0 {
-            let has_ended = |run: &RunAudit| run.closed || run.succeeded_at > 0;
-            self.retire_if(|at, run| at < old && has_ended(run) && run.losses.is_empty());
+        if old == 0 {
+            return;
         }
+        let mut partial = 0;
+        self.retire_if(|at, run, delivery| {
+            partial += usize::from(delivery != Delivery::Complete);
+            at < old && (delivery == Delivery::Complete || run.has_ended() && partial > partial_kept)
+        });
     }
 
-    fn retire_if(&mut self, is_finished: impl Fn(usize, &RunAudit) -> bool) {
-        let mut balances = balance::of_runs(self).into_iter().enumerate();
-        self.runs.retain(|run| {
-            let retired = balances.next().filter(|(at, of)| is_finished(*at, run) && of.totals.is_settled());
-            retired.inspect(|(_, of)| self.retired.add(&of.totals)).is_none()
-        });
+    /// Offers the settled runs to `is_chosen`, newest first, and retires those that it chooses.
+    fn retire_if(&mut self, mut is_chosen: impl FnMut(usize, &RunAudit, Delivery) -> bool) {
+        let newest = self.disk.as_ref().map(|disk| disk.run);
+        for (at, of) in balance::of_runs(self).into_iter().enumerate().rev() {
+            let RunBalance { origin, totals, is_on_disk, .. } = of;
+            let run = &self.runs[at];
+            if !totals.is_settled() || is_on_disk || !run.losses.is_empty() || newest == Some(run.key) {
+                continue;
+            }
+            let is_complete = run.is_complete_from(origin.first);
+            let delivery = if is_complete { Delivery::Complete } else { Delivery::Partial { lost: totals.lost } };
+            if !is_chosen(at, run, delivery) {
+                continue;
+            }
+            if origin.first <= run.last() {
+                self.retired.insert(run.key, RetiredRun { origin, last: run.last(), closed: run.closed, delivery });
+            }
+            self.retired.totals.add(&totals);
+            self.runs.remove(at);
+        }
+        self.retired.forget_beyond(RETIRED_MAX);
     }
 
     /// Carries out an operator's action, and returns the number of events that are no longer expected or unchecked.
@@ -160,8 +222,12 @@ impl StreamAudit {
             let Summary { missing, waiting, unchecked, .. } = self.summary();
             return if [missing, waiting, unchecked] == [0; 3] { self.apply(AuditAction::Close) } else { 0 };
         }
+        // Checking resumes behind the gateway's newest event, also if it has gone back to a forgotten run.
+        let newest = self.disk.as_ref().map_or(0, |disk| disk.last);
+        self.retired.forgotten_through = self.retired.forgotten_through.min(newest);
         if action == AuditAction::Close {
             (self.closed, self.disk) = (true, None);
+            self.retired.close_all();
         }
         let mut events = std::mem::take(&mut self.unchecked);
         let balances = balance::of_runs(self);
@@ -175,35 +241,42 @@ impl StreamAudit {
             }
         }
         if action == AuditAction::Close {
-            // A reported run stays, because its reports are read again at the next start.
-            self.retire_if(|_, run| run.reported == 0);
+            self.retire_if(|_, _, delivery| delivery == Delivery::Complete);
+            self.retire_early();
         }
         self.retire();
         events
     }
 
     pub fn summary(&self) -> Summary {
-        let (balances, mut totals) = (balance::of_runs(self), self.retired);
+        let (balances, mut totals) = (balance::of_runs(self), self.retired.totals);
         balances.iter().for_each(|of| totals.add(&of.totals));
         let runs = self.runs.iter().zip(balances).filter(|(run, of)| of.totals.missing > 0 || !run.closed);
         let mut runs: Vec<RunSummary> = runs
             .map(|(run, of)| RunSummary {
                 run: run.id.clone(),
-                first: of.first,
+                first: of.origin.first,
                 last: run.last(),
                 end_known: run.closed,
                 missing: of.totals.missing,
                 missing_ranges: of.missing_ranges,
             })
             .collect();
-        let unknown_ends = runs.iter().filter(|run| !run.end_known).count();
+        let retired = || self.retired.iter().map(|(_, run)| run);
+        let unknown_ends =
+            runs.iter().filter(|run| !run.end_known).count() + retired().filter(|run| !run.closed).count();
         runs.sort_by_key(|run| (run.missing == 0, std::cmp::Reverse(run.first)));
         runs.truncate(RUNS_LISTED_MAX);
         runs.sort_by_key(|run| run.first);
-        let received = || self.runs.iter().map(|run| &run.seen).filter(|seen| seen.count() > 0);
+        let received = || {
+            let tracked = self.runs.iter().map(|run| &run.seen).filter(|seen| seen.count() > 0);
+            let complete = retired().filter(|run| run.delivery == Delivery::Complete);
+            let tracked = tracked.map(|seen| (seen.lowest(), seen.highest()));
+            tracked.chain(complete.map(|run| (run.origin.first, run.last)))
+        };
         Summary {
-            first: received().map(|seen| seen.lowest()).min().unwrap_or(0),
-            last: received().map(|seen| seen.highest()).max().unwrap_or(0),
+            first: received().map(|(first, _)| first).min().unwrap_or(0),
+            last: received().map(|(_, last)| last).max().unwrap_or(0),
             delivered: totals.delivered,
             acknowledged: totals.acknowledged(),
             lost: totals.lost,
@@ -222,8 +295,8 @@ impl StreamAudit {
         }
     }
 
-    /// Returns the number of runs, and the number of ranges of sequence numbers that they hold.
-    pub fn size(&self) -> (usize, usize) {
-        (self.runs.len(), self.runs.iter().map(|run| run.seen.interval_count()).sum())
+    pub fn size(&self) -> Size {
+        let intervals = self.runs.iter().map(|run| run.seen.interval_count()).sum();
+        Size { runs: self.runs.len(), retired: self.retired.count(), intervals }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests deduplication, snapshots and the limits of the audit.
 
+mod restarts;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,11 +150,11 @@ fn audit_at_its_memory_limit_caps_gaps_tracked_for_each_new_stream() {
     };
     assert_eq!(leave_gaps(&mut audit, "good.b.c"), 100);
     // Other streams have used up the remaining intervals.
-    audit.intervals = INTERVALS_MAX;
+    audit.size.intervals = INTERVALS_MAX;
     for n in 0..10 {
         assert_eq!(leave_gaps(&mut audit, &format!("odd.{n}.c")), INTERVALS_FAIR);
     }
-    assert_eq!(audit.intervals, INTERVALS_MAX + 10 * INTERVALS_FAIR);
+    assert_eq!(audit.size.intervals, INTERVALS_MAX + 10 * INTERVALS_FAIR);
     assert_eq!(audit.observe("good.b.c", 1, arrival(0)), Verdict::Duplicate);
 }
 
@@ -162,7 +163,7 @@ fn audit_limits_streams_per_gateway() {
     let mut audit = LaneAudit::default();
     let unchecked = |audit: &mut LaneAudit| {
         let bad = |n: usize| format!("bad.{n}.c");
-        (0..2 * STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 1, arrival(0)) == Verdict::Unchecked).count()
+        (0..2 * STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 2, arrival(0)) == Verdict::Unchecked).count()
     };
     assert_eq!(unchecked(&mut audit), 2 * STREAMS_MAX - RUNS_OF_STREAM_MAX);
     let mut bytes = Vec::new();

@@ -303,7 +303,32 @@ impl ControlState {
                 why,
             ));
         }
+        if let Some(former) = self.abandoned_name(node, now_ms, present_ms) {
+            let detail = format!(
+                "It has lost the key of {former}. If nobody has rewritten its card, its data directory does not \
+                 survive a reboot. Otherwise run \"tidegate nodes replace {former} --with {node}\", or remove {former}."
+            );
+            problems.push(Problem::warning(
+                "joined-again",
+                format!("This machine has joined before, as {former}"),
+                detail,
+            ));
+        }
         problems
+    }
+
+    /// Returns the name under which the machine of `node` had joined before, if that has been offline ever since. One
+    /// machine may also run two gateways side by side.
+    ///
+    /// Only the later gateway gets a problem, because anybody with a join token can claim any hardware ID.
+    fn abandoned_name(&self, node: &NodeId, now_ms: u64, present_ms: u64) -> Option<&NodeId> {
+        let registration = self.members.get(node)?.registration.as_ref()?;
+        let (name, former) = self.members.former_gateway(registration)?;
+        let is_abandoned = match self.fleet.get(name) {
+            Some(seen) => !seen.is_present(now_ms, present_ms) && seen.last_seen_ms <= registration.joined_ms,
+            None => now_ms.saturating_sub(former.joined_ms) > present_ms,
+        };
+        is_abandoned.then_some(name)
     }
 }
 

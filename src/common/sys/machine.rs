@@ -70,7 +70,8 @@ pub fn is_main_program_of_container() -> bool {
 pub enum FileSystem {
     /// A RAM-backed file system (tmpfs, ramfs), which is empty after a reboot.
     Memory,
-    /// A container's writable overlay layer, which is deleted with the container.
+    /// An overlay whose writable layer cannot be seen from here. That is usual in a container, whose layer is deleted
+    /// with it.
     Layer,
     /// A network file system such as NFS or SMB.
     Network,
@@ -80,7 +81,18 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
+    /// Returns the kind of file system that stores what is written to `path`.
     pub fn of(path: &Path) -> io::Result<Self> {
+        let kind = Self::by_magic_number(path)?;
+        if kind != Self::Layer {
+            return Ok(kind);
+        }
+        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let upper = upper_dir(&mounts, &path.canonicalize()?);
+        Ok(upper.and_then(|dir| Self::by_magic_number(dir).ok()).unwrap_or(kind))
+    }
+
+    fn by_magic_number(path: &Path) -> io::Result<Self> {
         // The magic numbers are from linux/magic.h.
         Ok(match rustix::fs::statfs(path)?.f_type as u32 {
             0x0102_1994 | 0x8584_58f6 => Self::Memory,
@@ -89,6 +101,18 @@ impl FileSystem {
             _ => Self::Disk,
         })
     }
+}
+
+/// Returns the writable layer of the overlay that holds `path`. `mounts` has the format of fstab(5).
+fn upper_dir<'m>(mounts: &'m str, path: &Path) -> Option<&'m Path> {
+    let holding = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ');
+        let point = fields.nth(1)?;
+        let options = fields.nth(1)?;
+        path.starts_with(point).then_some((point, options))
+    });
+    let (_, options) = holding.max_by_key(|(point, _)| point.len())?;
+    options.split(',').find_map(|option| option.strip_prefix("upperdir=")).map(Path::new)
 }
 
 /// Returns the bytes of file pages that this process has changed, or `None` if the kernel does not report it. A page

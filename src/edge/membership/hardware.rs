@@ -36,11 +36,23 @@ fn built_in_address(root: &Path) -> Option<String> {
         let is_usb = device.iter().any(|part| part.to_string_lossy().starts_with("usb"));
         // ARPHRD_ETHER and NET_ADDR_PERM (Documentation/ABI/testing/sysfs-class-net).
         let is_permanent = read(interface.join("type")) == "1" && read(interface.join("addr_assign_type")) == "0";
-        let is_built_in = is_permanent && !is_usb && !kind.contains("DEVTYPE=wwan");
-        is_built_in.then(|| (kind.contains("DEVTYPE=wlan"), device, read(interface.join("address"))))
+        let address = read(interface.join("address"));
+        // A bootloader that finds no address invents a local one at each boot, and the kernel calls it permanent.
+        // A hypervisor assigns local addresses too, but keeps them.
+        let is_virtual = device.iter().any(|part| part.to_string_lossy().starts_with("virtio"));
+        let is_stable = is_permanent && (is_virtual || is_universal(&address));
+        let is_built_in = !is_usb && !kind.contains("DEVTYPE=wwan");
+        (is_stable && is_built_in).then(|| (kind.contains("DEVTYPE=wlan"), device, address))
     };
     let interfaces = fs::read_dir(root.join("sys/class/net")).ok()?.flatten();
     interfaces.filter_map(|entry| describe(entry.path())).min().map(|(_, _, address)| address)
+}
+
+/// Returns whether a manufacturer has assigned the MAC address: its U/L bit is 0 (RFC 7042, section 2.1).
+fn is_universal(address: &str) -> bool {
+    const LOCAL: u8 = 0x02;
+    let first_octet = address.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+    first_octet.is_some_and(|octet| octet & LOCAL == 0)
 }
 
 fn read(path: PathBuf) -> String {
@@ -57,7 +69,8 @@ mod tests {
     }
 
     fn plug(root: &Path, name: &str, device: &str, (assigned, kind): (&str, &str)) {
-        for (file, text) in [("type", "1"), ("addr_assign_type", assigned), ("uevent", kind), ("address", name)] {
+        let address = format!("b8:27:eb:00:00:{:02x}", name.as_bytes()[0]);
+        for (file, text) in [("type", "1"), ("addr_assign_type", assigned), ("uevent", kind), ("address", &address)] {
             write(root, &format!("sys/class/net/{name}/{file}"), &format!("{text}\n"));
         }
         fs::create_dir_all(root.join(device)).unwrap();
@@ -80,5 +93,15 @@ mod tests {
         assert_eq!(detect(root), id);
         write(root, "sys/firmware/devicetree/base/serial-number", "10000000abcdef01\0");
         assert_ne!(detect(root), id);
+    }
+
+    #[test]
+    fn local_mac_address_is_a_hardware_id_only_in_a_virtual_machine() {
+        for (device, has_id) in [("platform/ff540000.ethernet", false), ("pci0/virtio1", true)] {
+            let dir = tempfile::tempdir().unwrap();
+            plug(dir.path(), "eth0", device, ("0", ""));
+            write(dir.path(), "sys/class/net/eth0/address", "5e:91:0c:44:7a:13\n");
+            assert_eq!(!detect(dir.path()).is_empty(), has_id, "{device}");
+        }
     }
 }

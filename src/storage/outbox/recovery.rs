@@ -72,6 +72,8 @@ pub fn open_lane(
     budget.add(LANE_BYTES + state.segments.iter().map(|s| s.disk).sum::<u64>());
     let (window, last) = rebuild_window(&state, &settings, now_ms, fingerprints);
     let runs = start_run(&settings, &state).map_err(|e| failed("read", e))?;
+    // The file exists twice while it is replaced.
+    budget.add(2 * runs.old_bytes());
     let clock = clock.clone();
     let (loss_log_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
     let lane = OutboxLane::new(

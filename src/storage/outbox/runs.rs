@@ -3,17 +3,21 @@
 //! Two copies of a directory assign the same numbers to different events. So every start begins a run with a random
 //! ID, and an event is identified by its run and its number. Each block carries the ID of its run.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::Seq;
 
-/// Number of runs that a lane saves. Older ones are known only as long as they have a segment.
-const SAVED_MAX: usize = 32;
+/// Number of newest runs that a lane keeps and reports. It keeps an older one only as long as that has a segment.
+const RECENT_MAX: usize = 32;
+
+/// Upper bound for the size of a saved run without its gateway's name, in bytes.
+const SAVED_BYTES_MAX: usize = 120;
 
 /// The random ID of a run, written as 16 hexadecimal digits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
 impl fmt::Display for RunId {
@@ -54,7 +58,18 @@ impl Runs {
         runs.0.extend(saved);
         newer.iter().for_each(|&(first, id)| runs.insert(first, id, node));
         runs.insert(last + 1, id, node);
+        // An old run with a segment must still name its predecessor, or the audit would not expect the evicted events
+        // before it.
+        let stored: HashSet<RunId> = segments.iter().map(|(_, id)| *id).collect();
+        let recent_from = runs.0[runs.0.len().saturating_sub(RECENT_MAX)].first;
+        runs.0.retain(|run| run.first >= recent_from || stored.contains(&run.id));
         runs
+    }
+
+    /// Returns the disk space that the runs before the newest ones take when they are saved, in bytes.
+    pub(super) fn old_bytes(&self) -> u64 {
+        let old = self.0.iter().rev().skip(RECENT_MAX);
+        old.map(|run| (SAVED_BYTES_MAX + run.node.len()) as u64).sum()
     }
 
     /// Records that the event `first` belongs to the run `id`. If the list disagrees, its runs from `first` on are
@@ -105,7 +120,7 @@ impl Runs {
     /// sequence number. `last` is that of the lane.
     pub fn recent(&self, last: Seq) -> Vec<(&Run, Seq)> {
         let (mut end, mut recent) = (last, Vec::new());
-        for run in self.0.iter().rev().take(SAVED_MAX).take_while(|run| run.node == self.current().node) {
+        for run in self.0.iter().rev().take(RECENT_MAX).take_while(|run| run.node == self.current().node) {
             recent.extend((run.first <= end).then_some((run, end)));
             end = run.first - 1;
         }
@@ -115,7 +130,7 @@ impl Runs {
 
     /// Returns the runs to save for the next start. `closed` declares that the current run accepts no more events.
     pub fn to_save(&self, closed: bool) -> Vec<Run> {
-        let mut saved = self.0[self.0.len().saturating_sub(SAVED_MAX)..].to_vec();
+        let mut saved = self.0.clone();
         saved.last_mut().into_iter().for_each(|current| current.closed = closed);
         saved
     }
@@ -188,15 +203,36 @@ mod tests {
         assert!(!runs.has_name_from("a", 1));
     }
 
-    #[test]
-    fn outbox_recovers_run_ids_missing_from_saved_history_from_its_segments() {
+    /// Returns the saved runs and the segments after 100 runs with one event each.
+    fn hundred_runs() -> (Vec<Run>, Vec<(Seq, RunId)>) {
         let (mut saved, mut segments) = (Vec::new(), Vec::new());
         for n in 1..=100 {
             saved = Runs::start(saved, &segments, n - 1, RunId(n), "a").to_save(false);
             segments.push((n, RunId(n)));
         }
-        assert_eq!(saved.len(), SAVED_MAX);
-        let runs = Runs::start(saved, &segments, 100, RunId(101), "a");
+        (saved, segments)
+    }
+
+    #[test]
+    fn outbox_recovers_run_ids_missing_from_saved_history_from_its_segments() {
+        let (saved, segments) = hundred_runs();
+        let runs = Runs::start(saved[68..].to_vec(), &segments, 100, RunId(101), "a");
         assert_eq!(outline(&runs), (1..=101).map(|n| (n, n, (n > 1).then(|| n - 1))).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn old_run_names_its_evicted_predecessor_until_it_is_delivered() {
+        let (saved, _) = hundred_runs();
+        let runs = Runs::start(saved, &[(10, RunId(10)), (20, RunId(20))], 100, RunId(101), "a");
+        assert_eq!(outline(&runs)[..3], [(10, 10, Some(9)), (20, 20, Some(19)), (70, 70, Some(69))]);
+        let delivered = Runs::start(runs.to_save(false), &[], 100, RunId(102), "a");
+        assert_eq!((delivered.0.len(), delivered.old_bytes()), (RECENT_MAX, 0));
+    }
+
+    #[test]
+    fn saved_run_fits_its_share_of_the_disk_budget() {
+        let id = RunId(u64::MAX);
+        let largest = Run { id, node: String::new(), first: Seq::MAX, after: Some(id), closed: false };
+        assert!(serde_json::to_vec(&largest).unwrap().len() < SAVED_BYTES_MAX);
     }
 }

@@ -18,6 +18,17 @@ impl Mount {
         Self { mounted, _dir: dir }
     }
 
+    /// Mounts an overlay that keeps its layers in `layers`, like a read-only image. Panics if this user may not mount.
+    pub fn overlay(layers: &Path) -> Self {
+        let options = ["lowerdir", "upperdir", "workdir"].map(|name| {
+            std::fs::create_dir(layers.join(name)).unwrap();
+            format!("{name}={}", layers.join(name).display())
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let mounted = mount(&["-t", "overlay", "-o", &options.join(","), "tidegate-test"], dir.path());
+        Self { mounted, _dir: dir }
+    }
+
     pub fn path(&self) -> &Path {
         &self.mounted.0
     }

@@ -6,6 +6,7 @@ mod cases;
 mod oracle;
 mod partitions;
 mod random_steps;
+mod restarts;
 mod site;
 mod standalone;
 mod state_machines;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::arrival;
-use crate::audit::stream::RUNS_KEPT;
 use crate::audit::*;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
@@ -26,7 +25,7 @@ fn deliver(audit: &mut LaneAudit, run: &str, seqs: impl IntoIterator<Item = u64>
 }
 
 /// Returns the summary of the first stream, which must survive a snapshot.
-fn summary(audit: &LaneAudit) -> Summary {
+pub(super) fn summary(audit: &LaneAudit) -> Summary {
     let mut bytes = Vec::new();
     audit.snapshot(&mut bytes);
     let summary = audit.summaries().next().unwrap().1;
@@ -35,7 +34,7 @@ fn summary(audit: &LaneAudit) -> Summary {
 }
 
 /// Returns the numbers of delivered, lost, waiting, accepted and missing events.
-fn counts(audit: &LaneAudit) -> [u64; 5] {
+pub(super) fn counts(audit: &LaneAudit) -> [u64; 5] {
     let Summary { delivered, lost, waiting, accepted, missing, acknowledged, .. } = summary(audit);
     assert_eq!(acknowledged, delivered + lost + waiting + accepted + missing);
     [delivered, lost, waiting, accepted, missing]
@@ -153,7 +152,7 @@ fn streams_beyond_audit_limit_stay_unchecked_until_others_close() {
     assert!(audit.report("g", &progress(&[("a", 2)], 2, &[])));
     assert_eq!((audit.observe("g.a.l", 3, arrival(0)), unchecked(&audit)), (Verdict::Unchecked, Some(3)));
     assert_eq!(audit.apply(AuditAction::Close, |node| node.starts_with("odd")), (STREAMS_MAX as u64, 0));
-    assert_eq!((audit.observe("g.a.l", 4, arrival(0)), audit.runs), (Verdict::New, 1));
+    assert_eq!((audit.observe("g.a.l", 4, arrival(0)), audit.size.runs), (Verdict::New, 1));
     assert_eq!((audit.apply(AuditAction::Accept, |node| node == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
 }
 
@@ -166,7 +165,7 @@ fn audit_keeps_gaps_in_bounded_memory_over_years_of_restarts() {
         deliver(&mut audit, &run, (2 * day + 1..=2 * day + 2).filter(|seq| *seq != 8));
     }
     assert_eq!(counts(&audit), [5999, 0, 0, 0, 1]);
-    assert!(audit.runs < 2 * RUNS_KEPT, "{} runs", audit.runs);
+    assert!(audit.size.runs <= 64, "{:?}", audit.size);
 }
 
 #[test]
@@ -223,7 +222,7 @@ fn removal_closes_only_a_complete_stream() {
 
 #[test]
 fn lane_near_its_limit_retires_finished_runs_early() {
-    let mut audit = LaneAudit { runs: RUNS_MAX - 10, ..LaneAudit::default() };
+    let mut audit = LaneAudit { size: Size { runs: RUNS_MAX - 10, ..Size::default() }, ..LaneAudit::default() };
     for n in 1..=30 {
         let (run, before) = (format!("r{n}"), format!("r{}", n - 1));
         audit.start(&format!("g.{run}.l"), RunStart { first: n, after: (n > 1).then_some(&before) });

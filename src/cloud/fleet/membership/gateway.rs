@@ -58,6 +58,8 @@ pub struct Registration {
     pub joined_ms: u64,
     /// The machines that have used the key. All but the first are clones.
     pub machines: Vec<Machine>,
+    /// The name under which the first machine had last joined before, with another key.
+    pub former_name: Option<NodeId>,
     /// The tokens with which its machines take other names.
     pub(super) renames: Vec<Sha256Digest>,
 }

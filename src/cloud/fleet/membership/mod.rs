@@ -54,6 +54,8 @@ pub struct Members {
     gateways: BTreeMap<NodeId, Gateway>,
     /// The name of each registered key.
     names: BTreeMap<PublicKey, NodeId>,
+    /// The name under which each hardware ID has last joined.
+    machines: BTreeMap<String, NodeId>,
     pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
@@ -136,6 +138,14 @@ impl Members {
         let node = self.names.get(key)?;
         let gateway = self.get(node)?;
         Some((node, gateway, gateway.registration.as_ref()?))
+    }
+
+    /// Returns the gateway that the machine of `registration` was before, if that is still joined with this machine.
+    pub fn former_gateway<'m>(&'m self, registration: &'m Registration) -> Option<(&'m NodeId, &'m Registration)> {
+        let name = registration.former_name.as_ref()?;
+        let former = self.get(name).filter(|gateway| gateway.standing == Standing::Joined)?.registration.as_ref()?;
+        let hardware = &registration.machines.first()?.hardware;
+        former.machine(hardware).map(|_| (name, former))
     }
 
     /// Returns the claim of `key` to the name `node`.
@@ -312,6 +322,7 @@ impl Members {
         };
         self.pending_keys.insert(key.clone());
         self.names.insert(key.clone(), node.clone());
+        let former_name = if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), node.clone()) };
         let gateway = self.edit(&node);
         if let Some(profile) = profile {
             gateway.profile = profile;
@@ -323,8 +334,14 @@ impl Members {
             gateway.shard = if gateway.was_pinned { Shard::FIRST } else { shard };
         }
         gateway.standing = Standing::Pending;
-        let (machines, renames) = Default::default();
-        gateway.registration = Some(Registration { key: key.clone(), tag_secret, joined_ms, machines, renames });
+        gateway.registration = Some(Registration {
+            key: key.clone(),
+            tag_secret,
+            joined_ms,
+            machines: Vec::new(),
+            former_name: former_name.filter(|name| *name != node),
+            renames: Vec::new(),
+        });
         self.add_machine(&key, hardware, at_ms);
         if !needs_approval {
             self.approve(&key, None, cut);

@@ -10,6 +10,7 @@ use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::files;
+use tidegate_common::sys::machine::FileSystem;
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::health::{Health, Problem};
 use tidegate_storage::outbox::LaneStatus;
@@ -36,6 +37,8 @@ const DISK_WAIT_S_MAX: f64 = 30.0;
 #[derive(Clone, Default)]
 pub struct Vitals {
     data_dir: Option<PathBuf>,
+    /// Whether the data directory is in memory, so that a reboot empties it.
+    is_volatile: bool,
     restarts: u64,
     inference: Option<Inference>,
     /// Why another release runs than the committed one.
@@ -53,7 +56,14 @@ impl Vitals {
         if let Err(error) = files::overwrite(&path, format!("{:20}\n", restarts.saturating_add(1)).as_bytes()) {
             tracing::debug!(%error, "cannot count this start");
         }
-        Self { data_dir: Some(data_dir.to_owned()), restarts, inference: Some(inference), fallback, ..Self::default() }
+        Self {
+            data_dir: Some(data_dir.to_owned()),
+            is_volatile: FileSystem::of(data_dir).is_ok_and(|kind| kind == FileSystem::Memory),
+            restarts,
+            inference: Some(inference),
+            fallback,
+            ..Self::default()
+        }
     }
 
     /// Returns for how long the counter `name` has had `value`, as far as the checks have seen.
@@ -230,6 +240,14 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
         )
     };
     let mut found: Vec<_> = admin::failing_journals(gateway).map(failing).collect();
+    if gateway.vitals.is_volatile {
+        found.push(Problem::warning(
+            "data-in-memory",
+            "The data directory does not survive a reboot",
+            "it is in memory, so each boot loses the waiting events and the gateway's key; set node.data_dir to a \
+             directory on a writable disk",
+        ));
+    }
     if samples.sum("oldest_work_seconds", "") > DISK_WAIT_S_MAX {
         found.push(Problem::error(
             "disk-hangs",
