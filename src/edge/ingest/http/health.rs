@@ -171,7 +171,8 @@ fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -
     match gateway.links.membership() {
         Some(member) => {
             if member.is_clone {
-                let detail = "its disk was copied from another gateway; name it with \"tidegate nodes approve\"";
+                let detail = "its disk was copied from another gateway; name it with \"tidegate nodes approve\", or \
+                              set node.hardware_id if the machine's ID changes at each boot";
                 found.push(Problem::warning("clone", "This machine is a clone", detail));
             }
             found.extend(match (member.state, member.problem) {
