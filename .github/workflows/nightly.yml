@@ -32,6 +32,8 @@ jobs:
             run: deploy/test.sh --pulsar --profile campaign --test-threads 3
           - name: Property tests
             run: PROPTEST_CASES=5000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
+          - name: Modbus histories
+            run: TIDEGATE_TEST_HISTORIES=10000 TIDEGATE_TEST_POLLS=100 deploy/test.sh --all --profile campaign modbus
           - name: Kills
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 TIDEGATE_TEST_JOINS=200

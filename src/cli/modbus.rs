@@ -110,7 +110,7 @@ pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
     let device = Modbus { url, unit: unit.unwrap_or(1), baud, parity, stop_bits, timeout, ..Modbus::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::internal)?;
     let read = runtime.block_on(modbus::read(&mut Line::default(), &device, span));
-    show(None, &read.map_err(|message| CliError { code: EXIT_FAILED, message })?);
+    show(None, &read.map_err(|error| CliError { code: EXIT_FAILED, message: error.to_string() })?);
     Ok(())
 }
 
@@ -119,7 +119,7 @@ fn describe(kind: Table, first: u16, registers: &[u16]) -> String {
     let address = |index: usize| (usize::from(first) + index).to_string();
     let cell = |index: usize, data_type, order| {
         let value = Value { r#type: Some(data_type), order: Some(order), length: Some(1), ..Value::default() };
-        match registers[index..].get(..value.width().into()).map(|registers| decode(&value, registers)) {
+        match registers[index..].get(..value.width().into()).map(|registers| decode(&value, 0, registers).json) {
             Some(Json::Null) => "NaN".to_owned(),
             decoded => decoded.map(|json| json.to_string()).unwrap_or_default(),
         }

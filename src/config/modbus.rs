@@ -23,6 +23,8 @@ const BITS_MAX: u16 = 2000;
 
 const VALUES_MAX: usize = 2000;
 const NAME_BYTES_MAX: usize = 128;
+const UNIT_BYTES_MAX: usize = 24;
+const CODES_MAX: usize = 8;
 const PORT_DEFAULT: u16 = 502;
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -38,9 +40,8 @@ section! {
         /// Unit identifier, also called slave address.
         unit: u8 = 1, key(Count(0, 255));
         /// The values to read. Each has a `name` and an `address`, which counts from 0 as on the wire. Optional:
-        /// `table` ("holding", "input", "coil" or "discrete"); `type` ("u16", "i16", "u32", "i32", "u64", "i64", "f32",
-        /// "f64", "bool", or "string" with its `length` in registers); `order` of the bytes ("abcd", "cdab", "badc" or
-        /// "dcba"); `bit` (0 to 15); `scale` and `offset`; and `deadband`. The first choice is the default.
+        /// `table`, `type`, `order`, `bit`, `byte`, `length`, `no_value`, `scale_register`, `scale`, `offset`, `unit` (of
+        /// measure) and `deadband`. See "Values" in docs/reference/modbus.md.
         values: Vec<Value> = Vec::new(), key(List(ValueTable, VALUES_MAX)).required()
             .example("[{ name = \"temperature\", address = 100, type = \"i16\", scale = 0.1 }]");
         /// Time from one poll to the next.
@@ -60,9 +61,11 @@ section! {
         max_registers: u16 = REGISTERS_MAX, key(Count(1, REGISTERS_MAX));
         /// Pause before each request, for devices that need time between them.
         delay: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
-        /// Whether the devices with this key and the same `tcp://` address take turns on one connection. Set it for a
-        /// converter that accepts few connections. A device that does not answer then delays the others, as with RTU.
-        share_connection: bool = false, key(Flag);
+        /// Pause between connecting and the first request. Huawei's inverters ignore the first second of a connection.
+        connect_delay: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
+        /// Whether the device takes turns on one connection with the others at its `tcp://` address. Turn it off only
+        /// if that address answers several requests at once, which a converter to RTU cannot.
+        share_connection: bool = true, key(Flag);
         /// Speed of the serial port, in bits per second.
         baud: u32 = 9600, key(Count(300, 4_000_000));
         /// Parity of the serial port. It always has 8 data bits.
@@ -199,6 +202,8 @@ impl fmt::Display for Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DataType {
+    U8,
+    I8,
     U16,
     I16,
     U32,
@@ -207,8 +212,24 @@ pub enum DataType {
     I64,
     F32,
     F64,
+    /// Binary-coded decimal: 0x1234 is 1234.
+    Bcd16,
+    Bcd32,
+    Bcd64,
+    /// Sign and magnitude: 0x8064 is -100.
+    Sm16,
+    Sm32,
+    Sm64,
     Bool,
     String,
+}
+
+/// One half of a register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Byte {
+    High,
+    Low,
 }
 
 /// The order in which the bytes of a number arrive, with `a` as the most significant one. For other widths than four
@@ -233,10 +254,17 @@ pub struct Value {
     pub r#type: Option<DataType>,
     pub order: Option<ByteOrder>,
     pub bit: Option<u8>,
+    pub byte: Option<Byte>,
     /// Length of a string, in registers.
     pub length: Option<u16>,
+    /// The raw contents with which the device says that it has no value. A negative one is in two's complement.
+    pub no_value: Option<Vec<i64>>,
+    /// Address of the scale factor: a signed power of ten in the same table, as in SunSpec.
+    pub scale_register: Option<u16>,
     pub scale: Option<f64>,
     pub offset: Option<f64>,
+    /// Unit of measure of the scaled value.
+    pub unit: Option<String>,
     /// In the unit of the scaled value.
     pub deadband: Option<f64>,
 }
@@ -257,11 +285,25 @@ impl Value {
     /// Returns the number of addresses that the value takes.
     pub fn width(&self) -> u16 {
         match self.data_type() {
-            DataType::U16 | DataType::I16 | DataType::Bool => 1,
-            DataType::U32 | DataType::I32 | DataType::F32 => 2,
-            DataType::U64 | DataType::I64 | DataType::F64 => 4,
+            DataType::U8 | DataType::I8 | DataType::Bool => 1,
+            DataType::U16 | DataType::I16 | DataType::Bcd16 | DataType::Sm16 => 1,
+            DataType::U32 | DataType::I32 | DataType::F32 | DataType::Bcd32 | DataType::Sm32 => 2,
+            DataType::U64 | DataType::I64 | DataType::F64 | DataType::Bcd64 | DataType::Sm64 => 4,
             DataType::String => self.length.unwrap_or(0),
         }
+    }
+
+    /// Returns the size of a number, in bits.
+    pub fn bits(&self) -> u32 {
+        if matches!(self.data_type(), DataType::U8 | DataType::I8) { 8 } else { 16 * u32::from(self.width()) }
+    }
+
+    /// Returns the addresses that one request must read: the value, its scale factor, and all between them.
+    pub fn span(&self) -> Span {
+        let last = self.address.saturating_add(self.width().saturating_sub(1));
+        let factor = self.scale_register.unwrap_or(self.address);
+        let address = self.address.min(factor);
+        Span { table: self.table(), address, count: (last.max(factor) - address).saturating_add(1) }
     }
 
     fn problem(&self) -> Option<&'static str> {
@@ -290,8 +332,44 @@ impl Value {
                 "it ends behind the last address, 65535",
             ),
         ];
-        rules.into_iter().find_map(|(is_broken, remedy)| is_broken.then_some(remedy))
+        first_broken(rules).or_else(|| self.number_problem())
     }
+
+    fn number_problem(&self) -> Option<&'static str> {
+        let data_type = self.data_type();
+        let is_number = !matches!(data_type, DataType::Bool | DataType::String);
+        let is_integer = is_number && !matches!(data_type, DataType::F32 | DataType::F64);
+        let is_byte = matches!(data_type, DataType::U8 | DataType::I8);
+        let codes = self.no_value.as_deref().unwrap_or_default();
+        let bits = self.bits().clamp(8, 64);
+        let code_range = -(1_i128 << (bits - 1))..1_i128 << bits;
+        let is_own = |address: u16| address.checked_sub(self.address).is_some_and(|index| index < self.width());
+        first_broken([
+            (is_byte && self.byte.is_none(), "write byte = \"high\" or \"low\""),
+            (!is_byte && self.byte.is_some(), "only the types u8 and i8 have a byte; write one of them"),
+            (is_byte && self.order.is_some(), "a byte has no byte order; remove order"),
+            (!is_number && self.no_value.is_some(), "only numbers have no_value; remove it"),
+            (codes.len() > CODES_MAX, "write at most 8 codes in no_value"),
+            (
+                codes.iter().any(|code| !code_range.contains(&i128::from(*code))),
+                "a code in no_value does not fit its type; write the raw content, or -1 for all ones",
+            ),
+            (!is_integer && self.scale_register.is_some(), "only integers have a scale_register; remove it"),
+            (self.scale_register.is_some_and(is_own), "scale_register is its own address; write that of the factor"),
+            (
+                self.span().count > REGISTERS_MAX,
+                "one read has at most 125 registers, and cannot reach its scale_register; check both addresses",
+            ),
+            (
+                self.unit.as_ref().is_some_and(|unit| Text(UNIT_BYTES_MAX).parse_text(unit).is_err()),
+                "write a unit of 1 to 24 bytes on one line",
+            ),
+        ])
+    }
+}
+
+fn first_broken(rules: impl IntoIterator<Item = (bool, &'static str)>) -> Option<&'static str> {
+    rules.into_iter().find_map(|(is_broken, remedy)| is_broken.then_some(remedy))
 }
 
 struct Url;
@@ -337,6 +415,11 @@ impl ValueType for ValueTable {
         if !value.is_table() {
             return Err(wrong_type(value, &self.expected()));
         }
+        if let Some(unit) = value.get("unit").filter(|unit| unit.get_ref().is_integer()) {
+            let text =
+                "the unit of a value is its unit of measure, such as \"W\"; write the unit identifier beside url";
+            return Err(vec![ValueError { span: Some(unit.span()), text: text.to_owned() }]);
+        }
         let parsed = Value::deserialize(ValueDeserializer::from(Spanned::new(0..0, value.clone())));
         let parsed = parsed.map_err(|e| {
             vec![ValueError { span: e.span().filter(|span| !span.is_empty()), text: e.message().to_owned() }]
@@ -366,8 +449,12 @@ pub(super) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
         if let Some(Value { name, .. }) = device.values.iter().find(|value| !names.insert(&value.name)) {
             reader.error(key("values"), format!("has two values named {name:?}; rename one"));
         }
-        if let Some(Value { name, .. }) = device.values.iter().find(|value| value.width() > device.max_registers) {
-            reader.error(key("max_registers"), format!("is less than the registers of {name:?}; raise it"));
+        if let Some(value) = device.values.iter().find(|value| value.span().count > device.max_registers) {
+            let (name, count) = (&value.name, value.span().count);
+            reader.error(
+                key("max_registers"),
+                format!("is less than the {count} that {name:?} needs in one read; raise it"),
+            );
         }
         if device.values.is_empty() {
             reader
@@ -413,7 +500,7 @@ mod tests {
     #[test]
     fn modbus_values_are_shown_as_toml_that_reads_back() {
         let device =
-            load("tcp://[::1]", "[[modbus.values]]\nname = \"t\"\naddress = 0x10\ntype = \"f32\"\nscale = 10").unwrap();
+            load("tcp://[::1]", "[[modbus.values]]\nname = \"t\"\naddress = 0x10\ntype = \"f32\"\nscale = 10\nno_value = [-1, 0x8000]\nunit = \"°C\"").unwrap();
         assert_eq!(device.url.to_string(), "tcp://[::1]:502");
         let (_, shown) = device.values().into_iter().find(|(key, _)| *key == "values").unwrap();
         assert_eq!(load("tcp://[::1]:502", &format!("values = {}", shown.unwrap())), Ok(device));
@@ -432,6 +519,16 @@ mod tests {
             ("tcp://plc", value("type = \"string\""), "write its length"),
             ("tcp://plc", value("bit = 16"), "write a bit from 0"),
             ("tcp://plc", value("table = \"coil\", scale = 2"), "only numbers"),
+            ("tcp://plc", value("type = \"u8\""), "write byte ="),
+            ("tcp://plc", value("no_value = [0x10000]"), "does not fit its type"),
+            ("tcp://plc", value("scale_register = 0"), "cannot reach its scale_register"),
+            ("tcp://plc", value("scale_register = 65535"), "is its own address"),
+            (
+                "tcp://plc",
+                value("scale_register = 65429") + "\nmax_registers = 100",
+                "less than the 107 that \"t\" needs",
+            ),
+            ("tcp://plc", value("unit = 3"), "write the unit identifier beside url"),
             ("rtu:///dev/x", value("bit = 1") + "\nunit = 0", "broadcast"),
             ("rtu:///dev/x", second.to_owned(), "the same baud"),
         ] {

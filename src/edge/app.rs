@@ -369,7 +369,8 @@ impl Components {
         let local = LocalPublisher::new(broker.clone(), config);
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
         let scoring = Scoring::new(inference.clone(), router.clone());
-        let modbus = ModbusDevices::new(&config.node.id, router.clone(), scoring, clock.clone(), metrics);
+        let modbus =
+            ModbusDevices::new(&config.node.id, router.clone(), scoring, commands.clone(), clock.clone(), metrics);
         let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));

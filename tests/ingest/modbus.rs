@@ -1,5 +1,9 @@
 //! Polls pymodbus and libmodbus over TCP and a pseudo-terminal.
 
+mod quirks;
+mod values;
+
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
@@ -8,6 +12,7 @@ use tidegate_common::event::Event;
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
+use crate::support::site::operator_request;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -113,10 +118,11 @@ async fn modbus_values_of_every_table_are_read_by_wire_address() {
 
 #[tokio::test]
 #[ignore = "needs pymodbus"]
-async fn silent_modbus_device_holds_up_no_other_on_tcp() {
+async fn silent_modbus_device_with_its_own_connection_holds_up_no_other() {
     let device = ModbusDevice::start("pymodbus", "tcp", &[]);
     let value = "interval = \"20ms\"\ntimeout = \"60s\"\nvalues = [{ name = \"a\", address = 7 }]\n";
-    let tables = device.table("silent", &format!("{value}unit = 2")) + &device.table("alive", value);
+    let tables =
+        device.table("silent", &format!("{value}unit = 2\nshare_connection = false")) + &device.table("alive", value);
     let mut gateway = Gateway::builder().sections(&tables).start();
     wait_for_reads(&mut gateway, "alive", 20);
     // All of them happened during the first request of the other device.
@@ -155,4 +161,33 @@ async fn unchanged_modbus_values_are_stored_only_at_heartbeats_and_never_after_t
     };
     assert_eq!(of("rare"), [json!({"a": 7}), json!({})]);
     assert!(of("often").iter().take_while(|data| data["a"] == 7).count() >= 5);
+}
+
+#[tokio::test]
+async fn command_for_a_modbus_device_is_refused_also_if_it_was_waiting() {
+    let table = "[[modbus]]\nname = \"other\"\nurl = \"tcp://127.0.0.1:1\"\nvalues = []\n";
+    let mut gateway = Gateway::builder().sections(table).start();
+    let send = |gateway: &Gateway, device| gateway.cli(&["command", "send", device, "stop"]);
+    let request = |gateway: &Gateway, method, path| {
+        let url = format!("{}/v1/devices/press/{path}", gateway.url());
+        operator_request(method, &url, &gateway.bearer(), "application/json", b"{}").0
+    };
+    assert_eq!([send(&gateway, "press").0, send(&gateway, "pump").0], [0, 0]);
+
+    gateway.edit_config("\"other\"", "\"press\"");
+    gateway.reload("configuration reloaded");
+    let (code, _, said) = send(&gateway, "press");
+    assert!(code != 0 && said.contains("never writes to a machine"), "{code}: {said}");
+    assert_eq!([request(&gateway, "PUT", "config"), request(&gateway, "POST", "events")], [409, 202]);
+
+    gateway.stop();
+    gateway.edit_config("\"press\"", "\"pump\"");
+    gateway.start_again();
+    assert_eq!(send(&gateway, "press").0, 0);
+    gateway.wait_status("the event and two results", |status| status["lanes"][0]["last_seq"].as_u64() >= Some(3));
+    let events = gateway.stop_and_read_events().await;
+    let is_rejection = |event: &&Event| event.ty == "tidegate.command.result" && data(event)["status"] == "rejected";
+    let rejected: BTreeSet<_> =
+        events.iter().filter(is_rejection).filter_map(|event| event.subject.as_deref()).collect();
+    assert_eq!(rejected, BTreeSet::from(["press", "pump"]));
 }

@@ -1,4 +1,4 @@
-//! Runs pymodbus or libmodbus as a device. `modbus.py` describes its registers and faults.
+//! Runs a Modbus device. `modbus.py` and `modbus_quirks.py` describe its registers and faults.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -20,9 +20,19 @@ pub struct ModbusDevice {
 
 impl ModbusDevice {
     pub fn start(library: &str, transport: &str, faults: &[&str]) -> Self {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(python()));
-        command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/modbus.py"), library, transport]);
-        command.arg(dir.path()).args(faults).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().display().to_string();
+        Self::run("modbus.py", &[&[library, transport, &path], faults].concat(), dir)
+    }
+
+    pub fn with_quirk(transport: &str, quirk: &str) -> Self {
+        Self::run("modbus_quirks.py", &[transport, quirk], tempfile::tempdir().unwrap())
+    }
+
+    fn run(script: &str, arguments: &[&str], dir: TempDir) -> Self {
+        let mut command = Command::new(python());
+        command.arg(format!("{}/tests/support/{script}", env!("CARGO_MANIFEST_DIR")));
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Running(command.spawn().unwrap());
         let (output, (sender, lines)) = (BufReader::new(process.0.stdout.take().unwrap()), mpsc::channel());
         let forward = move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line));
@@ -32,7 +42,11 @@ impl ModbusDevice {
 
     /// Waits until every fault has happened, and good replies have followed.
     pub fn wait_until_done(&self) {
-        assert_eq!(self.lines.recv_timeout(PATIENCE).unwrap(), "done");
+        assert_eq!(self.next_line(), "done");
+    }
+
+    pub fn next_line(&self) -> String {
+        self.lines.recv_timeout(PATIENCE).unwrap()
     }
 
     /// Returns a `[[modbus]]` table for this device.

@@ -55,7 +55,17 @@ pub fn readings(event: &StoredEvent<'_>, time: Timestamp, take: &mut dyn FnMut(R
         return;
     }
     let top = members(data);
-    let mut walk = Walk { name: String::new(), rule, top: top.as_ref(), time, unit: None, left: READINGS_MAX, take };
+    let declared_units = event.extensions.tgunits.as_ref().and_then(|Text(units)| serde_json::from_str(units).ok());
+    let mut walk = Walk {
+        name: String::new(),
+        rule,
+        top: top.as_ref(),
+        time,
+        unit: None,
+        declared_units,
+        left: READINGS_MAX,
+        take,
+    };
     if !walk.scores(event) || data.is_empty() {
         return;
     }
@@ -144,6 +154,8 @@ struct Walk<'w, 'j> {
     top: Option<&'w Members<'j>>,
     time: Timestamp,
     unit: Option<String>,
+    /// The units that the event's attribute `tgunits` gives, by series.
+    declared_units: Option<BTreeMap<String, String>>,
     left: usize,
     take: &'w mut dyn FnMut(Reading<'_>),
 }
@@ -306,13 +318,14 @@ impl Walk<'_, '_> {
 
     fn emit(&mut self, text: &str, is_string: bool) {
         let Some(series) = self.rule.map_or(Some(&*self.name), |rule| rule.name(&self.name)) else { return };
+        let declared = self.declared_units.as_ref().and_then(|units| units.get(series)).map(String::as_str);
         let known = self.rule.and_then(|rule| rule.unit(series));
         let named = known.and_then(|unit| unit.strip_prefix('$')).map(|field| string(get(self.top?, field)?));
         let unit = match &named {
             Some(Some(Text(unit))) if unit == "C" => Some("°C"),
             Some(Some(Text(unit))) if unit == "F" => Some("°F"),
             Some(unit) => unit.as_ref().map(|unit| &*unit.0),
-            None => self.unit.as_deref().or(known),
+            None => self.unit.as_deref().or(declared).or(known),
         };
         self.left -= 1;
         (self.take)(Reading { series, unit, time: self.time, text, value: Value::of(text, is_string) });

@@ -44,6 +44,8 @@ pub struct Extensions<'l> {
     pub tgscore: Option<Text<'l>>,
     pub tgshadowmodel: Option<Text<'l>>,
     pub tgshadowscore: Option<Text<'l>>,
+    /// A JSON object with the units of some of the event's values.
+    pub tgunits: Option<Text<'l>>,
 }
 
 /// Returns the text, or an empty one.

@@ -82,6 +82,7 @@ impl RunningEdge {
         self.inference.start(&self.tasks);
         self.bridges.configure(&self.tasks, &self.config).await;
         self.modbus.configure(&self.tasks, &self.config.modbus).await;
+        self.modbus.refuse_commands();
         self.broker.set_sparkplug_host(self.config.mqtt.sparkplug_host.as_deref(), true, &self.clock);
         self.export_certificates();
         Ok(())
@@ -131,6 +132,57 @@ impl RunningEdge {
         let (outbox, names) = (self.outbox.clone(), new.lanes.iter().map(|l| l.name.clone()).collect::<Vec<_>>());
         let opened = tokio::task::spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
         opened.await.unwrap_or_else(|e| Err(OpenError(format!("cannot open a lane: {e}")))).map_err(|e| e.to_string())
+    }
+
+    async fn reconfigure(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
+        let mut changes = Changes::between(&self.config, &new);
+        // The lanes that only a reverted document had have never been given an event.
+        for lane in self.on_trial.take().iter().flat_map(|tried| &tried.lanes) {
+            if self.config.lanes.iter().chain(&new.lanes).all(|kept| kept.name != lane.name) {
+                self.outbox.retire(&lane.name);
+                changes.lanes = true;
+            }
+        }
+        if self.partly_applied {
+            changes.mark_all_live();
+        }
+        // Do the fallible steps first. If one fails, at most an unused lane is left behind.
+        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
+        if changes.lanes {
+            self.open_lanes(&new).await?;
+        }
+        if changes.identity {
+            self.set_identity(&new).await?;
+        }
+        self.partly_applied = true;
+        self.set_limits(&changes, &new);
+        self.outbox.set_policies(&new.lanes);
+        if changes.lanes {
+            self.router.set(&new.lanes, &self.outbox).map_err(|e| e.to_string())?;
+        }
+        if changes.log_level {
+            self.logs.set(&new.log.level)?;
+        }
+        if changes.mappings {
+            self.forwarder.set(&new, &self.router);
+        }
+        if changes.lanes || changes.uplink || self.allowlist != allowed {
+            self.allowlist = allowed.clone();
+            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await.map_err(|e| e.to_string())?;
+        }
+        if changes.inferences {
+            self.inference.configure(&new).await;
+        }
+        if changes.bridges {
+            self.bridges.configure(&self.tasks, &new).await;
+        }
+        if changes.modbus {
+            self.modbus.configure(&self.tasks, &new.modbus).await;
+        }
+        self.config = self.config.clone().with_changes_of(new);
+        self.export_certificates();
+        self.partly_applied = false;
+        Ok(changes)
     }
 }
 
@@ -235,7 +287,7 @@ impl Reconfigurable for RunningEdge {
                 lane.max_per_month = larger(lane.max_per_month, next.max_per_month);
             }
         }
-        self.apply(first, self.allowlist.clone()).await?;
+        self.reconfigure(first, self.allowlist.clone()).await?;
         // That has retired the lanes of an earlier trial.
         self.open_lanes(&new).await?;
         self.on_trial = Some(new);
@@ -267,53 +319,8 @@ impl Reconfigurable for RunningEdge {
     }
 
     async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
-        let mut changes = Changes::between(&self.config, &new);
-        // The lanes that only a reverted document had have never been given an event.
-        for lane in self.on_trial.take().iter().flat_map(|tried| &tried.lanes) {
-            if self.config.lanes.iter().chain(&new.lanes).all(|kept| kept.name != lane.name) {
-                self.outbox.retire(&lane.name);
-                changes.lanes = true;
-            }
-        }
-        if self.partly_applied {
-            changes.mark_all_live();
-        }
-        // Do the fallible steps first. If one fails, at most an unused lane is left behind.
-        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
-        if changes.lanes {
-            self.open_lanes(&new).await?;
-        }
-        if changes.identity {
-            self.set_identity(&new).await?;
-        }
-        self.partly_applied = true;
-        self.set_limits(&changes, &new);
-        self.outbox.set_policies(&new.lanes);
-        if changes.lanes {
-            self.router.set(&new.lanes, &self.outbox).map_err(|e| e.to_string())?;
-        }
-        if changes.log_level {
-            self.logs.set(&new.log.level)?;
-        }
-        if changes.mappings {
-            self.forwarder.set(&new, &self.router);
-        }
-        if changes.lanes || changes.uplink || self.allowlist != allowed {
-            self.allowlist = allowed.clone();
-            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await.map_err(|e| e.to_string())?;
-        }
-        if changes.inferences {
-            self.inference.configure(&new).await;
-        }
-        if changes.bridges {
-            self.bridges.configure(&self.tasks, &new).await;
-        }
-        if changes.modbus {
-            self.modbus.configure(&self.tasks, &new.modbus).await;
-        }
-        self.config = self.config.clone().with_changes_of(new);
-        self.export_certificates();
-        self.partly_applied = false;
+        let changes = self.reconfigure(new, allowed).await?;
+        self.modbus.refuse_commands();
         Ok(changes)
     }
 
@@ -370,7 +377,7 @@ impl Reconfigurable for RunningEdge {
 
     fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> BoxFuture<'static, Result<Vec<u16>, String>> {
         let (devices, device) = (self.modbus.clone(), device.to_owned());
-        Box::pin(async move { devices.read(&device, unit, span).await })
+        Box::pin(async move { devices.read(&device, unit, span).await.map_err(|e| e.to_string()) })
     }
 
     fn log(&self) -> Archive {

@@ -19,6 +19,7 @@ use tidegate_storage::journal::timeline::TimelineState;
 
 mod compact;
 mod published;
+mod read_only;
 mod senders;
 #[cfg(test)]
 #[path = "core_tests.rs"]
@@ -92,6 +93,11 @@ pub enum CommandRejection {
     Full { bytes: u64, max: u64 },
     #[error("the payload is {bytes} bytes, but the limit is {max}; send less data, or raise commands.max_command")]
     TooLarge { bytes: u64, max: u64 },
+    #[error(
+        "device {device:?} is polled over Modbus, and Tidegate never writes to a machine; if a program of yours does, \
+         address it under a name of its own"
+    )]
+    ReadOnly { device: Arc<str> },
 }
 
 /// The action to take after a device has responded to a command.
@@ -169,6 +175,8 @@ pub struct Counts {
 pub struct CommandQueue {
     limits: Limits,
     devices: BTreeMap<Arc<str>, Device>,
+    /// The devices that take no command and no configuration.
+    read_only: BTreeSet<String>,
     /// Waiting commands, ordered by expiry time.
     deadlines: BTreeMap<(Millis, u64), Key>,
     /// Finished commands with their expiry times, oldest first. Kept to detect duplicates and answer status queries.
@@ -190,6 +198,7 @@ impl CommandQueue {
         Self {
             limits,
             devices: BTreeMap::new(),
+            read_only: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             remembered: BTreeMap::new(),
             unreported: BTreeMap::new(),
@@ -235,6 +244,7 @@ impl CommandQueue {
                 Err(CommandRejection::Conflict { device: command.device.clone(), id: command.id.clone() })
             };
         }
+        self.check_writable(&command.device)?;
         let waiting = self.devices.get(&command.device).map_or(0, |d| d.waiting.len());
         if waiting >= self.limits.waiting_max {
             let max = self.limits.waiting_max;
@@ -388,6 +398,7 @@ impl CommandQueue {
         content_type: Option<String>,
         payload: Bytes,
     ) -> Result<(Arc<Config>, Option<CommandRecord>), CommandRejection> {
+        self.check_writable(&device)?;
         let bytes = payload.len() as u64;
         if bytes > self.limits.payload_bytes_max {
             return Err(CommandRejection::TooLarge { bytes, max: self.limits.payload_bytes_max });

@@ -25,7 +25,7 @@ pub mod result;
 mod topics;
 mod watch;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -356,6 +356,19 @@ impl Commands {
         });
         if count > 0 {
             tracing::warn!(count, "canceled waiting device commands because their senders are no longer operators");
+        }
+    }
+
+    /// Refuses commands and configurations for `devices` from now on, and rejects their waiting commands.
+    ///
+    /// Does not wait for the disk. If a power cut loses the change, the commands are rejected again at the next start.
+    pub fn set_read_only(&self, devices: BTreeSet<String>) {
+        let (count, _) = self.0.change(|core, now| {
+            let records = core.set_read_only(now, devices);
+            (records.len(), records)
+        });
+        if count > 0 {
+            tracing::warn!(count, "rejected waiting device commands because their devices are polled over Modbus");
         }
     }
 

@@ -46,6 +46,8 @@ pub enum RejectionKind {
     /// A different command already has this ID.
     IdConflict,
     CommandFinished,
+    /// The device is polled over Modbus, and takes no command or configuration.
+    ReadOnlyDevice,
     /// The device's configuration does not match the request's `If-Match` header.
     PreconditionFailed,
     CommandTooLarge,
@@ -89,7 +91,7 @@ pub struct RejectionInfo {
 
 impl RejectionKind {
     /// All rejection kinds, used to initialize their counters to zero.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 40] = [
         Self::BadRequest,
         Self::MalformedBody,
         Self::InvalidEvent,
@@ -112,6 +114,7 @@ impl RejectionKind {
         Self::UnsupportedEncoding,
         Self::IdConflict,
         Self::CommandFinished,
+        Self::ReadOnlyDevice,
         Self::PreconditionFailed,
         Self::CommandTooLarge,
         Self::TooManyCommands,
@@ -158,6 +161,7 @@ impl RejectionKind {
             Self::UnsupportedEncoding => (415, "unsupported-encoding", "The content encoding is not supported", None),
             Self::IdConflict => (409, "id-conflict", "Another command has this id", None),
             Self::CommandFinished => (409, "command-over", "The command has already finished", None),
+            Self::ReadOnlyDevice => (409, "read-only-device", "The gateway only reads this device", None),
             Self::PreconditionFailed => (412, "precondition-failed", "The request's precondition failed", None),
             Self::CommandTooLarge => (413, "command-too-large", "The command or configuration is too large", None),
             // An offline device needs at least minutes to reconnect and respond.
@@ -218,6 +222,7 @@ impl RejectionKind {
             | Self::UnsupportedEncoding
             | Self::IdConflict
             | Self::CommandFinished
+            | Self::ReadOnlyDevice
             | Self::PreconditionFailed
             | Self::EtagMismatch
             | Self::DiskFailed

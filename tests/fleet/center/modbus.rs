@@ -24,3 +24,27 @@ fn pushed_modbus_device_is_committed_only_after_a_read() {
     let serial = "[[modbus]]\nname = \"modem\"\nurl = \"rtu:///dev/ttyUSB2\"\nvalues = []";
     site.fails(&site.push_line(serial, "--node gw-0"), 1, "allowed_files");
 }
+
+#[test]
+#[ignore = "needs pymodbus"]
+fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
+    let (mut site, device) = (Site::start(1, "trial_timeout = \"10s\""), ModbusDevice::with_quirk("tcp", "none"));
+    let send = |site: &Site, name: &str, id: &str| site.gateways[0].cli(&["command", "send", name, "stop", "--id", id]);
+    let waiting = |site: &Site| site.ok("command list meter --node gw-0");
+    assert_eq!(send(&site, "meter", "early").0, 0);
+
+    // A document that is reverted costs no command.
+    let unreachable =
+        "[[modbus]]\nname = \"meter\"\nurl = \"tcp://127.0.0.1:1\"\nvalues = [{ name = \"p\", address = 7 }]";
+    site.fails(&site.push_line(unreachable, "--node gw-0"), 1, "cannot connect");
+    assert!(waiting(&site).contains("early"));
+
+    let table = device.table("meter", "values = [{ name = \"p\", address = 7, unit = \"W\" }]");
+    site.ok(&site.push_line(&table, "--node gw-0"));
+    let chart = site.server.wait_until("/v1/series?device=meter&name=p", |chart| chart["series"][0].is_object());
+    assert_eq!(chart["series"][0]["unit"], "W", "{chart}");
+    assert_eq!(waiting(&site), "");
+    site.fails("command send meter stop --node gw-0 --wait 60s", 1, "never writes to a machine");
+    site.fails("command send meter stop --node gw-0 --id early --wait 60s", 1, "never writes to a machine");
+    assert_eq!(send(&site, "meter-writer", "other").0, 0);
+}

@@ -37,6 +37,8 @@ fn text_is_a_number_only_if_it_looks_like_a_measurement() {
 fn a_quantity_that_names_itself_is_the_same_at_any_position() {
     assert_eq!(of("reading", "", r#"[{"n":"p","v":2,"u":"bar"},{"n":"open","vb":true}]"#), ["p=2 bar", "open=true"]);
     assert_eq!(of("reading", "", r#"{"t":{"value":20,"unit":"°C"},"name":"oven"}"#), ["name=oven", "t=20 °C"]);
+    let declared = r#""extensions":{"tgunits":"{\"p\":\"W\"}"},"#;
+    assert_eq!(of("modbus.reading", declared, r#"{"p":2,"q":3}"#), ["p=2 W", "q=3"]);
     assert_eq!(of("thingsboard.telemetry", "", r#"[{"ts":1767268800000,"values":{"t":1}}]"#), ["t=1 at 1767268800000"]);
 }
 

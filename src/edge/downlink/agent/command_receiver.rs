@@ -135,8 +135,7 @@ impl CommandReceiver {
             {
                 Ok(_) => return Ok(()),
                 Err(CommandError::Rejected(refused)) => {
-                    let detail = serde_json::Value::from(refused.to_string()).to_string().into();
-                    self.end(command, Outcome { status: Status::Rejected, detail }).await;
+                    self.end(command, refused.outcome()).await;
                     return Err((code(&refused), format!("{name}: {refused}")));
                 }
                 Err(error) => {
@@ -178,6 +177,7 @@ fn code(refused: &CommandRejection) -> &'static str {
         CommandRejection::DeviceFull { .. } => "device-full",
         CommandRejection::Full { .. } => "full",
         CommandRejection::TooLarge { .. } => "too-large",
+        CommandRejection::ReadOnly { .. } => "read-only-device",
     }
 }
 

@@ -327,6 +327,7 @@ fn rejection(e: &CommandError) -> Rejection {
         CommandError::Rejected(CommandRejection::DeviceFull { .. }) => RejectionKind::TooManyCommands,
         CommandError::Rejected(CommandRejection::Full { .. }) => RejectionKind::CommandsFull,
         CommandError::Rejected(CommandRejection::TooLarge { .. }) => RejectionKind::CommandTooLarge,
+        CommandError::Rejected(CommandRejection::ReadOnly { .. }) => RejectionKind::ReadOnlyDevice,
         CommandError::Unwritten(AppendError::Closed)
         | CommandError::NotDurable(JournalError::Closed)
         | CommandError::NotStored(EventStoreError::Closed(_)) => RejectionKind::ShuttingDown,

@@ -1,16 +1,21 @@
 //! Polls the devices of `[[modbus]]`, and stores their values as events.
 //!
 //! ```text
-//! poller, one task per device ─► line ─► tokio-modbus ─► TCP or serial port
+//! poller, one task per device ─► line ─► tcp or rtu ─► frame [pure]
 //!    └─► registers [pure] ─► event ─► scoring ─► outbox
 //! ```
-//! Each TCP device has its own [`Line`], so a silent one delays no other. RTU devices with the same address share one.
+//! Devices with the same address take turns on one [`Line`], and a silent one is asked less often.
 //!
 //! Architecture invariant: only the four read functions are ever sent, and an event holds only what its own poll read.
 
+mod error;
+mod frame;
 mod line;
 mod poller;
 pub mod registers;
+mod rtu;
+mod tcp;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,8 +29,11 @@ use tokio::time::Instant;
 
 use super::router::Router;
 use super::scoring::Scoring;
-pub use line::{Line, ReadError};
+pub use error::{OperatorReadError, ReadError};
+pub use line::Line;
 use poller::Poller;
+use tcp::{SharedIds, Sockets};
+use tidegate_commands::Commands;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -33,6 +41,9 @@ use tidegate_config::modbus::{Modbus, Span};
 
 /// Maximum time to wait for a canceled poller. It has nothing to finish.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Number of addresses above which the transaction IDs of those without a device are forgotten.
+const ADDRESSES_MAX: usize = 2000;
 
 /// Status of one device, as shown on the status page.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -69,8 +80,11 @@ tidegate_common::metrics! {
 #[derive(Clone)]
 pub struct ModbusDevices {
     context: PollContext,
+    commands: Commands,
     metrics: AllDeviceMetrics,
     running: Arc<Mutex<Vec<Arc<Device>>>>,
+    /// The transaction IDs by URL. They outlive a reload, because a reply can.
+    ids: Arc<Mutex<BTreeMap<String, SharedIds>>>,
 }
 
 #[derive(Clone)]
@@ -91,13 +105,24 @@ struct Device {
 }
 
 impl Device {
+    fn shares_line(&self) -> bool {
+        Arc::strong_count(&self.line) > 1
+    }
+
     fn status(&self) -> MutexGuard<'_, ModbusStatus> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ModbusDevices {
-    pub fn new(node: &str, router: Router, scoring: Scoring, clock: Clock, metrics: &Metrics) -> Self {
+    pub fn new(
+        node: &str,
+        router: Router,
+        scoring: Scoring,
+        commands: Commands,
+        clock: Clock,
+        metrics: &Metrics,
+    ) -> Self {
         let context = PollContext {
             node: node.to_owned(),
             router,
@@ -106,7 +131,13 @@ impl ModbusDevices {
             epoch: Instant::now(),
             events: Arc::default(),
         };
-        Self { context, metrics: AllDeviceMetrics::new(metrics), running: Arc::default() }
+        Self {
+            context,
+            commands,
+            metrics: AllDeviceMetrics::new(metrics),
+            running: Arc::default(),
+            ids: Arc::default(),
+        }
     }
 
     /// Stops the pollers of removed and changed devices, then starts new ones. The others keep running.
@@ -122,7 +153,8 @@ impl ModbusDevices {
                 continue;
             }
             let neighbor = now.iter().chain(&before).find(|other| other.config.shares_line_with(config));
-            let (line, tasks) = (neighbor.map(|other| other.line.clone()).unwrap_or_default(), tasks.child());
+            let line = neighbor.map_or_else(|| Arc::new(self.new_line(config).into()), |other| other.line.clone());
+            let tasks = tasks.child();
             let device = Arc::new(Device { config: config.clone(), line, status: Mutex::default(), tasks });
             if !config.values.is_empty() {
                 let poller = Poller::new(device.clone(), self.context.clone(), self.metrics.of(config.name.as_str()));
@@ -134,6 +166,12 @@ impl ModbusDevices {
             now.push(device);
         }
         *self.running() = now;
+    }
+
+    /// Refuses commands for the configured devices. Their waiting commands end for good, so a trial must not call this.
+    pub fn refuse_commands(&self) {
+        let names = self.running().iter().map(|device| device.config.name.clone()).collect();
+        self.commands.set_read_only(names);
     }
 
     /// Returns the number of polls that were stored since the start.
@@ -151,16 +189,20 @@ impl ModbusDevices {
     /// Reads `span` between two polls of the configured device with this name or URL. `unit` replaces its own.
     ///
     /// No other address can be reached, so that the cloud's own key cannot explore the site's network.
-    pub async fn read(&self, name_or_url: &str, unit: Option<u8>, span: Span) -> Result<Vec<u16>, String> {
+    pub async fn read(&self, name_or_url: &str, unit: Option<u8>, span: Span) -> Result<Vec<u16>, OperatorReadError> {
         let (running, url) = (self.running().clone(), name_or_url.parse().ok());
         let device = running.iter().find(|own| own.config.name == name_or_url || url.as_ref() == Some(&own.config.url));
-        let device = device.ok_or_else(|| {
-            format!(
-                "no [[modbus]] has the name or url {name_or_url:?}; push one first, with values = [] if none is known"
-            )
-        })?;
+        let device = device.ok_or_else(|| OperatorReadError::UnknownDevice(name_or_url.to_owned()))?;
         let config = Modbus { unit: unit.unwrap_or(device.config.unit), ..device.config.clone() };
         read(&mut *device.line.lock().await, &config, span).await
+    }
+
+    fn new_line(&self, config: &Modbus) -> Line {
+        let mut all = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() > ADDRESSES_MAX {
+            all.retain(|_, ids| Arc::strong_count(ids) > 1);
+        }
+        Line::new(Sockets, all.entry(config.url.to_string()).or_insert_with(line::new_ids).clone())
     }
 
     fn running(&self) -> MutexGuard<'_, Vec<Arc<Device>>> {
@@ -169,10 +211,15 @@ impl ModbusDevices {
 }
 
 /// Reads `span` with as many requests as it takes. The error names the addresses that failed.
-pub async fn read(line: &mut Line, device: &Modbus, span: Span) -> Result<Vec<u16>, String> {
+pub async fn read(line: &mut Line, device: &Modbus, span: Span) -> Result<Vec<u16>, OperatorReadError> {
     let mut registers = Vec::new();
     for part in span.requests(device.max_registers) {
-        registers.extend(line.read(device, part).await.map_err(|e| format!("{part} of unit {}: {e}", device.unit))?);
+        let mut result = line.read(device, part).await;
+        // The device may ignore the start of a connection, or a probe.
+        if matches!(result, Err(ReadError::FirstTimeout(_))) {
+            result = line.read(device, part).await;
+        }
+        registers.extend(result.map_err(|error| OperatorReadError::Failed { span: part, unit: device.unit, error })?);
     }
     Ok(registers)
 }

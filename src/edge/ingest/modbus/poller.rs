@@ -1,6 +1,6 @@
 //! Polls one device, and stores the polls as events.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use std::time::Duration;
 use serde_json::Value as Json;
 use tokio::time::{Instant, sleep_until};
 
-use super::line::ReadError;
-use super::registers::{Block, decode, flaw, has_changed, plan};
+use super::error::ReadError;
+use super::registers::{Block, decode, has_changed, plan};
 use super::{Device, DeviceMetrics, PollContext};
 use crate::ingest::busy_retry;
-use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
+use tidegate_config::modbus::Modbus;
 use tidegate_decode::payload::error_extension;
 use tidegate_decode::request::SEGMENT;
 use tidegate_storage::outbox::AppendError;
@@ -28,6 +29,22 @@ const GATHER_MAX: Duration = Duration::from_millis(100);
 /// Time after which reads that a device has refused as a whole are tried again.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(600);
 
+/// A device that keeps failing on a shared line pauses for a multiple of the time that its failed read took. The
+/// multiple grows by a step with each poll, up to its maximum.
+const PAUSE_FACTOR_STEP: u32 = 10;
+const PAUSE_FACTOR_MAX: u32 = 30;
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Number of failed polls after a good one that cost no pause. A converter may still be waiting for another unit.
+const FREE_FAILURES: u32 = 2;
+
+/// The attribute with the units of measure, as a JSON object. History keeps them, so few events need it.
+const UNITS: &str = "tgunits";
+/// Time after which a value's unit is sent again, in case history has lost it.
+const UNITS_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Maximum number of values that a problem names. More would crowd out its cause.
+const NAMES_MAX: usize = 3;
+
 pub(super) struct Poller {
     device: Arc<Device>,
     context: PollContext,
@@ -36,6 +53,10 @@ pub(super) struct Poller {
     planned_at: Instant,
     /// The values of the last event, and when its poll was due.
     stored: Option<(Vec<Option<Json>>, Instant)>,
+    /// When each value's unit was last stored, by the value's index.
+    units_stored_at: BTreeMap<usize, Instant>,
+    /// Number of polls in a row that have wasted the line's time.
+    failures: u32,
     log: LogThrottle,
 }
 
@@ -43,19 +64,30 @@ struct Poll {
     /// In the order of `modbus.values`. `None` is a value that could not be read.
     values: Vec<Option<Json>>,
     problems: Vec<String>,
+    /// The time for which a failed read has held the line.
+    wasted: Option<Duration>,
 }
 
 impl Poller {
     pub(super) fn new(device: Arc<Device>, context: PollContext, metrics: DeviceMetrics) -> Self {
-        let (blocks, planned_at) = (Vec::new(), Instant::now());
-        Self { device, context, metrics, blocks, planned_at, stored: None, log: LogThrottle::default() }
+        Self {
+            device,
+            context,
+            metrics,
+            blocks: Vec::new(),
+            planned_at: Instant::now(),
+            stored: None,
+            units_stored_at: BTreeMap::new(),
+            failures: FREE_FAILURES,
+            log: LogThrottle::default(),
+        }
     }
 
     pub(super) async fn run(mut self) {
         let (device, mut due) = (self.device.clone(), Instant::now());
         let config = &device.config;
         loop {
-            let Poll { values, mut problems } = self.poll().await;
+            let Poll { values, mut problems, wasted } = self.poll().await;
             let is_read = values.iter().any(Option::is_some);
             if let Err(error) = self.store(values, &problems, due).await {
                 problems.insert(0, format!("a poll was not stored: {error}"));
@@ -64,11 +96,28 @@ impl Poller {
             let was_ever_read = self.report(is_read, &problems);
             let period = if was_ever_read { config.interval } else { config.interval.min(FIRST_READ_RETRY) };
             // All devices count from one moment, so that their events share a write to the disk.
-            let now = self.context.epoch.elapsed();
-            let into_period = Duration::from_nanos((now.as_nanos() % period.as_nanos()) as u64);
-            due = self.context.epoch + now - into_period + period;
+            let earliest = self.context.epoch.elapsed() + self.pause(wasted);
+            let into_period = Duration::from_nanos((earliest.as_nanos() % period.as_nanos()) as u64);
+            due = self.context.epoch + earliest - into_period + period;
             sleep_until(due).await;
         }
+    }
+
+    /// Returns for how long the line is left to the other devices.
+    fn pause(&mut self, wasted: Option<Duration>) -> Duration {
+        let Some(wasted) = wasted else {
+            self.failures = 0;
+            return Duration::ZERO;
+        };
+        self.failures = self.failures.saturating_add(1);
+        if !self.device.shares_line() {
+            return Duration::ZERO;
+        }
+        let steps = self.failures.saturating_sub(FREE_FAILURES);
+        let pause = wasted * steps.saturating_mul(PAUSE_FACTOR_STEP).min(PAUSE_FACTOR_MAX);
+        // Without jitter, a live unit could stay right behind a dead one for ever.
+        let jitter = pause * (random::bits() % 25) as u32 / 100;
+        pause.min(PAUSE_MAX) + jitter.min(PAUSE_MAX / 4)
     }
 
     async fn poll(&mut self) -> Poll {
@@ -76,20 +125,18 @@ impl Poller {
         if self.blocks.is_empty() || self.planned_at.elapsed() > REPLAN_INTERVAL {
             (self.blocks, self.planned_at) = (plan(config, 0..config.values.len()), Instant::now());
         }
-        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new() };
+        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new(), wasted: None };
         let mut left = VecDeque::from(std::mem::take(&mut self.blocks));
         let mut line = self.device.line.lock().await;
         while let Some(block) = left.pop_front() {
             let Block { span, values } = &block;
-            let names =
-                || values.iter().map(|index| config.values[*index].name.as_str()).collect::<Vec<_>>().join(", ");
+            let asked_at = Instant::now();
             match line.read(config, *span).await {
                 Ok(registers) => {
                     for (index, value) in values.iter().map(|index| (*index, &config.values[*index])) {
-                        let start = usize::from(value.address - span.address);
-                        let decoded = decode(value, &registers[start..][..value.width().into()]);
-                        poll.problems.extend(flaw(&decoded).map(|flaw| format!("{}: {flaw}", value.name)));
-                        poll.values[index] = Some(decoded);
+                        let decoded = decode(value, span.address, &registers);
+                        poll.problems.extend(decoded.flaw.map(|flaw| format!("{}: {flaw}", value.name)));
+                        poll.values[index] = Some(decoded.json);
                     }
                 }
                 // One address that the device lacks fails the whole read, so its neighbors are read without it.
@@ -98,10 +145,15 @@ impl Poller {
                     left.extend([first, second].into_iter().flat_map(|half| plan(config, half.iter().copied())));
                     continue;
                 }
-                Err(error @ ReadError::Exception(..10 | 12..)) => poll.problems.push(format!("{}: {error}", names())),
+                Err(error) if error.is_refusal() => {
+                    poll.problems.push(format!("{}: {error}", describe(config, &block)))
+                }
                 Err(error) => {
                     poll.problems.push(format!("{span}: {error}"));
-                    if error == ReadError::Unanswered {
+                    if !matches!(error, ReadError::Unreachable(_)) {
+                        poll.wasted = Some(asked_at.elapsed());
+                    }
+                    if matches!(error, ReadError::Paused(_)) {
                         self.blocks.extend([block].into_iter().chain(left));
                         break;
                     }
@@ -132,6 +184,16 @@ impl Poller {
         let mut data = Vec::new();
         // Writing to a Vec cannot fail.
         let _ = serde::Serializer::collect_map(&mut serde_json::Serializer::new(&mut data), members);
+        let units = self.due_units(&values, due);
+        let mut extensions = Vec::new();
+        if !problems.is_empty() {
+            extensions.push(error_extension(&problems.join("; ")));
+        }
+        if !units.is_empty() {
+            let by_name =
+                units.iter().map(|index| &config.values[*index]).map(|value| (&value.name, value.unit.clone()));
+            extensions.push((UNITS.to_owned(), Json::from_iter(by_name).to_string()));
+        }
         let event = Event {
             id: random::uuid_v7(),
             id_is_ours: true,
@@ -142,7 +204,7 @@ impl Poller {
             time_is_ours: true,
             datacontenttype: Some("application/json".to_owned()),
             dataschema: None,
-            extensions: problems.first().map(|_| error_extension(&problems.join("; "))).into_iter().collect(),
+            extensions,
             data: data.into(),
         };
         sleep_until(due + GATHER_MAX.min(config.interval / 4)).await;
@@ -155,7 +217,27 @@ impl Poller {
         self.context.events.fetch_add(1, Ordering::Relaxed);
         receipt.await?;
         self.stored = Some((values, due));
+        self.units_stored_at.extend(units.into_iter().map(|index| (index, due)));
         Ok(())
+    }
+
+    /// Returns the indexes of the values whose unit the next event carries. Those that do not fit wait for a later one.
+    fn due_units(&self, values: &[Option<Json>], now: Instant) -> Vec<usize> {
+        let mut due = Vec::new();
+        let mut bytes = "{".len();
+        for (index, value) in self.device.config.values.iter().enumerate() {
+            let Some(unit) = &value.unit else { continue };
+            let is_recent = self.units_stored_at.get(&index).is_some_and(|at| now - *at < UNITS_INTERVAL);
+            if is_recent || values[index].is_none() {
+                continue;
+            }
+            bytes += format!("{}:{},", Json::from(value.name.as_str()), Json::from(unit.as_str())).len();
+            if bytes > ATTRIBUTE_BYTES_MAX {
+                break;
+            }
+            due.push(index);
+        }
+        due
     }
 
     /// Updates the status, the metrics and the log. Returns whether any poll has read a value.
@@ -177,4 +259,17 @@ impl Poller {
         status.reads += u64::from(is_read);
         status.reads > 0
     }
+}
+
+/// Names the values of a read that the device has refused.
+fn describe(device: &Modbus, block: &Block) -> String {
+    let values: Vec<_> = block.values.iter().map(|index| &device.values[*index]).collect();
+    if values.len() > NAMES_MAX {
+        return block.span.to_string();
+    }
+    let names = values.iter().map(|value| value.name.as_str()).collect::<Vec<_>>().join(", ");
+    if values.iter().any(|value| value.scale_register.is_some()) {
+        return format!("{names} with its scale_register, {}", block.span);
+    }
+    names
 }

@@ -1,21 +1,45 @@
 //! Groups a device's values into reads, and turns the registers into values. [pure]
 
-use serde_json::Value as Json;
+use serde_json::{Number, Value as Json};
 
-use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Span, Value};
+use tidegate_config::modbus::{Byte, ByteOrder, DataType, Modbus, Span, Value};
+
+/// The range of a scale factor, and its code for "no value" (SunSpec Device Information Model 1.1, `sunssf`).
+const EXPONENT_MAX: u16 = 10;
+const NO_EXPONENT: i16 = i16::MIN;
 
 /// The values that one request reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub span: Span,
-    /// Indexes into `modbus.values`, in the order of their addresses.
+    /// Indexes into `modbus.values`, in the order of their spans.
     pub values: Vec<usize>,
 }
 
-/// Returns the fewest reads for `values`. No value is split, because it could change between two reads.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Decoded {
+    /// Null if the device has no value, or if the value is no number.
+    pub json: Json,
+    pub flaw: Option<Flaw>,
+}
+
+/// A replacement that [`decode`] had to make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Flaw {
+    #[error("NaN or infinity became null")]
+    NotFinite,
+    #[error("bytes that are not UTF-8 became U+FFFD")]
+    NotUtf8,
+    #[error("a BCD digit above 9 became null; check type, or list the content in no_value")]
+    NotBcd,
+    #[error("the scale factor is {0}, and the range is -10 to 10; check scale_register")]
+    Exponent(i16),
+}
+
+/// Returns the fewest reads for `values`. No value is split or parted from its scale factor, because either could change
+/// between two reads.
 pub fn plan(device: &Modbus, values: impl Iterator<Item = usize>) -> Vec<Block> {
-    let span_of = |value: &Value| Span { table: value.table(), address: value.address, count: value.width() };
-    let mut spans: Vec<_> = values.map(|index| (span_of(&device.values[index]), index)).collect();
+    let mut spans: Vec<_> = values.map(|index| (device.values[index].span(), index)).collect();
     spans.sort_unstable_by_key(|(span, index)| (span.table, span.address, *index));
     let mut blocks: Vec<Block> = Vec::new();
     for (span, index) in spans {
@@ -36,40 +60,102 @@ pub fn plan(device: &Modbus, values: impl Iterator<Item = usize>) -> Vec<Block> 
     blocks
 }
 
-/// Converts the `registers` of `value`. A coil is a register with 0 or 1. A float that is not finite becomes null.
-pub fn decode(value: &Value, registers: &[u16]) -> Json {
+/// Converts `value`. The `registers` start at the address `first`, and cover its span. A coil is a register with 0 or 1.
+pub fn decode(value: &Value, first: u16, registers: &[u16]) -> Decoded {
     let order = value.order.unwrap_or_default();
     let swaps_bytes = matches!(order, ByteOrder::Badc | ByteOrder::Dcba);
-    let words = registers.iter().map(|word| if swaps_bytes { word.swap_bytes() } else { *word });
+    let word_at = |address: u16| {
+        let word = registers[usize::from(address - first)];
+        if swaps_bytes { word.swap_bytes() } else { word }
+    };
+    let words = (0..value.width()).map(|index| word_at(value.address + index));
+    if value.data_type() == DataType::String {
+        return text(words);
+    }
     let join = |bits: u64, word: u16| (bits << 16) | u64::from(word);
     let is_reversed = matches!(order, ByteOrder::Cdab | ByteOrder::Dcba);
-    let bits = if is_reversed { words.clone().rfold(0, join) } else { words.clone().fold(0, join) };
-    let number = match value.data_type() {
-        DataType::Bool => return value.bit.map_or(bits != 0, |bit| (bits >> bit) & 1 == 1).into(),
-        DataType::String => {
-            let bytes: Vec<u8> = words.flat_map(u16::to_be_bytes).take_while(|byte| *byte != 0).collect();
-            return String::from_utf8_lossy(&bytes).trim_end_matches(' ').into();
-        }
-        DataType::U16 | DataType::U32 | DataType::U64 => Json::from(bits),
-        DataType::I16 => (bits as i16).into(),
-        DataType::I32 => (bits as i32).into(),
-        DataType::I64 => (bits as i64).into(),
-        // The shortest decimal, so that 21.7 does not become 21.700000762939453.
-        DataType::F32 => f32::from_bits(bits as u32).to_string().parse::<f64>().ok().into(),
-        DataType::F64 => f64::from_bits(bits).into(),
+    let whole = if is_reversed { words.rfold(0, join) } else { words.fold(0, join) };
+    if value.data_type() == DataType::Bool {
+        return Decoded { json: value.bit.map_or(whole != 0, |bit| (whole >> bit) & 1 == 1).into(), flaw: None };
+    }
+    let raw = match value.byte {
+        Some(Byte::High) => whole >> 8,
+        Some(Byte::Low) => whole & 0xff,
+        None => whole,
     };
-    match number.as_f64().filter(|_| value.scale.or(value.offset).is_some()) {
-        Some(raw) => scaled(raw * value.scale.unwrap_or(1.0), value.offset.unwrap_or(0.0)).into(),
-        None => number,
+    let exponent = value.scale_register.map_or(0, |address| word_at(address) as i16);
+    if exponent == NO_EXPONENT || is_no_value(value, raw) {
+        return Decoded { json: Json::Null, flaw: None };
+    }
+    match number(value, raw, exponent) {
+        Ok(json) => Decoded { json, flaw: None },
+        Err(flaw) => Decoded { json: Json::Null, flaw: Some(flaw) },
     }
 }
 
-/// Says what [`decode`] had to replace in a value.
-pub fn flaw(decoded: &Json) -> Option<&'static str> {
-    match decoded {
-        Json::Null => Some("NaN or infinity became null"),
-        Json::String(text) if text.contains('\u{fffd}') => Some("bytes that are not UTF-8 became U+FFFD"),
+fn text(words: impl Iterator<Item = u16>) -> Decoded {
+    let bytes: Vec<u8> = words.flat_map(u16::to_be_bytes).take_while(|byte| *byte != 0).collect();
+    let flaw = std::str::from_utf8(&bytes).err().map(|_| Flaw::NotUtf8);
+    Decoded { json: String::from_utf8_lossy(&bytes).trim_end_matches(' ').into(), flaw }
+}
+
+fn is_no_value(value: &Value, raw: u64) -> bool {
+    let all_ones = u64::MAX >> (64 - value.bits());
+    match (&value.no_value, value.data_type()) {
+        (Some(codes), _) => {
+            codes.iter().any(|code| *code as u64 & all_ones == raw || float(value, raw) == Some(*code as f64))
+        }
+        (None, _) if value.scale_register.is_none() => false,
+        // SunSpec's codes.
+        (None, DataType::I16 | DataType::I32 | DataType::I64) => raw == 1 << (value.bits() - 1),
+        (None, DataType::U16 | DataType::U32 | DataType::U64) => raw == all_ones,
+        (None, _) => false,
+    }
+}
+
+fn number(value: &Value, raw: u64, exponent: i16) -> Result<Json, Flaw> {
+    let mut number = match float(value, raw) {
+        Some(float) => Json::from(float),
+        None => times_power_of_ten(integer(value, raw)?, exponent)?,
+    };
+    if let Some(unscaled) = number.as_f64().filter(|_| value.scale.or(value.offset).is_some()) {
+        number = scaled(unscaled * value.scale.unwrap_or(1.0), value.offset.unwrap_or(0.0)).into();
+    }
+    if number.is_null() { Err(Flaw::NotFinite) } else { Ok(number) }
+}
+
+/// Returns `None` unless `value` has a float type.
+fn float(value: &Value, raw: u64) -> Option<f64> {
+    match value.data_type() {
+        // The shortest decimal, so that 21.7 does not become 21.700000762939453.
+        DataType::F32 => f32::from_bits(raw as u32).to_string().parse().ok(),
+        DataType::F64 => Some(f64::from_bits(raw)),
         _ => None,
+    }
+}
+
+fn integer(value: &Value, raw: u64) -> Result<i128, Flaw> {
+    let raw = i128::from(raw);
+    let sign = raw & (1 << (value.bits() - 1));
+    match value.data_type() {
+        DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64 => Ok(raw - 2 * sign),
+        DataType::Sm16 | DataType::Sm32 | DataType::Sm64 if sign != 0 => Ok(sign - raw),
+        DataType::Bcd16 | DataType::Bcd32 | DataType::Bcd64 => format!("{raw:x}").parse().map_err(|_| Flaw::NotBcd),
+        _ => Ok(raw),
+    }
+}
+
+/// Returns a whole number as an integer, so that 2500 is the same with every exponent.
+fn times_power_of_ten(integer: i128, exponent: i16) -> Result<Json, Flaw> {
+    if exponent.unsigned_abs() > EXPONENT_MAX {
+        return Err(Flaw::Exponent(exponent));
+    }
+    let power = 10_i128.pow(exponent.unsigned_abs().into());
+    let whole = if exponent >= 0 { Some(integer * power) } else { (integer % power == 0).then(|| integer / power) };
+    match whole.and_then(Number::from_i128) {
+        Some(whole) => Ok(whole.into()),
+        // Parsing rounds once, and so gives the nearest float.
+        None => Ok(format!("{integer}e{exponent}").parse::<f64>().ok().into()),
     }
 }
 
@@ -119,8 +205,60 @@ mod tests {
             (json!({"bit": 8}), &[0x0100], json!(true)),
             (json!({"bit": 0}), &[0x0100], json!(false)),
             (json!({"type": "string", "length": 3, "order": "dcba"}), &[0x4241, 0x2043, 0x5800], json!("ABC")),
+            (json!({"type": "bcd32"}), &[0x0012, 0x3456], json!(123_456)),
+            (json!({"type": "sm32"}), &[0x8000, 0x0064], json!(-100)),
+            (json!({"type": "sm16"}), &[0x0064], json!(100)),
+            (json!({"type": "i8", "byte": "high"}), &[0xfe01], json!(-2)),
+            (json!({"type": "u8", "byte": "low"}), &[0x01fe], json!(254)),
         ] {
-            assert_eq!(decode(&value(keys.clone()), registers), expected, "{keys}");
+            assert_eq!(decode(&value(keys.clone()), 0, registers).json, expected, "{keys}");
+        }
+    }
+
+    #[test]
+    fn modbus_codes_for_no_value_give_null_and_no_flaw() {
+        for (keys, registers) in [
+            (json!({"type": "i16", "no_value": [-32_768]}), &[0x8000][..]),
+            (json!({"type": "i32", "order": "cdab", "no_value": [0x8000_0000_u32], "offset": 1}), &[0, 0x8000]),
+            (json!({"type": "u64", "no_value": [0, -1]}), &[0xffff; 4]),
+            (json!({"type": "f32", "no_value": [0x7fc0_0000]}), &[0x7fc0, 0]),
+            (json!({"type": "f32", "no_value": [-9999]}), &[0xc61c, 0x3c00]),
+            (json!({"type": "i16", "scale_register": 1}), &[0x8000, 0]),
+            (json!({"scale_register": 1}), &[0xffff, 0]),
+            (json!({"scale_register": 1}), &[5, 0x8000]),
+        ] {
+            assert_eq!(decode(&value(keys.clone()), 0, registers), Decoded { json: Json::Null, flaw: None }, "{keys}");
+        }
+        let flaw = |keys, registers: &[u16]| decode(&value(keys), 0, registers).flaw;
+        assert_eq!(flaw(json!({"type": "bcd16"}), &[0x12a4]), Some(Flaw::NotBcd));
+        assert_eq!(flaw(json!({"scale_register": 1}), &[5, 11]), Some(Flaw::Exponent(11)));
+    }
+
+    #[test]
+    fn modbus_value_is_the_same_with_every_scale_factor() {
+        let watts = value(json!({"address": 6, "scale_register": 5, "no_value": []}));
+        let of = |exponent: i16, raw: u16| decode(&watts, 5, &[exponent as u16, raw]).json;
+        assert_eq!([of(0, 2500), of(-1, 25_000), of(2, 25)], [json!(2500), json!(2500), json!(2500)]);
+        assert_eq!(of(-3, 65_535), json!(65.535));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn every_modbus_read_has_the_scale_factors_of_its_values(
+            pairs in proptest::collection::vec((0..300_u16, 0..100_u16), 1..30),
+            max_registers in 102..=125_u16,
+            max_gap in 0..5_u16,
+        ) {
+            let keys = |(address, at): &(u16, u16)| json!({"address": address + 50, "type": "u32", "scale_register": address + at});
+            let device = Modbus { values: pairs.iter().map(keys).map(value).collect(), max_registers, max_gap, ..Modbus::default() };
+            for block in plan(&device, 0..pairs.len()) {
+                assert!(block.span.count <= max_registers);
+                let read = u32::from(block.span.address)..block.span.end();
+                for value in block.values.iter().map(|index| &device.values[*index]) {
+                    let needed = [value.address, value.address + 1, value.scale_register.unwrap()];
+                    assert!(needed.iter().all(|address| read.contains(&u32::from(*address))));
+                }
+            }
         }
     }
 

@@ -1,0 +1,109 @@
+//! Says why a read has failed, and which key helps.
+
+use std::io;
+use std::time::Duration;
+
+use tidegate_config::modbus::Span;
+use tidegate_config::units::format_duration;
+
+/// The exceptions that a converter sends in place of a unit's reply.
+const NO_PATH: u8 = 10;
+const NO_REPLY: u8 = 11;
+
+/// The registers of a reply. A coil is a register with 0 or 1.
+pub type ReadResult = Result<Vec<u16>, ReadError>;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("no complete reply within {}; check the unit, or raise the timeout", format_duration(*.0))]
+    Timeout(Duration),
+    #[error(
+        "no complete reply within {} on a new connection; check the unit, or raise the timeout or connect_delay",
+        format_duration(*.0)
+    )]
+    FirstTimeout(Duration),
+    #[error("replies come later than {}; raise the timeout", format_duration(*.0))]
+    Late(Duration),
+    #[error(
+        "no reply to a read of {0} registers, although shorter ones are answered; lower max_registers, or raise the timeout"
+    )]
+    TooLong(u16),
+    #[error(
+        "unit {0} has answered instead; set unit = {0} if that is this device, or else raise the timeout of that unit"
+    )]
+    OtherUnit(u8),
+    #[error(
+        "the reply has a transaction ID that is not the request's; stop other clients of this converter, or let it pass \
+         RTU frames through and use a url with rtu+tcp://"
+    )]
+    OtherTransaction,
+    #[error(
+        "the reply has another function or count than the request; check for a second master, or raise the timeout"
+    )]
+    OtherRequest,
+    #[error("only an echo of the request came back; check url and unit, and that the line is not looped back")]
+    Echo,
+    #[error("the reply is not Modbus TCP; if the converter passes RTU frames through, use a url with rtu+tcp://")]
+    NotTcp,
+    #[error("the reply is cut or damaged; check the cable, and the line's baud, parity and stop_bits")]
+    Damaged,
+    #[error("an earlier request is still without a reply")]
+    Unanswered,
+    /// An RTU unit is not asked while it owes a reply. This is the failure that it began with.
+    #[error("not asked again yet: {0}")]
+    Paused(Box<ReadError>),
+    #[error("the connection was closed")]
+    Closed,
+    #[error("the line does not fall silent; check for noise or a second master")]
+    Noisy,
+    /// The device's exception code (Modbus Application Protocol 1.1b3, §7).
+    #[error("exception {0} ({meaning})", meaning = exception_meaning(*.0))]
+    Exception(u8),
+}
+
+impl ReadError {
+    /// Returns whether the unit itself has refused the request.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Exception(code) if ![NO_PATH, NO_REPLY].contains(code))
+    }
+
+    /// Returns whether nothing at all came from the unit.
+    pub fn is_silence(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::FirstTimeout(_) | Self::Exception(NO_REPLY))
+    }
+}
+
+impl From<io::Error> for ReadError {
+    fn from(_: io::Error) -> Self {
+        Self::Closed
+    }
+}
+
+/// The failure of a read that an operator has asked for.
+#[derive(Debug, thiserror::Error)]
+pub enum OperatorReadError {
+    #[error("no [[modbus]] has the name or url {0:?}; push one first, with values = [] if none is known")]
+    UnknownDevice(String),
+    #[error("{span} of unit {unit}: {error}")]
+    Failed { span: Span, unit: u8, error: ReadError },
+}
+
+/// Returns whether the request got its reply, be it an exception.
+pub fn is_reply(result: &ReadResult) -> bool {
+    matches!(result, Ok(_) | Err(ReadError::Exception(_)))
+}
+
+fn exception_meaning(code: u8) -> &'static str {
+    match code {
+        1 => "the device cannot read this table",
+        2 => "no such address; the first one is 0",
+        3 => "the device refuses this count; lower max_registers",
+        4 => "the device has failed",
+        5 | 6 => "the device is busy",
+        NO_PATH => "the converter has no path to this unit",
+        NO_REPLY => "the unit behind the converter does not answer",
+        _ => "see the device's manual",
+    }
+}

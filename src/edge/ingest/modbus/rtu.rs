@@ -1,0 +1,202 @@
+//! Exchanges a request and its reply in RTU frames, over a serial port or a socket.
+//!
+//! An RTU reply does not say which request it answers, and a serial port cannot be closed on it. A unit that has left a
+//! request unanswered therefore gets no other until its late reply was seen, or is long overdue. In case it comes even
+//! later, the unit's next reply is thrown away, and the line must then fall silent.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::termios::{self, ControlModes, InputModes, OptionalActions};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::unix::pipe;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::error::{ReadError, ReadResult, is_reply};
+use super::frame::Request;
+use super::tcp::{Network as _, Sockets};
+use tidegate_config::modbus::{Endpoint, Modbus, Parity};
+
+/// Maximum number of pauses in which a line may still carry bytes before a request fails.
+const NOISY_PAUSES_MAX: usize = 4;
+
+/// Maximum number of bytes that may arrive without a reply among them. An echo and the longest reply have 264.
+const INPUT_BYTES_MAX: usize = 512;
+
+/// A reply is overdue after this many timeouts, but not before the minimum.
+const OVERDUE_TIMEOUTS: u32 = 5;
+const OVERDUE_MIN: Duration = Duration::from_secs(5);
+
+/// Maximum time for which a line must be silent after a failure. A shorter timeout replaces it.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// Minimum silence between frames (Modbus over Serial Line 1.02, §2.5.1.1).
+const FRAME_GAP_MIN: Duration = Duration::from_micros(1750);
+/// That silence at slower speeds, in bits: 3.5 characters of 11 bits.
+const FRAME_GAP_BITS: u32 = 39;
+
+#[derive(Default)]
+pub struct RtuLine {
+    port: Option<Port>,
+    /// How long the line must be silent before the next request, because a reply may be in flight.
+    silence: Duration,
+    units: BTreeMap<u8, UnitState>,
+}
+
+/// A serial port or a socket.
+struct Port {
+    file: File,
+    settings: (u32, Parity, u8),
+    opened_at: Instant,
+}
+
+/// What a unit may still send.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnitState {
+    /// Its last reply answered the last request.
+    InStep,
+    /// It owes a reply, which is overdue at this time.
+    Owing(Instant),
+    /// It might owe one, also to an earlier process.
+    Doubtful,
+}
+
+impl RtuLine {
+    /// Returns whether the next reply of `unit` can only be the one to its next request.
+    pub fn is_in_step(&self, unit: u8) -> bool {
+        self.units.get(&unit) == Some(&UnitState::InStep)
+    }
+
+    /// Lets the next request wait for a reply that may still be in flight.
+    pub fn require_silence(&mut self, device: &Modbus) {
+        self.silence = device.timeout.min(SILENCE_MAX);
+    }
+
+    pub async fn exchange(&mut self, device: &Modbus, request: Request) -> ReadResult {
+        let port = self.silent_port(device).await?;
+        self.silence = Duration::ZERO;
+        let is_owing =
+            matches!(self.units.get(&request.unit), Some(UnitState::Owing(overdue)) if Instant::now() < *overdue);
+        if is_owing {
+            self.port = Some(port);
+            return Err(ReadError::Unanswered);
+        }
+        let overdue = Instant::now() + (device.timeout * OVERDUE_TIMEOUTS).max(OVERDUE_MIN);
+        self.units.insert(request.unit, UnitState::Owing(overdue));
+        self.require_silence(device);
+        let mut input = Vec::new();
+        let reply = timeout(device.timeout, send_and_receive(&port.file, request, &mut input)).await;
+        let sender = request.skip_echo(&input).first().copied();
+        let result = match reply {
+            Ok(result) => result,
+            Err(_) if input.is_empty() => Err(ReadError::Timeout(device.timeout)),
+            Err(_) if sender.is_none() => Err(ReadError::Echo),
+            Err(_) => Err(ReadError::Damaged),
+        };
+        if is_reply(&result) {
+            self.silence = Duration::ZERO;
+            self.units.insert(request.unit, UnitState::InStep);
+        } else if let Some(unit) = sender {
+            self.note_reply_of(unit);
+        }
+        let is_serial = matches!(device.url, Endpoint::Serial(_));
+        if is_reply(&result) || is_serial && result != Err(ReadError::Closed) {
+            self.port = Some(port);
+        }
+        result
+    }
+
+    /// Returns the port, opened if necessary, once it may carry a request.
+    async fn silent_port(&mut self, device: &Modbus) -> Result<Port, ReadError> {
+        if let Some(port) = self.port.take().filter(|port| port.settings == device.serial_settings()) {
+            match self.wait_for_silence(&port, device).await {
+                // Many converters close a connection that is idle between two polls.
+                Err(ReadError::Closed) => {}
+                result => return result.map(|()| port),
+            }
+        }
+        let file = match &device.url {
+            Endpoint::Serial(path) => open_serial(path, device)?,
+            Endpoint::Tcp(address) | Endpoint::RtuOverTcp(address) => {
+                OwnedFd::from(Sockets.connect(address, device.timeout).await?.into_std()?).into()
+            }
+        };
+        let port = Port { file, settings: device.serial_settings(), opened_at: Instant::now() };
+        self.wait_for_silence(&port, device).await?;
+        Ok(port)
+    }
+
+    /// Discards input until none has arrived for the pause that is due.
+    async fn wait_for_silence(&mut self, port: &Port, device: &Modbus) -> Result<(), ReadError> {
+        let frame_gap = (Duration::from_secs(FRAME_GAP_BITS.into()) / device.baud).max(FRAME_GAP_MIN);
+        let pause = self.silence.max(device.delay).max(frame_gap);
+        for _ in 0..NOISY_PAUSES_MAX {
+            sleep(pause.max(device.connect_delay.saturating_sub(port.opened_at.elapsed()))).await;
+            let mut bytes = [0; 4096];
+            match (&port.file).read(&mut bytes) {
+                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
+                Ok(0) | Err(_) => return Err(ReadError::Closed),
+                Ok(_) => self.note_reply_of(bytes[0]),
+            }
+        }
+        Err(ReadError::Noisy)
+    }
+
+    /// Records a frame that was not the expected reply. Its first byte names the unit.
+    fn note_reply_of(&mut self, unit: u8) {
+        self.units.insert(unit, UnitState::Doubtful);
+    }
+}
+
+/// Sends `request`, and reads into `input` until that has a frame.
+async fn send_and_receive(port: &File, request: Request, input: &mut Vec<u8>) -> ReadResult {
+    // These types only read and write a descriptor that does not block, so they also serve a terminal or a socket.
+    let mut reader = pipe::Receiver::from_file_unchecked(port.try_clone()?)?;
+    let mut writer = pipe::Sender::from_file_unchecked(port.try_clone()?)?;
+    writer.write_all(&request.rtu_frame()).await?;
+    while input.len() < INPUT_BYTES_MAX {
+        let mut bytes = [0; INPUT_BYTES_MAX];
+        match reader.read(&mut bytes).await? {
+            0 => return Err(ReadError::Closed),
+            count => input.extend_from_slice(&bytes[..count]),
+        }
+        if let Some(result) = request.find_rtu_reply(input) {
+            return result;
+        }
+    }
+    Err(ReadError::Noisy)
+}
+
+fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
+    let open = || {
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let port = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        port.try_lock().map_err(|_| {
+            io::Error::other(
+                "it is in use, by another program or under another name; to ask through a running gateway, use --node",
+            )
+        })?;
+        let mut settings = termios::tcgetattr(&port).map_err(|_| io::Error::other("it is not a serial port"))?;
+        settings.make_raw();
+        settings.set_speed(device.baud)?;
+        settings.input_modes.remove(InputModes::IXOFF);
+        let modes = &mut settings.control_modes;
+        modes.insert(ControlModes::CLOCAL | ControlModes::CREAD);
+        modes.remove(ControlModes::CRTSCTS);
+        modes.set(ControlModes::PARENB, device.parity != Parity::None);
+        modes.set(ControlModes::PARODD, device.parity == Parity::Odd);
+        modes.set(ControlModes::CSTOPB, device.stop_bits == 2);
+        termios::tcsetattr(&port, OptionalActions::Now, &settings)?;
+        Ok(port)
+    };
+    open().map_err(|e: io::Error| {
+        let is_hidden = matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+        let remedy = if is_hidden { "; see \"Serial ports\" in docs/reference/modbus.md" } else { "" };
+        ReadError::Unreachable(format!("cannot open {}: {e}{remedy}", path.display()))
+    })
+}
