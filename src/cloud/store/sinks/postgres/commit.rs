@@ -145,7 +145,7 @@ impl Committer {
 struct ColumnArrays {
     /// The array at the place of `data` stays empty.
     texts: [Vec<Option<String>>; COLUMNS.len()],
-    /// Bytes, because the database's encoding may lack a character of the data.
+    /// Bytes, because the table of rejected events keeps the data as it arrived.
     data: Vec<Option<Vec<u8>>>,
 }
 

@@ -174,15 +174,7 @@ pub fn open(
     let probe = session.wait(async |client| schema::inspect(client, &table).await);
     let (encoding, version) = probe.map_err(failed("cannot query the encoding"))?;
     if encoding != "UTF8" {
-        if version == 0 {
-            return Err(PostgresError::Encoding { url, encoding }.into());
-        }
-        // An existing installation keeps running, and rejects only the events that the encoding cannot represent.
-        tracing::warn!(
-            url,
-            encoding,
-            "the database encoding is not UTF8; events that it cannot represent go to the table of rejected events"
-        );
+        return Err(PostgresError::Encoding { url, encoding }.into());
     }
     let prepared = session.wait(async |client| schema::migrate(client, &table, version).await);
     if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
