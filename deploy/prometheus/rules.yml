@@ -56,6 +56,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the disk has not responded for {{ $value | humanizeDuration }}"
           description: Events wait in Pulsar. Check dmesg; restarting Tidegate does not fix a disk.
+      # Both sizes follow broker.disk_max or the disk, whichever is smaller. Acknowledged messages count as available.
+      - alert: TidegateBrokerNearlyFull
+        expr: tidegate_broker_disk_available_bytes < tidegate_broker_disk_used_bytes / 4
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the embedded broker is nearly full"
+          description: When it is full, events wait on the gateways. Check that the sinks store events, then free up disk space or raise broker.disk_max.
       - alert: TidegateCloudClockWrong
         expr: abs(tidegate_clock_timestamp_seconds{job="tidegate-cloud"} - timestamp(tidegate_clock_timestamp_seconds)) > 60
         for: 10m

@@ -276,3 +276,21 @@ tests:
               summary: A rollout was aborted because too many gateways failed
               description: Gateways that received the change revert to their previous version. Run tidegate rollout list and show to see which gateways failed and why.
       - {alertname: TidegateRolloutAborted, eval_time: 14h, exp_alerts: []}
+  - name: an empty broker on a small disk, a large one that keeps acknowledged messages, and one that fills up
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_broker_disk_used_bytes{instance="small"}', values: "0x60"}
+      - {series: 'tidegate_broker_disk_available_bytes{instance="small"}', values: "50000000x60"}
+      - {series: 'tidegate_broker_disk_used_bytes{instance="large"}', values: "9000000000000x60"}
+      - {series: 'tidegate_broker_disk_available_bytes{instance="large"}', values: "8000000000000x60"}
+      - {series: 'tidegate_broker_disk_used_bytes{instance="filling"}', values: "100000000x20 330000000x40"}
+      - {series: 'tidegate_broker_disk_available_bytes{instance="filling"}', values: "270000000x20 40000000x40"}
+    alert_rule_test:
+      - {alertname: TidegateBrokerNearlyFull, eval_time: 20m, exp_alerts: []}
+      - alertname: TidegateBrokerNearlyFull
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: filling}
+            exp_annotations:
+              summary: "filling: the embedded broker is nearly full"
+              description: When it is full, events wait on the gateways. Check that the sinks store events, then free up disk space or raise broker.disk_max.

@@ -1,6 +1,8 @@
 //! Storage that survives power loss. The outbox keeps events until they are delivered, and the journal persists
 //! in-memory state.
 
+pub mod bad_sectors;
+pub mod disk_space;
 mod gather;
 pub mod journal;
 pub mod outbox;

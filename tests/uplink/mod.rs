@@ -1,5 +1,6 @@
 //! Tests delivery from a gateway's outbox to Pulsar, under faults of the gateway, the link and the cluster.
 
+mod cards;
 mod cluster_chaos;
 mod cluster_loss;
 mod connections;

@@ -15,6 +15,7 @@ use crate::store::lock;
 use crate::subscription::Window;
 use tidegate_common::sys::fields::FieldWriter;
 use tidegate_common::sys::files;
+use tidegate_storage::bad_sectors;
 
 /// Distance in bytes between the records whose position is kept in memory.
 const INDEX_EVERY: u64 = 64 << 10;
@@ -168,9 +169,10 @@ impl Segment {
 
     /// Returns the valid records from byte `position` on.
     pub fn records(&self, position: u64) -> io::Result<Records<'_>> {
-        let file = File::open(self.path())?;
+        let path = self.path();
+        let file = File::open(&path)?;
         let size = file.metadata()?.len().min(self.bytes);
-        Ok(Records { segment: self, file, size, position, block: (0, Bytes::new()) })
+        Ok(Records { segment: self, path, file, size, position, block: (0, Bytes::new()) })
     }
 }
 
@@ -196,6 +198,7 @@ pub struct Record {
 
 pub struct Records<'s> {
     segment: &'s Segment,
+    path: PathBuf,
     file: File,
     size: u64,
     position: u64,
@@ -228,7 +231,9 @@ impl Records<'_> {
         }
         if position < self.block.0 || position + length > self.block.0 + self.block.1.len() as u64 {
             let mut block = vec![0; (length + HEAD_BYTES as u64).max(BLOCK_BYTES).min(self.size - position) as usize];
-            self.file.read_exact_at(&mut block, position)?;
+            if bad_sectors::read_retrying(&self.file, &self.path, &mut block, position)?.len < block.len() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             self.block = (position, block.into());
         }
         let start = (position - self.block.0) as usize;

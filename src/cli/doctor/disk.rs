@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use super::finding::Finding;
-use tidegate_common::sys::files::free_bytes;
 use tidegate_common::sys::machine::FileSystem;
+use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
 
 const NAME: &str = "disk";
 
@@ -21,8 +21,8 @@ const MEASURE_MAX: Duration = Duration::from_secs(2);
 /// device.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// Free space, in bytes, below which the outbox rejects events.
-const FREE_MIN: u64 = 16 << 20;
+/// Free space, in bytes, above which no disk is nearly full. A larger size limit gets its own finding.
+const ENOUGH_BYTES: u64 = 2 << 30;
 
 pub struct DiskTarget {
     /// Path of the directory, which need not exist yet.
@@ -84,8 +84,8 @@ fn check_file_system(target: &DiskTarget, existing_dir: &Path) -> Option<Finding
 }
 
 fn check_free_space(target: &DiskTarget, existing_dir: &Path) -> Finding {
-    let free = match free_bytes(existing_dir) {
-        Ok(free) => free,
+    let space = match DiskSpace::of(existing_dir) {
+        Ok(space) => space,
         Err(e) => {
             let what = format!("{}: {e}", existing_dir.display());
             return Finding::error("space", what, "cannot determine the free disk space", "df -h");
@@ -94,14 +94,15 @@ fn check_free_space(target: &DiskTarget, existing_dir: &Path) -> Finding {
     // Count only the outbox. Models and MQTT messages are in the same directory, but do not free space for events.
     let used = used_bytes(&target.dir.join("outbox"));
     let dir = existing_dir.display();
-    if free < FREE_MIN {
-        let what = format!("{dir}: only {} free", mib(free));
-        return Finding::error(
-            "space",
-            what,
-            "no events are accepted",
-            "delete unneeded files; find them with: du -xh / | sort -h | tail",
-        );
+    let free = space.free;
+    let remedy = "delete unneeded files; find them with: du -xh / | sort -h | tail";
+    if free < FREE_BYTES_MIN {
+        return Finding::error("space", format!("{dir}: only {} free", mib(free)), "no events are accepted", remedy);
+    }
+    let needed = target.budget.map_or(ENOUGH_BYTES, |(max, _)| max.saturating_sub(used).min(ENOUGH_BYTES));
+    if space.is_nearly_full(needed) {
+        let what = format!("{dir} is nearly full: {} of {} are free", mib(free), mib(space.total));
+        return Finding::warning("space", what, "a full disk accepts no events", remedy);
     }
     match target.budget {
         Some((max, key)) if free.saturating_add(used) < max => {
@@ -268,7 +269,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir(dir.path().join(part)).unwrap();
             File::create(dir.path().join(part).join("db")).unwrap().set_len(HAS).unwrap();
-            let max = free_bytes(dir.path()).unwrap() + HAS / 2;
+            let max = DiskSpace::of(dir.path()).unwrap().free + HAS / 2;
             let budget = Some((max, "outbox.max_bytes"));
             let store = DiskTarget { dir: dir.path().to_owned(), key: "node.data_dir", budget };
             assert_eq!(check_free_space(&store, dir.path()).level, level, "{part}");

@@ -14,6 +14,7 @@ use super::OpenError;
 use super::frame::{self, Header, HeaderError, SegmentEnd};
 use super::log::{LogEnd, SealedSegment};
 use super::segment;
+use crate::bad_sectors;
 
 #[derive(Debug, Default)]
 pub struct RecoveredLog {
@@ -44,14 +45,14 @@ pub fn recover(dir: &Path, mut each: impl FnMut(&[u8])) -> Result<RecoveredLog, 
     for number in numbers {
         headers.insert(number, read_header(&dir.join(segment::name(number)), number)?);
     }
-    restored.select(dir, &mut headers);
+    restored.select(dir, &mut headers).map_err(failed)?;
     for (number, header) in &headers {
         let end = match headers.range(number + 1..).find_map(|(_, h)| h.as_ref().ok()) {
             None => SegmentEnd::Torn,
             Some(next) if next.previous == *number => SegmentEnd::At(next.previous_len as usize),
             Some(_) => SegmentEnd::File,
         };
-        restored.read(dir, *number, header.as_ref().ok(), end, &mut each);
+        restored.read(dir, *number, header.as_ref().ok(), end, &mut each).map_err(failed)?;
     }
     Ok(restored)
 }
@@ -63,12 +64,17 @@ type Headers = BTreeMap<u64, Result<Header, String>>;
 /// Reads a segment's header. The inner error explains why there is no valid header, which makes the segment unreadable.
 fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenError> {
     let read = fs::File::open(path).and_then(|file| {
-        let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut io::Read::take(file, frame::HEADER_LEN as u64), &mut bytes)?;
-        Ok(bytes)
+        let mut bytes = vec![0; frame::HEADER_LEN];
+        let outcome = bad_sectors::read_retrying(&file, path, &mut bytes, 0)?;
+        bytes.truncate(outcome.len);
+        Ok(outcome.unreadable.is_empty().then_some(bytes))
     });
     let bytes = match read {
-        Ok(bytes) => bytes,
+        Ok(Some(bytes)) => bytes,
+        Ok(None) => return Ok(Err("the header is unreadable".to_owned())),
+        Err(e) if bad_sectors::is_disk_down(&e) => {
+            return Err(OpenError::Io { dir: path.parent().unwrap_or(path).to_owned(), reason: e.to_string() });
+        }
         Err(e) => return Ok(Err(e.to_string())),
     };
     match Header::decode(&bytes) {
@@ -84,6 +90,14 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
     }
 }
 
+/// Reads a segment around its bad sectors. The outer error is a disk that is gone, which must not cost any record.
+fn read_segment(path: &Path) -> io::Result<io::Result<Vec<u8>>> {
+    match bad_sectors::read_file(path) {
+        Err(e) if bad_sectors::is_disk_down(&e) => Err(e),
+        read => Ok(read),
+    }
+}
+
 /// Returns whether the old segments still exist after a journal rebuild that started at segment `from`.
 ///
 /// They are deleted only when the rebuild completes. If they are gone, the segment that recorded the completion must be
@@ -95,7 +109,7 @@ fn has_segments_before(headers: &Headers, from: u64) -> bool {
 
 impl RecoveredLog {
     /// Removes superseded and incomplete segments from `headers`, and reports missing ones.
-    fn select(&mut self, dir: &Path, headers: &mut Headers) {
+    fn select(&mut self, dir: &Path, headers: &mut Headers) -> io::Result<()> {
         self.void_below = headers.values().flatten().map(|h| h.void_below).max().unwrap_or(0);
         let void = self.void_below;
         self.drop_where(dir, headers, "superseded by a compaction", |number, _| number < void);
@@ -112,7 +126,9 @@ impl RecoveredLog {
         // The machine may have stopped while the last segments were being created.
         while let Some((number, header)) = headers.last_key_value()
             && match header {
-                Ok(header) => fs::read(dir.join(segment::name(*number))).is_ok_and(|b| !frame::is_complete(&b, header)),
+                Ok(header) => {
+                    read_segment(&dir.join(segment::name(*number)))?.is_ok_and(|b| !frame::is_complete(&b, header))
+                }
                 Err(reason) => reason == EMPTY,
             }
         {
@@ -128,6 +144,7 @@ impl RecoveredLog {
         for number in missing.into_iter().filter(|p| !headers.contains_key(p)) {
             self.report(&dir.join(segment::name(number)), 0, 0, "the segment is missing");
         }
+        Ok(())
     }
 
     fn read(
@@ -137,10 +154,10 @@ impl RecoveredLog {
         header: Option<&Header>,
         end: SegmentEnd,
         each: &mut impl FnMut(&[u8]),
-    ) {
+    ) -> io::Result<()> {
         let path = dir.join(segment::name(number));
         let mut kept = SealedSegment { number, bytes: 0, damaged: true };
-        match (header, fs::read(&path)) {
+        match (header, read_segment(&path)?) {
             (Some(header), Ok(bytes)) => {
                 kept.bytes = bytes.len() as u64;
                 let found = frame::scan(&bytes, header, end);
@@ -181,6 +198,7 @@ impl RecoveredLog {
             }
         }
         self.sealed.push(kept);
+        Ok(())
     }
 
     fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {

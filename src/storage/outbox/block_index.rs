@@ -20,9 +20,9 @@ use bytes::Bytes;
 use super::block::{self, BlockHeader, BlockSearch};
 use super::codec::{self, Codec};
 use super::cursor::{SeqRange, uncovered};
-use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
 use super::{Seq, StoredEvent};
+use crate::bad_sectors::{self, ReadOutcome};
 
 /// Number of bytes read from a segment file at a time.
 ///
@@ -39,6 +39,16 @@ pub struct BlockIndex {
     path: PathBuf,
     tag: u64,
     locations: Vec<BlockLocation>,
+    read_mode: ReadMode,
+    /// The offset that follows the last unreadable page, if there is one.
+    unreadable_end: Option<u64>,
+}
+
+/// How often an unreadable page is tried before it reads as zeros. A block that it has changed fails its checksum.
+#[derive(Clone, Copy, Debug)]
+enum ReadMode {
+    Once,
+    Retrying,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,24 +58,69 @@ struct BlockLocation {
 }
 
 impl BlockIndex {
-    /// Indexes all valid blocks of the segment at `dir`.
+    /// Indexes all valid blocks of the segment at `dir`. Retries unreadable pages, so missing events are lost.
     pub fn build(dir: &Path, tag: u64) -> io::Result<Self> {
-        Self::find(dir, tag, File::read_at)
+        Self::find(dir, tag, ReadMode::Retrying)
     }
 
-    /// Indexes the valid blocks, skipping unreadable pages. Do not use the result to discard missing events, because
-    /// the read error may be temporary.
+    /// Indexes the valid blocks without retries. If [`BlockIndex::has_unreadable_pages`], do not use the result to
+    /// discard missing events, because the fault may be passing.
     pub fn salvage(dir: &Path, tag: u64) -> io::Result<Self> {
-        Self::find(dir, tag, read_around)
+        Self::find(dir, tag, ReadMode::Once)
     }
 
-    fn find(dir: &Path, tag: u64, read: ReadAt) -> io::Result<Self> {
-        let path = dir.join(FILE);
+    fn find(dir: &Path, tag: u64, read_mode: ReadMode) -> io::Result<Self> {
+        let mut index = Self { path: dir.join(FILE), tag, locations: Vec::new(), read_mode, unreadable_end: None };
+        let file = index.open()?;
         let mut places = BTreeMap::new();
-        each_block(&File::open(&path)?, tag, read, |offset, head| {
+        let mut unreadable_end = None;
+        let read = |buffer: &mut [u8], offset| {
+            let outcome = index.read_into(&file, buffer, offset)?;
+            unreadable_end = outcome.unreadable.last().map(|range| range.end).or(unreadable_end);
+            Ok(outcome.len)
+        };
+        each_block(tag, read, |offset, head| {
             places.insert((head.first, head.part.0), BlockLocation { offset, head });
         })?;
-        Ok(Self { path, tag, locations: complete(places.into_values()) })
+        index.locations = complete(places.into_values());
+        index.unreadable_end = unreadable_end;
+        Ok(index)
+    }
+
+    fn open(&self) -> io::Result<File> {
+        let lane_dir = self.path.parent().and_then(Path::parent);
+        match (self.read_mode, lane_dir) {
+            (ReadMode::Retrying, Some(lane_dir)) => bad_sectors::open_retrying(&self.path, lane_dir),
+            _ => File::open(&self.path),
+        }
+    }
+
+    fn read_into(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<ReadOutcome> {
+        match self.read_mode {
+            ReadMode::Once => bad_sectors::read_once(file, buffer, offset),
+            ReadMode::Retrying => bad_sectors::read_retrying(file, &self.path, buffer, offset),
+        }
+    }
+
+    fn read_block(&self, file: &File, location: &BlockLocation) -> io::Result<Bytes> {
+        let mut bytes = vec![0; location.head.total()];
+        if self.read_into(file, &mut bytes, location.offset)?.len < bytes.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes.into())
+    }
+
+    pub fn has_unreadable_pages(&self) -> bool {
+        self.unreadable_end.is_some()
+    }
+
+    /// Returns whether an unreadable page may hold a block that is newer than all indexed ones.
+    ///
+    /// That is impossible if the newest block lies behind those pages, and sled has only appended to the file.
+    pub fn may_hide_newer_blocks(&self) -> bool {
+        let Some(unreadable_end) = self.unreadable_end else { return false };
+        let is_appended = self.locations.is_sorted_by_key(|location| location.offset);
+        !is_appended || self.locations.last().is_none_or(|newest| newest.offset < unreadable_end)
     }
 
     /// Drops the blocks that are not entirely within `range`.
@@ -133,7 +188,7 @@ impl BlockIndex {
 
     /// Reads the events at or after `from`, in order, until they reach `max_bytes` or the segment ends.
     pub fn read(&self, from: Seq, max_bytes: usize, codec: &Codec) -> io::Result<Vec<StoredEvent>> {
-        let file = File::open(&self.path)?;
+        let file = self.open()?;
         let mut out = Vec::new();
         let mut bytes = 0;
         let mut at = self.locations.partition_point(|p| p.head.last < from);
@@ -195,7 +250,7 @@ impl BlockIndex {
                     let at = usize::try_from(location.offset - start).unwrap_or(usize::MAX).min(bytes.len());
                     bytes.slice(at..(at + location.head.total()).min(bytes.len()))
                 }
-                _ => read_at(file, location.offset, location.head.total() as u64)?,
+                _ => self.read_block(file, location)?,
             };
             // Validate again: since indexing, the disk may have failed or thinning may have replaced the segment.
             let head = block::parse(&bytes, self.tag).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
@@ -229,10 +284,10 @@ pub fn push_records(head: &BlockHeader, payload: &Bytes, from: Seq, out: &mut Ve
 /// Returns the header of one block of the segment in `dir`, usually without reading the whole file.
 pub fn any_header(dir: &Path, tag: u64) -> io::Result<Option<BlockHeader>> {
     let mut start = vec![0; 2 * block::VALUE_BYTES_MAX];
-    let read = read_around(&File::open(dir.join(FILE))?, &mut start, 0)?;
+    let read = bad_sectors::read_once(&File::open(dir.join(FILE))?, &mut start, 0)?.len;
     match block::find(&start[..read], 0, tag) {
         BlockSearch::Block(_, head) => Ok(Some(head)),
-        BlockSearch::More(_) => Ok(BlockIndex::build(dir, tag)?.headers().next().copied()),
+        BlockSearch::More(_) => Ok(BlockIndex::salvage(dir, tag)?.headers().next().copied()),
     }
 }
 
@@ -242,35 +297,16 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// A positioned read function with the contract of [`FileExt::read_at`].
-type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<usize>;
-
-/// Reads from `file`, substituting zeros for an unreadable page. No block starts in such a page, and one that overlaps
-/// it fails its checksum.
-fn read_around(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-    let is_unreadable = |read: &io::Result<usize>| read.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
-    let read = file.read_at(buffer, at);
-    if !is_unreadable(&read) {
-        return read;
-    }
-    let page = usize::try_from(PAGE_BYTES - at % PAGE_BYTES).map_or(buffer.len(), |rest| rest.min(buffer.len()));
-    let read = file.read_at(&mut buffer[..page], at);
-    if !is_unreadable(&read) {
-        return read;
-    }
-    buffer[..page].fill(0);
-    Ok(page)
-}
-
-/// Scans `file` for valid blocks, and passes the offset and header of each to `seen`.
-fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, BlockHeader)) -> io::Result<()> {
+/// Scans the file that `read` reads for valid blocks, and passes the offset and header of each to `seen`.
+fn each_block(
+    tag: u64,
+    mut read: impl FnMut(&mut [u8], u64) -> io::Result<usize>,
+    mut seen: impl FnMut(u64, BlockHeader),
+) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] holds the file from offset `start`
     loop {
-        let got = match read(file, &mut buffer[filled..], start + filled as u64) {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-            other => other?,
-        };
+        let got = read(&mut buffer[filled..], start + filled as u64)?;
         filled += got;
         let mut at = 0;
         while at < filled {

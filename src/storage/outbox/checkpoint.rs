@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::Seq;
-use super::metadata::is_damage;
+use crate::bad_sectors;
 
-const FILE: &str = "mark";
+pub const FILE: &str = "mark";
 /// Bytes reserved for each of the two checkpoint copies in the file: one page. Only one copy is written between syncs,
 /// so a power cut can tear at most one.
 const SLOT_BYTES: usize = 4096;
@@ -56,7 +56,7 @@ impl CheckpointFile {
     pub fn open(dir: &Path) -> io::Result<(Self, Option<LoadedCheckpoint>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
         let boot = boot_id();
-        let (slots, newest) = read_slots(&file)?;
+        let (slots, newest) = read_slots(&file, dir)?;
         let slot = newest.map_or(0, |n| 1 - n);
         let read = newest.and_then(|n| slots[usize::from(n)].as_ref());
         if file.metadata()?.len() < 2 * SLOT_BYTES as u64 {
@@ -72,7 +72,7 @@ impl CheckpointFile {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other?,
         };
-        let (slots, newest) = read_slots(&file)?;
+        let (slots, newest) = read_slots(&file, dir)?;
         Ok(newest.and_then(|n| slots[usize::from(n)].as_ref()).map(|r| r.load(&boot_id())))
     }
 
@@ -128,17 +128,13 @@ impl Slot {
 }
 
 /// Reads both checkpoint copies from the file, and returns them with the index of the newer one.
-fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
+fn read_slots(file: &File, dir: &Path) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     let mut slots = [None, None];
     for (slot, offset) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {
         let mut bytes = [0; SLOT_LEN];
-        match file.read_exact_at(&mut bytes, offset) {
-            Ok(()) => *slot = Slot::parse(&bytes),
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
-            // Treat a bad block like a torn slot. The disk remaps it on the next write.
-            Err(e) if is_damage(&e) => {}
-            Err(e) => return Err(e),
-        }
+        // A bad sector reads as zeros, like a torn slot. The disk remaps it on the next write.
+        let outcome = bad_sectors::read_retrying(file, &dir.join(FILE), &mut bytes, offset)?;
+        *slot = Slot::parse(&bytes[..outcome.len]);
     }
     let generation = |slot: &Option<Slot>| slot.as_ref().map(|s| s.generation);
     let newest = match (generation(&slots[0]), generation(&slots[1])) {

@@ -6,14 +6,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::free_space::FreeSpaceCache;
+use crate::disk_space::{DiskSpace, FREE_BYTES_MIN};
 pub use crate::preallocation::PAGE_BYTES;
 use tidegate_common::sys::files;
-
-/// Minimum number of bytes that the outbox leaves free on the file system.
-///
-/// The space is for other programs and the outbox's metadata files. A small outbox leaves a sixteenth of its budget
-/// instead.
-const FREE_BYTES_MIN: u64 = 16 << 20;
 
 /// Delivered events are deleted early once disk usage exceeds the budget divided by this value.
 ///
@@ -39,6 +34,7 @@ pub struct OutOfSpace {
 pub struct DiskBudget {
     dir: PathBuf,
     max: AtomicU64,
+    /// Bytes that stay free on the file system: [`FREE_BYTES_MIN`], or a sixteenth of a small budget.
     free_min: AtomicU64,
     used: AtomicU64,
     /// Bytes of the budget set aside for eviction, which writes a reduced copy of a segment before deleting the
@@ -88,21 +84,33 @@ impl DiskBudget {
         self.used.load(Ordering::Acquire)
     }
 
-    /// Returns the fraction of the budget that commits can still use. It is 0 if the budget or the file system is full.
-    pub fn free_ratio(&self) -> f64 {
-        self.left(self.free()) as f64 / self.max().max(1) as f64
+    /// Returns the fraction of the outbox's capacity that commits can still use, if `deletable` bytes are deleted.
+    ///
+    /// The capacity is the budget, or what the file system allows if that is less.
+    pub fn free_ratio(&self, deletable: u64) -> f64 {
+        let kept = self.used().saturating_sub(deletable);
+        let left = self.left(kept, self.free().map(|free| free.saturating_add(deletable)));
+        left as f64 / left.saturating_add(kept).max(1) as f64
+    }
+
+    /// Returns whether the file system is nearly full, even if `deletable` bytes are deleted.
+    pub fn is_disk_nearly_full(&self, deletable: u64) -> bool {
+        let needed = self.max().saturating_sub(self.used().saturating_sub(deletable));
+        let after_deleting = |space: DiskSpace| DiskSpace { free: space.free.saturating_add(deletable), ..space };
+        DiskSpace::of(&self.dir).is_ok_and(|space| after_deleting(space).is_nearly_full(needed))
     }
 
     /// Returns the bytes that commits can still use, based on the cached free space of the file system.
     pub fn available(&self) -> u64 {
         let free = self.free_space().left();
-        self.left(free)
+        self.left(self.used(), free)
     }
 
-    /// Returns the bytes that commits can still use if the file system has `free` bytes left. Excludes the headroom.
-    fn left(&self, free: Option<u64>) -> u64 {
+    /// Returns the bytes that commits can still use with `used` bytes in the outbox and `free` bytes on the disk.
+    /// Excludes the headroom.
+    fn left(&self, used: u64, free: Option<u64>) -> u64 {
         let rest = self.headroom.load(Ordering::Relaxed);
-        let left = self.max().saturating_sub(rest).saturating_sub(self.used());
+        let left = self.max().saturating_sub(rest).saturating_sub(used);
         let keep = self.free_min().saturating_add(rest);
         free.map_or(left, |free| left.min(free.saturating_sub(keep)))
     }
@@ -195,14 +203,18 @@ mod tests {
     }
 
     #[test]
-    fn outbox_free_space_ratio_is_capped_by_disk_budget_and_file_system() {
+    fn outbox_free_ratio_is_a_share_of_what_budget_and_file_system_allow() {
         let budget = DiskBudget::new(std::env::temp_dir(), 100);
         budget.add(25);
-        assert_eq!(budget.free_ratio(), 0.75);
+        assert_eq!(budget.free_ratio(0), 0.75);
         budget.set_headroom(50);
-        assert_eq!(budget.free_ratio(), 0.25);
+        assert_eq!(budget.free_ratio(0), 0.5);
         budget.add(1000);
-        assert_eq!(budget.free_ratio(), 0.0);
-        assert!(DiskBudget::new(std::env::temp_dir(), u64::MAX).free_ratio() < 0.01, "no disk has that much");
+        assert_eq!(budget.free_ratio(0), 0.0);
+        assert_eq!(budget.free_ratio(1015), 0.8);
+        let larger_than_any_disk = DiskBudget::new(std::env::temp_dir(), u64::MAX);
+        assert_eq!(larger_than_any_disk.free_ratio(0), 1.0);
+        larger_than_any_disk.add(1 << 60);
+        assert!(larger_than_any_disk.free_ratio(0) < 0.01);
     }
 }

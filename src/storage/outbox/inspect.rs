@@ -11,7 +11,7 @@ use super::keys::KeyId;
 use super::lane::TOP_DEVICES;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
-use super::metadata::{Identity, RoutesFile, read_runs};
+use super::metadata::{Identity, RoutesFile, is_damage, read_runs};
 use super::segment::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
@@ -179,9 +179,9 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
         let Some(summary) = &segment.summary else { continue };
         let path = dir.join(segment::dir_name(segment.first));
         let (waits, key) =
-            (summary.last > found.confirmed, BlockIndex::build(&path, tag).and_then(|index| index.key()));
+            (summary.last > found.confirmed, BlockIndex::salvage(&path, tag).and_then(|index| index.key()));
         match key {
-            Err(e) if waits => return Err(failed(e)),
+            Err(e) if waits && !is_damage(&e) => return Err(failed(e)),
             Ok(Some(key)) if waits && !known.contains(&key) => {
                 return Err(OpenError(format!(
                     "undelivered events in {} are encrypted with the key {key}, which is missing from \

@@ -29,6 +29,7 @@ use super::runs::Runs;
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::usage::{self, LaneUsage, SegmentUsage};
 use super::{LaneStatus, RunId, Seq};
+use crate::bad_sectors;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::OnFull;
@@ -350,7 +351,15 @@ impl OutboxLane {
                 Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the log of lost events"),
             }
         }
-        add_loss(&self.settings.dir, &loss)?;
+        match add_loss(&self.settings.dir, &loss) {
+            // An append first reads the file's last page. If that page is bad, only a new file helps.
+            Err(e) if bad_sectors::is_unreadable(&e) => {
+                write_loss_log(&self.settings.dir, &loss_log)?;
+                *lines = loss_log.losses().len();
+                add_loss(&self.settings.dir, &loss)?;
+            }
+            added => added?,
+        }
         *lines += 1;
         loss_log.add(loss);
         self.state().loss_log = loss_log;
@@ -364,6 +373,11 @@ impl OutboxLane {
 
     pub fn set_policy(&self, policy: EvictionPolicy) {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
+    }
+
+    /// Returns the lane's own limit. It allows a few segments, because the active one cannot be evicted.
+    pub fn bytes_max(&self) -> Option<u64> {
+        self.policy().bytes_max.map(|max| max.max(SEGMENTS_MIN * self.settings.segment_bytes_max))
     }
 
     /// Durably reserves the sequence numbers up to `through`, so that none is reused after a power cut.
@@ -382,9 +396,7 @@ impl OutboxLane {
     /// limit, the disk budget or the sender's quota is exhausted.
     pub fn reserve(&self, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), OutOfSpace> {
         let policy = self.policy();
-        if let Some(max) = policy.bytes_max {
-            // Allow a few segments, because the active one cannot be evicted.
-            let max = max.max(SEGMENTS_MIN * self.settings.segment_bytes_max);
+        if let Some(max) = self.bytes_max() {
             let used = self.state().segments.iter().map(|s| s.disk).sum::<u64>() + reserved;
             if used.saturating_add(bytes) > max {
                 let reason = format!(

@@ -1,7 +1,11 @@
 //! Scans a lane's directory without changing it. Used by startup recovery and by `tidegate outbox status`.
+//!
+//! The scan finds no event lost because of a read error, which may be passing. Such a segment stays in its lane with
+//! every sequence number that it may hold. The reader retries when it gets there, and records what is really lost.
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::Seq;
@@ -11,11 +15,12 @@ use super::cursor::{Cursor, SeqRange};
 use super::loss_log::LossLog;
 use super::metadata::{SegmentSummary, is_damage, read_loss_log, read_reserve};
 use super::segment;
+use crate::bad_sectors::is_unreadable;
 
 #[derive(Clone, Debug)]
 pub struct ScannedSegment {
     pub first: Seq,
-    /// The segment's summary, or `None` if no event in it is readable.
+    /// The segment's summary, or `None` if it has no valid block.
     pub summary: Option<SegmentSummary>,
     /// Whether the summary was read from disk rather than rebuilt.
     pub sealed: bool,
@@ -74,10 +79,11 @@ pub fn scan_lane(dir: &Path, tag: u64) -> io::Result<LaneScan> {
     let mut out = LaneScan { reserved, after_power_cut: !exact, lax: checkpoint.lax, ..LaneScan::default() };
     // The checkpoint is on disk before any reservation. If it is missing, any reserved sequence number may be in use.
     let mut damaged = read.is_none() && (!firsts.is_empty() || out.reserved > 0);
+    let possible = if exact { checkpoint.last } else { checkpoint.last.max(reserved) };
     for (i, &first) in firsts.iter().enumerate() {
         let path = dir.join(segment::dir_name(first));
         let end = firsts.get(i + 1).map(|next| next - 1);
-        let (found, whole) = scan_segment(&path, first, end, tag, checkpoint.last)?;
+        let (found, whole) = scan_segment(&path, first, end, tag, checkpoint.last, possible)?;
         // Damage to older segments is detected below, by their missing sequence numbers.
         damaged |= !whole && end.is_none();
         out.segments.push(found);
@@ -117,12 +123,15 @@ pub fn list_segments(dir: &Path) -> io::Result<Vec<Seq>> {
 }
 
 /// Scans one segment directory, and also returns whether the segment's file is intact.
+///
+/// The lane's last sequence number is at least `acknowledged`, and at most `possible`.
 fn scan_segment(
     path: &Path,
     first: Seq,
     end: Option<Seq>,
     tag: u64,
     acknowledged: Seq,
+    possible: Seq,
 ) -> io::Result<(ScannedSegment, bool)> {
     let disk = segment::disk_bytes(path);
     if let Some(seal) = SegmentSummary::read(path).filter(|s| s.last >= first && end.is_none_or(|end| s.last <= end)) {
@@ -131,12 +140,22 @@ fn scan_segment(
     let nothing = ScannedSegment { first, summary: None, sealed: false, disk };
     // A segment is renamed only after its file was written, so an empty file was truncated.
     let has_file = fs::metadata(path.join(FILE)).is_ok_and(|m| m.len() > 0);
-    let mut index = match BlockIndex::build(path, tag) {
+    let unreadable = |last, index| {
+        let summary = (last >= first).then(|| estimate_summary(path, last, index));
+        Ok((ScannedSegment { first, summary, sealed: false, disk }, true))
+    };
+    let mut index = match BlockIndex::salvage(path, tag) {
         Ok(index) => index,
+        Err(e) if is_unreadable(&e) => return unreadable(end.unwrap_or(possible), None),
         Err(e) if is_damage(&e) => return Ok((nothing, false)),
         Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read the segment {}: {e}", path.display()))),
     };
     index.restrict(first..=end.unwrap_or(Seq::MAX));
+    if index.has_unreadable_pages() {
+        let known = index.headers().map(|head| head.group.1).fold(acknowledged, Seq::max);
+        let newest = if index.may_hide_newer_blocks() { known.max(possible) } else { known };
+        return unreadable(end.unwrap_or(newest), Some(&index));
+    }
     let last = end.unwrap_or_else(|| newest_end(&index, first, acknowledged));
     index.restrict(first..=last);
     let (Some(oldest), Some(newest)) = (index.headers().next(), index.headers().next_back()) else {
@@ -154,6 +173,20 @@ fn scan_segment(
         ..SegmentSummary::default()
     };
     Ok((ScannedSegment { first, summary: Some(seal), sealed: false, disk }, has_file && whole))
+}
+
+/// Returns a summary for the segment at `path`, of which only the blocks in `index` are readable.
+fn estimate_summary(path: &Path, last: Seq, index: Option<&BlockIndex>) -> SegmentSummary {
+    let created_ms = fs::metadata(path).map_or(0, |metadata| metadata.mtime().saturating_mul(1000));
+    let times = || index.into_iter().flat_map(BlockIndex::headers).map(|head| head.accepted_ms);
+    SegmentSummary {
+        last,
+        payload: index.map_or(0, BlockIndex::payload_bytes),
+        oldest_ms: times().next().unwrap_or(created_ms),
+        newest_ms: times().next_back().unwrap_or(created_ms),
+        named: true,
+        ..SegmentSummary::default()
+    }
 }
 
 /// Returns the last sequence number of the newest segment.
@@ -181,7 +214,8 @@ fn find_lost(scan: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(S
         }
         if !segment.sealed
             && summary.last >= next
-            && let Ok(mut index) = BlockIndex::build(&dir.join(segment::dir_name(segment.first)), tag)
+            && let Ok(mut index) = BlockIndex::salvage(&dir.join(segment::dir_name(segment.first)), tag)
+            && !index.has_unreadable_pages()
         {
             index.restrict(segment.first..=summary.last);
             let holes = index.missing(next.max(segment.first)..=summary.last);

@@ -10,6 +10,7 @@ use super::Seq;
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
 use super::metadata::SegmentSummary;
 use super::metrics::OutboxMetrics;
+use super::room::Room;
 use super::segment::{self, EVENTS_MAX, PreparedSegment, SPARE};
 use super::wear::WearTracker;
 use tidegate_common::sys::tasks::panic_message;
@@ -119,7 +120,7 @@ pub fn run(
             });
         }
         if let Some(lane) = lanes.first() {
-            metrics.room.set(lane.budget.free_ratio());
+            metrics.room.set(Room::measure(&lane.budget, &lanes).ratio);
         }
         wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
         drop(piece);

@@ -13,6 +13,7 @@ use super::loss_log::{Loss, LossLog};
 use super::runs::Run;
 use super::usage::UsageSummary;
 use super::{OpenError, Seq};
+use crate::bad_sectors;
 use tidegate_common::sys::{files, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
@@ -168,7 +169,7 @@ fn has_segments(dir: &Path) -> bool {
 
 /// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
 pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
-    unframe(&fs::read(lane_dir.join(RESERVE)).ok()?)
+    unframe(&bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?)
 }
 
 /// Durably reserves all sequence numbers up to `through`.
@@ -291,7 +292,7 @@ impl SegmentSummary {
 /// A line without a checksum counts as damaged if it extends beyond `last`, the lane's last sequence number, because it
 /// would hide future events.
 pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
-    let text = fs::read(lane_dir.join(LOSS_LOG)).unwrap_or_default();
+    let text = bad_sectors::read_file(&lane_dir.join(LOSS_LOG)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let (mut loss_log, mut damaged) = (LossLog::default(), Vec::new());
     for line in text.lines().filter(|line| !line.is_empty()) {
@@ -305,7 +306,7 @@ pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
 
 /// Returns the last loss in the loss log file, or `None` if there is none or its line is damaged.
 pub fn last_loss(lane_dir: &Path) -> Option<Loss> {
-    let text = fs::read(lane_dir.join(LOSS_LOG)).ok()?;
+    let text = bad_sectors::read_file(&lane_dir.join(LOSS_LOG)).ok()?;
     let last = text.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty())?;
     Some(read_line(std::str::from_utf8(last).ok()?)?.0)
 }
@@ -339,7 +340,11 @@ pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
 /// Rewrites the loss log file with one line per entry, unless it already has that content.
 pub fn write_loss_log(lane_dir: &Path, loss_log: &LossLog) -> io::Result<()> {
     let (path, bytes) = (lane_dir.join(LOSS_LOG), loss_log.losses().iter().flat_map(line).collect::<Vec<u8>>());
-    if fs::read(&path).unwrap_or_default() == bytes { Ok(()) } else { files::replace(&path, &bytes) }
+    let is_current = match fs::read(&path) {
+        Ok(stored) => stored == bytes,
+        Err(e) => e.kind() == io::ErrorKind::NotFound && bytes.is_empty(),
+    };
+    if is_current { Ok(()) } else { files::replace(&path, &bytes) }
 }
 
 fn line(loss: &Loss) -> Vec<u8> {
@@ -373,9 +378,8 @@ pub fn unframe_start<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<(T, usi
 /// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
 /// files) are transient or fixable, and must not make an intact segment count as lost.
 pub fn is_damage(error: &io::Error) -> bool {
-    const BROKEN: [i32; 3] = [libc::EIO, libc::EUCLEAN, libc::EBADMSG];
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
-        || error.raw_os_error().is_some_and(|e| BROKEN.contains(&e))
+        || bad_sectors::is_unreadable(error)
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@
 //!   the commit syncs the disk.
 //! - An event leaves the outbox only when it is confirmed, or after its entry in the loss log is on disk. Events in
 //!   flight to Pulsar are never evicted.
+//! - A read error loses events only if [`crate::bad_sectors`] finds the sector bad, and never at startup.
 //! - A sequence number is never reused, even if the newest segment is lost: `reserve` is always ahead of every
 //!   acknowledged number. With `durability = "os"`, a power cut therefore uses up all reserved numbers.
 //! - Data that must survive a power cut is synced before anything relies on it. `tests::power_cuts` covers a new kind
@@ -67,6 +68,7 @@ mod offline;
 mod reader;
 mod recovery;
 mod redelivery;
+mod room;
 mod runs;
 mod segment;
 mod segment_writer;
@@ -116,6 +118,7 @@ pub use loss_log::{Loss, LossReason};
 pub use metadata::RoutesFile;
 pub use offline::{Damage, EventSelection, OfflineOutbox, VerifyReport};
 pub use reader::OutboxReader;
+pub use room::Room;
 pub use runs::{Run, RunId, Runs};
 pub use wear::Wear;
 pub use writer::{Batch, OutboxWriter, PendingAppend};
@@ -439,6 +442,10 @@ impl Outbox {
         self.0.lanes_in_use().iter().map(|l| l.status()).collect()
     }
 
+    pub fn room(&self) -> Room {
+        Room::measure(&self.0.context.budget, &self.0.lanes())
+    }
+
     /// Returns how much was written to disk since the outbox was opened.
     pub fn wear(&self) -> Wear {
         self.0.context.wear_tracker.read(&self.0.lanes())
@@ -517,7 +524,7 @@ impl Inner {
             (self.lanes.clone(), self.context.metrics.clone(), self.context.maintenance.clone());
         let wear_tracker = self.context.wear_tracker.clone();
         // The first heartbeat may come before the first pass, and would report a full outbox.
-        metrics.room.set(self.context.budget.free_ratio());
+        metrics.room.set(Room::measure(&self.context.budget, &self.lanes()).ratio);
         self.threads()
             .push(tasks::thread("outbox-keeper", move || maintenance::run(&lanes, &metrics, &signal, &wear_tracker))?);
         Ok(())

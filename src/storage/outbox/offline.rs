@@ -191,28 +191,8 @@ impl OfflineOutbox {
         Ok(out)
     }
 
-    /// Scans a lane, and salvages the readable events from segments with bad disk pages.
-    ///
-    /// A normal startup would drop such a segment entirely if it has no summary file.
     fn scan(&self, lane: &str) -> io::Result<LaneScan> {
-        let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
-        let mut found = scan_lane(&dir, tag)?;
-        let mut end = found.last;
-        for segment in found.segments.iter_mut().rev() {
-            let range = segment.first..=std::mem::replace(&mut end, segment.first.saturating_sub(1));
-            if segment.summary.is_some() {
-                continue;
-            }
-            let Ok(mut index) = BlockIndex::salvage(&dir.join(segment::dir_name(segment.first)), tag) else { continue };
-            index.restrict(range);
-            let Some(last) = index.headers().next_back().map(|head| head.last) else { continue };
-            segment.summary = Some(SegmentSummary { last, ..SegmentSummary::default() });
-            let lost = std::mem::take(&mut found.lost).into_iter();
-            found.lost = lost
-                .flat_map(|(gap, why)| index.missing(gap.0..=gap.1).into_iter().map(move |gap| (gap, why)))
-                .collect();
-        }
-        Ok(found)
+        scan_lane(&self.dir.join(lane), self.identity.tag(lane))
     }
 
     fn index(&self, lane: &str, segment: &ScannedSegment) -> io::Result<BlockIndex> {

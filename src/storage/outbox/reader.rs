@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::block_index::{self, BlockIndex};
+use super::checkpoint;
 use super::lane::{OutboxLane, ReadSource};
 use super::loss_log::{Loss, LossReason};
 use super::{ReadError, RoutesFile, Runs, Seq, StoredEvent};
@@ -247,6 +248,8 @@ impl OutboxReader {
                     // The segment was drained or evicted. If the lane still lists it, something else deleted it.
                     let listed = lane.state().segments.iter().any(|s| s.first == segment);
                     if listed {
+                        // If the checkpoint is gone too, the disk was unmounted, and may come back.
+                        std::fs::metadata(lane.settings.dir.join(checkpoint::FILE))?;
                         lane.lose((from.max(segment), last), "the segment that held the events is missing");
                     }
                     Ok((None, Vec::new()))

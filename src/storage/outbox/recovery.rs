@@ -29,7 +29,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::{files, random};
 
-/// Name prefix of an unreadable segment. One per lane is kept for inspection.
+/// Name prefix of a segment without a valid block. One per lane is kept for inspection.
 const DAMAGED: &str = "damaged-";
 
 /// Minimum time span of event IDs that are reloaded at startup to detect duplicates.
@@ -61,7 +61,7 @@ pub fn open_lane(
     let mut found = scan_lane(&dir, settings.tag).map_err(|e| failed("read", e))?;
     remove_evicted(&dir, &mut found);
     let (checkpoint, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
-    budget.add(quarantine_unreadable(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
+    budget.add(quarantine_destroyed(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
     // Checkpoints of earlier releases do not record the durability mode, so assume the current setting.
     if found.after_power_cut && (found.lax || !settings.durable) {
         found.skip_reserved();
@@ -160,14 +160,14 @@ fn record_losses(lane: &str, dir: &Path, found: &mut LaneScan, now_ms: i64) -> u
     loss_log.lost(LossReason::Damaged) - before
 }
 
-/// Removes unreadable segments, but keeps the newest for inspection. Returns the disk space that the kept segment uses.
-fn quarantine_unreadable(dir: &Path, found: &LaneScan) -> io::Result<u64> {
-    let unreadable = || found.segments.iter().filter(|s| s.summary.is_none());
+/// Removes the segments without a valid block, but keeps the newest for inspection. Returns its disk space.
+fn quarantine_destroyed(dir: &Path, found: &LaneScan) -> io::Result<u64> {
+    let destroyed = || found.segments.iter().filter(|s| s.summary.is_none());
     // These segments are empty because the process stopped before their first commit.
-    for unused in unreadable().filter(|s| s.first > found.last) {
+    for unused in destroyed().filter(|s| s.first > found.last) {
         segment::remove(&dir.join(segment::dir_name(unused.first)));
     }
-    let damaged = || unreadable().filter(|s| s.first <= found.last);
+    let damaged = || destroyed().filter(|s| s.first <= found.last);
     let newest = damaged().next_back();
     let mut kept = 0;
     for entry in fs::read_dir(dir)? {
@@ -226,7 +226,7 @@ fn restore_usage(lane: &OutboxLane) {
 /// Rebuilds the per-device disk usage of a segment by reading its events. Needed if the process stopped before writing
 /// the segment's summary.
 fn charge_devices(lane: &OutboxLane, first: Seq, last: Seq) -> io::Result<()> {
-    let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
+    let mut index = BlockIndex::salvage(&lane.segment_dir(first), lane.settings.tag)?;
     index.restrict(first..=last);
     let mut sampler = Sampler::new(lane.settings.segment_bytes_max);
     for events in index.batches(first, &lane.settings.codec) {
@@ -309,7 +309,7 @@ fn identified_events(
     now_ms: i64,
     fingerprints: &Fingerprints,
 ) -> io::Result<Vec<IdentifiedEvent>> {
-    let mut index = BlockIndex::build(&settings.dir.join(segment::dir_name(segment.first)), settings.tag)?;
+    let mut index = BlockIndex::salvage(&settings.dir.join(segment::dir_name(segment.first)), settings.tag)?;
     index.restrict(segment.first..=segment.summary.last);
     let mut names = Vec::new();
     for events in index.batches(segment.first, &settings.codec) {

@@ -1,10 +1,12 @@
-//! Provides small disks and simulated power cuts for the tests of this crate and of others.
+//! Provides small disks, faulty disks and simulated power cuts for the tests of this crate and of others.
 
 #![allow(clippy::unwrap_used)] // test support code
 
+mod faulty_disk;
 mod mount;
 pub mod power_cuts;
 
+pub use faulty_disk::FaultyDisk;
 pub use mount::{Mount, Mounted, mounted};
 
 /// Reads a number from the environment variable `name`.

@@ -2,7 +2,7 @@
 
 use super::client::content;
 use super::*;
-use tidegate_storage::testing::Seeded;
+use tidegate_storage::testing::{FaultyDisk, Seeded};
 
 const TOPIC: &str = "t";
 const MESSAGES: u64 = 60;
@@ -25,13 +25,16 @@ fn prepare(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Starts a broker on a copy of `files` after `damage` has changed its segments. Returns the lost messages.
 fn lost_after(files: &[(PathBuf, Vec<u8>)], damage: impl FnOnce(&[PathBuf])) -> Vec<u64> {
-    let dir = tempfile::tempdir().unwrap();
+    lost_in(tempfile::tempdir().unwrap().path(), files, damage)
+}
+
+fn lost_in(dir: &Path, files: &[(PathBuf, Vec<u8>)], damage: impl FnOnce(&[PathBuf])) -> Vec<u64> {
     for (path, bytes) in files {
-        let path = dir.path().join(path);
+        let path = dir.join(path);
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, bytes)).unwrap();
     }
-    damage(&segment_files(dir.path()));
-    let server = Server::start(dir.path(), MIB);
+    damage(&segment_files(dir));
+    let server = Server::start(dir, MIB);
     let mut client = server.connect(TOPIC);
     let (producer, last) = client.open_producer("p").unwrap();
     client.publish(producer, MESSAGES..MESSAGES + 1);
@@ -98,4 +101,14 @@ fn broker_starts_with_destroyed_segment_and_keeps_other_messages() {
     assert_eq!(lost_after(&files, |segments| edit(&segments[1], Vec::clear)), second);
     let truncated = lost_after(&files, |segments| edit(&segments[0], |bytes| bytes.truncate(position(bytes, 10))));
     assert_eq!(truncated, first[10..]);
+}
+
+#[test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+fn bad_sector_in_broker_segment_loses_only_its_messages() {
+    let files = prepare(tempfile::tempdir().unwrap().path());
+    let zeroed = lost_after(&files, |segments| edit(&segments[0], |bytes| bytes[8192..12_288].fill(0)));
+    let mut disk = FaultyDisk::new();
+    assert_eq!(lost_in(&disk.root(), &files, |segments| disk.spoil(&segments[0], 8192)), zeroed);
+    assert!(!zeroed.is_empty());
 }

@@ -27,8 +27,7 @@ const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
 const STALL_MAX: Duration = Duration::from_secs(120);
 /// Time without a connection after which that time starts again. A saturated link breaks and returns sooner.
 const OUTAGE_MIN: Duration = Duration::from_secs(60);
-const FREE_BYTES_MIN: u64 = 100 << 20;
-/// Share of `outbox.max_bytes` that must be left for new events.
+/// Share of the outbox's capacity that must be left for new events.
 const ROOM_MIN: f64 = 0.2;
 /// Time for which a write may wait for the disk, in seconds.
 const DISK_WAIT_S_MAX: f64 = 30.0;
@@ -269,10 +268,14 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
             "commits take over a second; the card may be worn",
         ));
     }
-    if let Some(free) = free_bytes.filter(|free| *free < FREE_BYTES_MIN) {
+    let room = gateway.outbox.room();
+    if let Some(free) = free_bytes.filter(|_| room.is_disk_nearly_full) {
         found.push(Problem::warning("disk-full", "The disk is nearly full", format!("{} MiB are free", free >> 20)));
-    } else if let Some((_, room)) = samples.of("outbox_room_ratio").find(|(_, room)| *room < ROOM_MIN) {
-        let detail = format!("{:.0}% of outbox.max_bytes is left for new events", room * 100.0);
+    } else if room.ratio < ROOM_MIN {
+        let detail = format!(
+            "{:.0}% is left for new events; the limit is outbox.max_bytes, a lane's max_bytes or the disk",
+            room.ratio * 100.0
+        );
         found.push(Problem::warning("disk-full", "The outbox is nearly full", detail));
     }
     found

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::journal::frame::{self, HEADER_LEN, Header, SegmentEnd};
 use crate::journal::segment;
+use crate::testing::FaultyDisk;
 
 #[derive(Clone, Debug)]
 enum Harm {
@@ -169,4 +170,21 @@ async fn journal_of_newer_format_is_rejected_and_left_unchanged() {
     let opened = Journal::open(dir.path(), roomy(), meter(), |_| {});
     assert!(matches!(&opened, Err(OpenError::Version { version: 2, .. })), "{opened:?}");
     assert_eq!(segment::list(dir.path()).unwrap(), before);
+}
+
+#[tokio::test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+async fn journal_loses_only_the_records_on_a_bad_sector() {
+    let mut disk = FaultyDisk::new();
+    let dir = disk.root().join("journal");
+    let held = fill(&dir).await;
+    disk.unplug();
+    let opened = Journal::open(&dir, roomy(), meter(), |_| {});
+    assert!(opened.as_ref().is_err_and(|e| e.to_string().contains("the whole disk is failing")), "{opened:?}");
+    disk.repair();
+    // This page lies within the first record.
+    disk.spoil(&dir.join(segment::name(held[0].0)), 4096);
+    let (journal, found) = open(&dir, roomy());
+    assert_eq!(found.iter().map(|r| number_of(r).unwrap()).collect::<Vec<_>>(), Vec::from_iter(1..80));
+    journal.close().await;
 }

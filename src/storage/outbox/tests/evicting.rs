@@ -563,3 +563,20 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
         assert_eq!(there.len() as u64 + lost(&outbox), status.last, "seed {seed}, round {round}: {status:?}");
     }
 }
+
+#[tokio::test]
+async fn room_follows_the_limit_of_a_lane_and_counts_delivered_events_as_free() {
+    let (_dir, mut config) = config(&["a"]);
+    config.outbox.max_bytes = 16 << 20;
+    config.lanes[0].on_full = OnFull::Refuse;
+    config.lanes[0].max_bytes = Some(6 << 20);
+    let outbox = open(&config);
+    let reader = outbox.reader("a").unwrap();
+    reader.retain_confirmed(Duration::from_secs(3600));
+    assert!(outbox.room().ratio > 0.9, "{:?}", outbox.room());
+    let writer = outbox.writer("a").unwrap();
+    while writer.append((0..100).map(event).collect()).await.is_ok() {}
+    assert!(outbox.room().ratio < 0.1, "{:?}", outbox.room());
+    reader.confirm(reader.last_durable());
+    assert!(outbox.room().ratio > 0.6, "{:?}", outbox.room());
+}

@@ -1,5 +1,6 @@
 //! Tests the outbox end to end.
 
+mod bad_sectors;
 mod damage;
 mod dead_lettering;
 mod disk;

@@ -1,0 +1,42 @@
+//! Measures how close the outbox is to rejecting or evicting events.
+
+use std::sync::Arc;
+
+use super::disk_budget::DiskBudget;
+use super::lane::OutboxLane;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Room {
+    /// The fraction of the outbox's capacity that is left for new events, or that of a lane's `max_bytes` if it is less.
+    ///
+    /// The capacity is `outbox.max_bytes`, or what the file system allows if that is less.
+    pub ratio: f64,
+    pub is_disk_nearly_full: bool,
+}
+
+impl Room {
+    /// Measures the room. Delivered events count as free space, because they yield to new ones.
+    pub(super) fn measure(budget: &DiskBudget, lanes: &[Arc<OutboxLane>]) -> Self {
+        let mut all_delivered = 0;
+        let mut lane_ratio = 1.0_f64;
+        for lane in lanes {
+            let (used, delivered) = used_and_delivered_bytes(lane);
+            all_delivered += delivered;
+            if let Some(max) = lane.bytes_max() {
+                lane_ratio = lane_ratio.min(max.saturating_sub(used - delivered) as f64 / max as f64);
+            }
+        }
+        Self {
+            ratio: budget.free_ratio(all_delivered).min(lane_ratio),
+            is_disk_nearly_full: budget.is_disk_nearly_full(all_delivered),
+        }
+    }
+}
+
+/// Returns the disk space of all the lane's segments, and that of the segments that could be deleted now.
+fn used_and_delivered_bytes(lane: &OutboxLane) -> (u64, u64) {
+    let state = lane.state();
+    let full = state.segments.iter().take(state.segments.len().saturating_sub(usize::from(state.active)));
+    let delivered = full.filter(|s| s.summary.last <= state.cursor.confirmed() && !state.stuck.contains(&s.first));
+    (state.segments.iter().map(|s| s.disk).sum(), delivered.map(|s| s.disk).sum())
+}
