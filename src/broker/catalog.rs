@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use serde::de::DeserializeOwned;
@@ -145,13 +145,25 @@ impl JournaledState for Table {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CatalogError {
+    #[error(transparent)]
+    Journal(#[from] OpenError),
+    #[error(
+        "the broker's catalog in {} has a record that this Tidegate does not know: {reason}; run the Tidegate that \
+         wrote it", dir.display()
+    )]
+    UnknownRecord { dir: PathBuf, reason: serde_json::Error },
+}
+
 /// The table, and the bytes that each role has added to it since the start.
 pub struct Catalog(PersistentState<Table>, Mutex<HashMap<String, u64>>);
 
 impl Catalog {
     /// Reads the journal in `dir`, and locks it against other processes. Blocks.
-    pub fn open(dir: &Path, clock: &Clock) -> Result<Self, OpenError> {
+    pub fn open(dir: &Path, clock: &Clock) -> Result<Self, CatalogError> {
         let mut table = Table::default();
+        let mut unknown = None;
         let metrics = JournalMetricsFamily::new(&Metrics::default()).of("broker");
         // Twice the limit, because changes to existing rows are never refused.
         let journal =
@@ -161,9 +173,13 @@ impl Catalog {
                 metrics,
                 |record| match serde_json::from_slice::<Vec<Change>>(record) {
                     Ok(changes) => table.apply(&changes),
-                    Err(reason) => tracing::error!(%reason, "skipping an unknown record in the broker's catalog"),
+                    Err(reason) => unknown = Some(reason),
                 },
             )?;
+        // The next compaction would drop a record that was skipped.
+        if let Some(reason) = unknown {
+            return Err(CatalogError::UnknownRecord { dir: dir.to_owned(), reason });
+        }
         let timeline = RunningTimeline::resume(&TimelineState::default(), clock);
         Ok(Self(PersistentState::new(table, journal, timeline), Mutex::default()))
     }

@@ -5,6 +5,7 @@ mod doctor;
 mod doctor_pulsar;
 mod man_pages;
 mod outbox;
+mod quarantine;
 mod reload;
 mod service_manager;
 mod support_bundle;

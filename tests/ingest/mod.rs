@@ -8,3 +8,4 @@ mod http;
 mod modbus;
 mod payloads;
 mod presets;
+mod third_parties;

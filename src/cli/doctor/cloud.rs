@@ -72,6 +72,12 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
             Check::blocking("database", move || database_findings(&table.url, clickhouse::check(&table)))
         }
     }));
+    let is_in_sink = |dir: &PathBuf| {
+        config.sinks.iter().any(|sink| matches!(sink, Sink::Files(files) if dir.starts_with(&files.dir)))
+    };
+    if let Some(dir) = config.history_dir().filter(|dir| !is_in_sink(dir)) {
+        checks.push(Check::blocking("disk", move || disk::quarantined(&dir)));
+    }
     checks.push(file_permissions(&config));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::finding::Finding;
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
+use tidegate_common::sys::quarantine;
 
 const NAME: &str = "disk";
 
@@ -45,6 +46,7 @@ pub fn check(target: &DiskTarget) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(check_file_system(target, &existing_dir));
     findings.push(check_free_space(target, &existing_dir));
+    findings.extend(quarantined(&target.dir));
     findings.push(match measure(&existing_dir) {
         Ok(speed) => latency_finding(&existing_dir, speed),
         // Without write permission, the other findings are still useful.
@@ -122,19 +124,38 @@ const ENTRIES_MAX: usize = 100_000;
 
 /// Returns the total size of the files below `dir`, counting at most [`ENTRIES_MAX`] entries.
 pub fn used_bytes(dir: &Path) -> u64 {
-    let (mut open, mut bytes, mut seen) = (vec![dir.to_owned()], 0, 0);
+    let mut bytes = 0;
+    for_each_file(dir, |_, length| bytes += length);
+    bytes
+}
+
+/// Returns a warning for each quarantined file below `dir`.
+pub fn quarantined(dir: &Path) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for_each_file(dir, |path, _| {
+        if quarantine::is_quarantined(path) {
+            let what = format!("{} could not be read, and was quarantined", path.display());
+            let remedy = "check the disk and the log, then restore the file or delete it";
+            findings.push(Finding::warning(NAME, what, "Tidegate runs without its content", remedy));
+        }
+    });
+    findings
+}
+
+/// Passes the path and the size of each file below `dir` to `take`. Stops after [`ENTRIES_MAX`] entries.
+fn for_each_file(dir: &Path, mut take: impl FnMut(&Path, u64)) {
+    let (mut open, mut seen) = (vec![dir.to_owned()], 0);
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             seen += 1;
             match entry.metadata() {
-                _ if seen > ENTRIES_MAX => return bytes,
+                _ if seen > ENTRIES_MAX => return,
                 Ok(meta) if meta.is_dir() => open.push(entry.path()),
-                Ok(meta) => bytes += meta.len(),
+                Ok(meta) => take(&entry.path(), meta.len()),
                 Err(_) => {}
             }
         }
     }
-    bytes
 }
 
 /// Measured latency of small writes, including the sync.

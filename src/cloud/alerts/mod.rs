@@ -23,7 +23,7 @@ use crate::history::batch::Batch;
 use crate::history::follower::{BatchObserver, NewestMs};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::history::{AlertRule, NotifyFormat, Receiver, When};
 
@@ -94,16 +94,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Alerts {
-    /// Loads the state from `dir`. Blocks on disk I/O.
+    /// Loads the state from `dir`. Without it, alerts fire anew and nothing is silenced. Blocks on disk I/O.
     pub fn open(dir: &Path, config: &CloudConfig, clock: Clock) -> Self {
         let (path, rules, receivers) = (dir.join(FILE), config.alert_rules(), config.receivers.clone());
-        let saved = files::read_regular(&path, FILE_BYTES_MAX).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let mut engine: Engine = saved.unwrap_or_else(|error| {
-            if error.kind() != std::io::ErrorKind::NotFound {
-                tracing::error!(file = %path.display(), %error, "cannot read the state of alerts; they fire anew, and silences are lost");
-            }
-            Engine::default()
-        });
+        let saved = quarantine::load(&path, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
+        let mut engine: Engine = saved.unwrap_or_default();
         engine.restore(&rules, receivers.iter().map(|receiver| receiver.name.as_str()), clock.unix_ms());
         Self {
             path,

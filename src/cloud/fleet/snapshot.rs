@@ -20,7 +20,7 @@ use super::state::ControlState;
 use super::{Control, REPORTS, SharedState};
 use crate::topics::Bookmark;
 use tidegate_common::observe::log_throttle::LogThrottle;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::request::AnswerPart;
 
@@ -99,7 +99,8 @@ impl Snapshot {
         match File::open(path).and_then(decode) {
             Ok(snapshot) => return Some(snapshot),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(file = %path.display(), %error, "ignoring the snapshot of the reports"),
+            // It may hold the last report of a gateway that has been offline for longer than the broker retains it.
+            Err(error) => quarantine::keep(path, error),
         }
         None
     }

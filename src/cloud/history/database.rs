@@ -10,14 +10,16 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Result, params};
 
+use super::HistoryError;
 use super::batch::{Batch, Bucket, DeviceBatch, SeriesBatch};
 use super::block::{self, SLOTS};
 use tidegate_common::sys::files;
+use tidegate_common::sys::quarantine::{self, QuarantineError};
 use tidegate_config::history::History as Settings;
 
 const FILE: &str = "history.db";
-/// A database with another version is derived again.
-const VERSION: i64 = 2;
+/// A database with another version stays as it is, and history stops.
+pub const VERSION: i64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
 /// The step of each resolution and how long it is kept at most, in milliseconds.
@@ -77,29 +79,29 @@ pub fn is_damage(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
 }
 
-/// Deletes the database, so that the next one is derived from the stored events.
-pub fn delete(dir: &Path) -> std::io::Result<()> {
-    ["-wal", ""].into_iter().try_for_each(|end| files::remove_if_exists(&dir.join(format!("{FILE}{end}"))))
+/// Moves a damaged database away, so that the next one is derived from the stored events. It may be the only copy of
+/// what they no longer hold.
+pub fn quarantine(dir: &Path, damage: &rusqlite::Error) -> Result<(), QuarantineError> {
+    quarantine::try_keep(&dir.join(FILE), &["-wal"], damage)
 }
 
 impl Database {
-    pub fn open(dir: &Path, settings: &Settings) -> Result<Self> {
+    pub fn open(dir: &Path, settings: &Settings) -> Result<Self, HistoryError> {
         let sql = Connection::open(dir.join(FILE))?;
         sql.set_prepared_statement_cache_capacity(32);
         // An exclusive lock needs no shared memory, which a network file system lacks.
+        sql.execute_batch("pragma locking_mode = exclusive")?;
+        let version: i64 = sql.query_row("pragma user_version", [], |row| row.get(0))?;
+        let is_new = version == 0 && sql.query_row("select count(*) = 0 from sqlite_schema", [], |row| row.get(0))?;
+        if !is_new && version != VERSION {
+            return Err(HistoryError::Version { path: dir.join(FILE), version });
+        }
         sql.execute_batch(
-            "pragma locking_mode = exclusive; pragma journal_mode = wal; pragma synchronous = normal; \
-             pragma cache_size = -32768; pragma journal_size_limit = 4194304; pragma temp_store = memory; begin",
+            "pragma journal_mode = wal; pragma synchronous = normal; pragma cache_size = -32768; \
+             pragma journal_size_limit = 4194304; pragma temp_store = memory; begin",
         )?;
-        match sql.query_row("pragma user_version", [], |row| row.get(0))? {
-            0 => sql.execute_batch(&format!("{SCHEMA} pragma user_version = {VERSION}"))?,
-            VERSION => {}
-            _ => {
-                return Err(rusqlite::Error::SqliteFailure(
-                    rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOTADB),
-                    None,
-                ));
-            }
+        if is_new {
+            sql.execute_batch(&format!("{SCHEMA} pragma user_version = {VERSION}"))?;
         }
         let (entries, gateways) =
             sql.query_row("select coalesce(sum(entries), 0), count(*) from gateways", [], |row| row.try_into())?;

@@ -8,7 +8,7 @@ use super::database::{self, Database, Extent};
 use super::{History, HistoryError};
 use crate::store::stored::{self, StoredEvent, StoredFile};
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::random;
+use tidegate_common::sys::{quarantine, random};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
@@ -53,12 +53,14 @@ pub fn run(history: &History, observer: &dyn BatchObserver, pause: &dyn Fn(Durat
         let follower = Follower { history, observer, pause, open: Vec::new(), listed: None, committed, trimmed: None };
         let ended = follower.follow(&mut backoff);
         *history.database() = None;
-        let Err(error) = ended else { return };
-        if matches!(&error, HistoryError::Database(error) if database::is_damage(error)) {
-            tracing::error!(%error, "the history is damaged or of another version; deriving it again from the stored events");
-            // The next attempt reports a file that stays.
-            let _ = database::delete(&history.dir);
-        } else if history.progress().problem.is_none() {
+        let Err(mut error) = ended else { return };
+        if let HistoryError::Database(damage) = &error
+            && database::is_damage(damage)
+            && let Err(failure) = database::quarantine(&history.dir, damage)
+        {
+            error = failure.into();
+        }
+        if history.progress().problem.is_none() {
             tracing::warn!(%error, "history has stopped; it catches up once it can");
         }
         history.set_progress(|progress| progress.problem = Some(error.to_string()));
@@ -93,6 +95,8 @@ impl Follower<'_> {
         let has_rotated = !open.iter().map(StoredFile::key).eq(self.open.iter().map(StoredFile::key));
         let mut files: Vec<_> = open.iter().filter(|file| !self.open.contains(file)).cloned().collect();
         if has_rotated || self.listed.is_none_or(|at| at.elapsed() > LIST_INTERVAL) {
+            let quarantined = quarantine::list(&history.dir).iter().map(|path| path.display().to_string()).collect();
+            history.set_progress(|progress| progress.quarantined = quarantined);
             files = stored::all_files(&history.sink_dir)?;
             history.with(|database| database.keep_files(&files.iter().map(StoredFile::key).collect()))?;
             self.listed = Some(Instant::now());

@@ -15,6 +15,7 @@ use serde::Serialize;
 use self::database::Database;
 use crate::store::stored::{self, StoredFile};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
 
 pub mod batch;
@@ -22,6 +23,7 @@ mod block;
 mod database;
 pub mod follower;
 pub mod query;
+mod senml;
 pub mod series;
 #[cfg(test)]
 mod tests;
@@ -32,6 +34,14 @@ pub enum HistoryError {
     Database(#[from] rusqlite::Error),
     #[error("cannot read the stored events: {0}")]
     Files(#[from] std::io::Error),
+    #[error(
+        "{} has schema version {version}, but this Tidegate reads only version {}; run the Tidegate that wrote it, or \
+         move the file and its -wal file away to derive history from the stored events",
+        path.display(), database::VERSION
+    )]
+    Version { path: PathBuf, version: i64 },
+    #[error("the history's database is damaged: {0}")]
+    Quarantine(#[from] QuarantineError),
     #[error("the history is not available: {0}")]
     Closed(String),
 }
@@ -55,6 +65,8 @@ pub struct Progress {
     /// History has all events that were stored before this time, in Unix milliseconds.
     pub complete_ms: Option<i64>,
     pub problem: Option<String>,
+    /// The files of history and alerts that could not be read. History has started without them.
+    pub quarantined: Vec<String>,
 }
 
 /// Whole frames of a stored file.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::senml;
 use crate::store::stored::{StoredEvent, Text, text};
 use tidegate_common::event::Timestamp;
 use tidegate_config::series::SeriesRule;
@@ -41,7 +42,7 @@ pub struct Reading<'r> {
     pub value: Value,
 }
 
-type Members<'j> = BTreeMap<Text<'j>, &'j RawValue>;
+pub(super) type Members<'j> = BTreeMap<Text<'j>, &'j RawValue>;
 
 /// Returns `false` for Tidegate's own events, such as probes.
 pub fn is_about_device(event: &StoredEvent<'_>) -> bool {
@@ -77,6 +78,7 @@ pub fn readings(event: &StoredEvent<'_>, time: Timestamp, take: &mut dyn FnMut(R
         walk.name = start_of_names(event, rule, is_single);
         match &top {
             Some(top) => walk.object(top, 0),
+            None if walk.senml(data, text(&event.datacontenttype)) => {}
             None => walk.value(data, 0),
         }
     }
@@ -213,6 +215,30 @@ impl Walk<'_, '_> {
             }
             self.value(value.get(), 1);
         }
+        true
+    }
+
+    /// Takes the values of a SenML pack. Returns `false` if the data is not one.
+    fn senml(&mut self, data: &str, content_type: &str) -> bool {
+        if !data.starts_with("[{") {
+            return false;
+        }
+        let mut records: Vec<&RawValue> = serde_json::from_str(data).unwrap_or_default();
+        records.truncate(READINGS_MAX);
+        let objects: Vec<_> = records.iter().filter_map(|record| members(record.get())).collect();
+        if !senml::is_pack(content_type, &objects) {
+            return false;
+        }
+        let length = self.name.len();
+        senml::resolve(&records, self.time, |measurement| {
+            self.push('.', &measurement.name);
+            self.time = measurement.time;
+            self.unit = measurement.unit;
+            if !self.name.is_empty() {
+                self.value(&measurement.json, 1);
+            }
+            self.name.truncate(length);
+        });
         true
     }
 

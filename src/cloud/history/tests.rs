@@ -165,7 +165,7 @@ fn values_and_devices_expire() {
 }
 
 #[test]
-fn damaged_database_is_derived_again() {
+fn damaged_database_is_quarantined_and_derived_again() {
     let rig = Rig::new(Settings::default());
     rig.store([event("g", "d", rig.start - HOUR, json!({"a": 1}))]);
     let before = rig.series("d", (DAY, 0));
@@ -173,4 +173,5 @@ fn damaged_database_is_derived_again() {
     fs::write(rig.dir.path().join("history.db"), [7; 8192]).unwrap();
     rig.store([]);
     assert_eq!((rig.series("d", (DAY, 0)), before[0]["text"].as_str()), (before.clone(), Some("1")));
+    assert_eq!(fs::read(rig.dir.path().join("history.db.quarantined-1")).unwrap(), [7; 8192]);
 }

@@ -31,6 +31,7 @@ pub struct StoredEvent<'l> {
     #[serde(rename = "type")]
     ty: Option<Text<'l>>,
     time: Text<'l>,
+    pub datacontenttype: Option<Text<'l>>,
     #[serde(default)]
     pub extensions: Extensions<'l>,
     pub data: Option<&'l RawValue>,

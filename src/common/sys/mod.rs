@@ -18,6 +18,7 @@ pub mod per_sender;
 pub mod polls;
 #[cfg(any(test, feature = "testing"))]
 pub mod proptest_runs;
+pub mod quarantine;
 pub mod random;
 mod retry;
 pub mod run;

@@ -31,6 +31,8 @@ function pager(offset, { total, page }) {
   return total > page && h("div", { class: "tools" }, button("back", "Previous", { disabled: !offset }), button("on", "Next", { disabled: offset + page >= total }), h("span", { class: "soft" }, `${number(offset + 1)}–${number(Math.min(total, offset + page))} of ${number(total)}`));
 }
 
+const quarantined = ({ quarantined: files }) => files.length > 0 && `Old values or silences may be missing, because ${files.join(", ")} could not be read. Restore a backup, or delete the file.`;
+
 export function devices(view, _, query) {
   const search = field("Search devices or gateways", { id: "search", type: "search", value: query.get("name") ?? "" });
   const section = h("section", {}, h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), search), h("div", { id: "notes" }), h("div", { id: "devices" }));
@@ -50,7 +52,7 @@ export function devices(view, _, query) {
     show($("shown"), answer.total ? number(answer.total) : "");
     const crowded = answer.crowded.length > 0 && `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
     const start = !answer.total && !name && [h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"), h("pre", {}, h("code", {}, EXAMPLE))];
-    show($("notes"), notes(answer.problem, behind(answer), crowded), start);
+    show($("notes"), notes(answer.problem, behind(answer), crowded, quarantined(answer)), start);
     show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
   };
   return { look, everyMs: 2000 };
@@ -129,7 +131,7 @@ function drawHead(chart, range) {
   const offset = chart.clock_offset_ms;
   show($("title"), chart.device || "(no name)", " ", h("small", {}, chart.node && ["on ", link("nodes", chart.node), ", "], "last event ", ago(chart.seen_ms, serverNow)));
   show($("ranges"), Object.entries(RANGES).map(([label, ms]) => button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) })));
-  show($("notes"), notes(chart.problem, behind(chart), offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`));
+  show($("notes"), notes(chart.problem, behind(chart), quarantined(chart), offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`));
   for (const id of ["from", "to"]) if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
   $("commands-part").hidden = !chart.node;
 }

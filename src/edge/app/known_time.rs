@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 
 /// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`] as text of fixed
 /// width.
@@ -23,6 +23,7 @@ const SAVE_AFTER_MS: u64 = 600_000;
 
 /// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible time.
 pub(super) fn restore(data_dir: &Path, clock: &Clock) {
+    quarantine::keep_if_unreadable(&data_dir.join(FILE));
     let text = files::read_text_prefix(&data_dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
     let mut numbers = text.split_whitespace().map(|number| number.parse::<i64>().unwrap_or(0));
     let [own_ms, estimate_ms, confirmed_ms] =

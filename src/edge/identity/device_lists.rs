@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::devices_file::{self, Device};
 use super::devices_file_guard::LoadedDevices;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 
 /// The file in `node.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
 const FILE: &str = "device-lists";
@@ -44,8 +44,7 @@ impl DeviceLists {
     /// Reads the stored lists, with blocking I/O. The cloud sends damaged ones again.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let stored =
-            files::read_regular(&path, FILE_BYTES_MAX).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let stored = quarantine::load(&path, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
         Self { path: Some(path), lists: Mutex::new(stored.unwrap_or_default()) }
     }
 

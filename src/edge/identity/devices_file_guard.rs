@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::device_lists::DeviceLists;
 use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::permissions::is_valid_name;
 
 /// Name of the file in `node.data_dir` that remembers which devices have been listed, so that removals can be detected.
@@ -57,6 +57,7 @@ impl DevicesFileGuard {
     /// Reads the previously seen device names from `data_dir`, with blocking I/O. A missing file counts as empty.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(NAME);
+        quarantine::keep_if_unreadable(&path);
         let noted = std::fs::read(&path).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
         Self {
             record_path: Some(path),

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::state::State;
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 use tidegate_config::edge::Node;
 use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
 use tidegate_downlink::agent::gateway_key;
@@ -70,6 +70,12 @@ impl Store {
         // Serializing strings and numbers cannot fail.
         let json = serde_json::to_string(&Content { format: FORMAT, settings: state.settings(), state });
         let text = joined::file_text(&json.unwrap_or_default());
+        if let Err(error) = joined::read_file(&self.dir)
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            // No copy is intact, but the gateway's key may still be legible.
+            FILES.iter().for_each(|name| quarantine::keep(&self.dir.join(name), &error));
+        }
         let mut names = FILES;
         // A damaged copy comes first, so that one is intact at any time.
         names.sort_by_cached_key(|name| joined::read_copy(&self.dir.join(name)).is_ok());
@@ -97,10 +103,10 @@ impl Store {
         self.write(JOIN_TOKEN_FILE, &format!("{}\n", token.reveal()))
     }
 
-    /// Returns the key in `gateway.key`, if it is valid.
+    /// Returns the key in `gateway.key`, if it is valid. Otherwise quarantines the file, which joining overwrites.
     pub fn key(&self) -> Option<String> {
-        let pem = files::read_regular(&self.dir.join(gateway_key::FILE), FILE_BYTES_MAX).ok()?;
-        String::from_utf8(pem).ok().filter(|pem| SecretKey::from_pem(pem.as_bytes()).is_ok())
+        let parse = |pem: &[u8]| SecretKey::from_pem(pem).map(|_| String::from_utf8_lossy(pem).into_owned());
+        quarantine::load(&self.dir.join(gateway_key::FILE), FILE_BYTES_MAX, parse)
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), String> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::running_version;
 use super::state::UpgradeState;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::hash::{Hash, Hasher};
 
 const STATE: &str = "state";
@@ -34,18 +34,28 @@ impl Programs {
 
     /// Reads the state. A missing or damaged file counts as no upgrade at all.
     pub fn state(&self) -> UpgradeState {
-        let bytes = files::read_regular(&self.0.join(STATE), STATE_BYTES_MAX).unwrap_or_default();
-        serde_json::from_slice(&bytes).unwrap_or_default()
+        self.read_state().unwrap_or_default()
+    }
+
+    fn read_state(&self) -> io::Result<UpgradeState> {
+        match files::read_regular(&self.0.join(STATE), STATE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(UpgradeState::default()),
+            bytes => Ok(serde_json::from_slice(&bytes?)?),
+        }
     }
 
     /// Changes the state durably, and returns it. The launcher and its child take turns.
     pub fn update(&self, change: impl FnOnce(&mut UpgradeState)) -> io::Result<UpgradeState> {
         files::create_dir_durable(&self.0)?;
         let _turn = files::lock_dir(&self.0)?;
-        let before = self.state();
+        let read = self.read_state();
+        let before = read.as_ref().cloned().unwrap_or_default();
         let mut state = before.clone();
         change(&mut state);
         if state != before {
+            if let Err(error) = read {
+                quarantine::keep(&self.0.join(STATE), error);
+            }
             files::replace(&self.0.join(STATE), &serde_json::to_vec(&state)?)?;
         }
         Ok(state)
@@ -65,9 +75,10 @@ impl Programs {
         files::replace_private(&self.path(hash), program, 0o700)
     }
 
-    /// Deletes the programs that the state does not name.
+    /// Deletes the programs that the state does not name, unless the state cannot be read.
     pub fn prune(&self) {
-        let kept: Vec<PathBuf> = self.state().files().map(|hash| self.path(hash)).collect();
+        let Ok(state) = self.read_state() else { return };
+        let kept: Vec<PathBuf> = state.files().map(|hash| self.path(hash)).collect();
         let all = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let unused =
             all.filter(|file| !file.file_name().to_string_lossy().starts_with(STATE) && !kept.contains(&file.path()));
@@ -105,5 +116,24 @@ pub fn hash_of(file: &Path) -> io::Result<Hash> {
         }
         hasher.update(bytes);
         reader.consume(count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_upgrade_state_costs_neither_programs_nor_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let programs = Programs::of(dir.path());
+        let hash = Hasher::default().hash();
+        programs.add(hash, b"").unwrap();
+        let later = r#"{"candidate":"of a later version"}"#;
+        fs::write(programs.0.join(STATE), later).unwrap();
+        programs.prune();
+        assert!(programs.is_intact(hash));
+        programs.update(|state| state.failed_starts = 1).unwrap();
+        assert_eq!(fs::read_to_string(programs.0.join("state.quarantined-1")).unwrap(), later);
     }
 }

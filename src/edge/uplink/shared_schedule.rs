@@ -17,11 +17,13 @@ use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
 use tidegate_common::net::{ByteCounter, DataLimit};
 use tidegate_common::observe::status::{Traffic, TrafficSource};
 use tidegate_common::sys::clock::{Clock, LocalTime};
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_config::{EdgeConfig, edge};
 
 /// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
+/// Enough for thousands of lanes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Minimum time between two writes of [`FILE`].
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -260,11 +262,7 @@ impl ScheduleState {
     /// Loads the saved data usage. Blocking is acceptable, because this reads a few hundred bytes once.
     fn load_usage(&mut self, data_dir: &Path) {
         let file = data_dir.join(FILE);
-        let read = std::fs::read(&file).ok().map(|text| serde_json::from_slice::<Usage>(&text));
-        let usage = read.transpose().unwrap_or_else(|e| {
-            tracing::warn!(file = %file.display(), reason = %e, "cannot read the uplink's saved data usage counters; counting from 0");
-            None
-        });
+        let usage = quarantine::load(&file, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
         let Usage { link, lanes } = usage.unwrap_or_default();
         (self.link.used, self.saved, self.file) = (link, lanes, Some(file));
     }

@@ -46,6 +46,7 @@ pub use shared::QUEUE_BYTES_MAX;
 use log::Log;
 use shared::SharedJournal;
 use tidegate_common::sys::files::{self, DirLock};
+use tidegate_common::sys::quarantine;
 use tidegate_common::sys::tasks;
 use writer::Writer;
 
@@ -168,6 +169,10 @@ impl Journal {
         let failed = |e: std::io::Error| OpenError::Io { dir: dir.to_owned(), reason: e.to_string() };
         files::create_dir_durable(dir).map_err(failed)?;
         let lock = DirLock::claim(dir).map_err(failed)?.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
+        // Recovery would take such segments for damaged, and only the last few of those are kept.
+        for number in segment::list(dir).map_err(failed)?.0 {
+            quarantine::keep_if_unreadable(&dir.join(segment::name(number)));
+        }
         let restored = recovery::recover(dir, each)?;
         metrics.damaged.inc_by(restored.damaged);
         let shared = Arc::new(SharedJournal::new(settings.clone(), metrics.clone()));

@@ -14,7 +14,7 @@ use super::runs::Run;
 use super::usage::UsageSummary;
 use super::{OpenError, Seq};
 use crate::bad_sectors;
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
@@ -31,6 +31,7 @@ pub const FORMAT: u32 = 3;
 
 const RESERVE: &str = "reserve";
 const RUNS: &str = "runs";
+const ROUTES: &str = "routes";
 const SUMMARY: [&str; 2] = ["seal", "seal.copy"];
 const LOSS_LOG: &str = "ledger";
 
@@ -167,6 +168,13 @@ fn has_segments(dir: &Path) -> bool {
         .any(|segment| super::segment::parse_dir_name(&segment.file_name().to_string_lossy()).is_some())
 }
 
+/// Quarantines the lane's files that the disk cannot read. They count as empty, and would be overwritten.
+pub fn quarantine_unreadable_files(lane_dir: &Path) {
+    for name in [RESERVE, RUNS, ROUTES, LOSS_LOG] {
+        quarantine::keep_if_unreadable(&lane_dir.join(name));
+    }
+}
+
 /// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
 pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
     unframe(&bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?)
@@ -196,7 +204,7 @@ impl RoutesFile {
     }
 
     pub(super) fn in_lane(lane_dir: &Path) -> Self {
-        Self(lane_dir.join("routes"))
+        Self(lane_dir.join(ROUTES))
     }
 
     /// Returns whether the lane was ever connected. The uplink saves its route before it sends.

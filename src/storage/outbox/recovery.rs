@@ -16,7 +16,7 @@ use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::maintenance::KEEP_BYTES_MAX;
-use super::metadata::{LANE_BYTES, SegmentSummary, is_damage, read_runs, write_loss_log};
+use super::metadata::{LANE_BYTES, SegmentSummary, is_damage, quarantine_unreadable_files, read_runs, write_loss_log};
 use super::metrics::LaneMetrics;
 use super::runs::{RunId, Runs};
 use super::segment;
@@ -58,6 +58,7 @@ pub fn open_lane(
     let failed = |what: &str, e: io::Error| OpenError(format!("lane {name}: cannot {what} {}: {e}", dir.display()));
     files::create_dir_durable(&dir).map_err(|e| failed("create", e))?;
     remove_leftovers(&dir).and_then(|()| eviction::recover_thinning(&dir)).map_err(|e| failed("clean up", e))?;
+    quarantine_unreadable_files(&dir);
     let mut found = scan_lane(&dir, settings.tag).map_err(|e| failed("read", e))?;
     remove_evicted(&dir, &mut found);
     let (checkpoint, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;

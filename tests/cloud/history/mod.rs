@@ -3,6 +3,8 @@
 mod alerts;
 mod exports;
 mod retention;
+mod senml;
+mod unreadable_state;
 
 use std::time::{Duration, Instant};
 

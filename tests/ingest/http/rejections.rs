@@ -69,9 +69,7 @@ async fn request_with_events_for_two_lanes_returns_400() {
 #[tokio::test]
 async fn invalid_ingest_query_parameters_are_rejected() {
     let server = HttpServer::start(|_| {});
-    for (query, word) in
-        [("tpye=x", "\"tpye\""), ("type=", "\"type\""), ("type=a&type=b", "twice"), ("type=%FF", "UTF-8")]
-    {
+    for (query, word) in [("type=", "\"type\""), ("type=a&type=b", "twice"), ("type=%FF", "UTF-8")] {
         let detail = server.post(&format!("/v1/events?{query}"), JSON, "1").await.problem(400, "bad-request");
         assert!(detail.contains(word), "{detail}");
     }

@@ -43,6 +43,32 @@ fn a_quantity_that_names_itself_is_the_same_at_any_position() {
 }
 
 #[test]
+fn senml_base_fields_apply_to_the_later_records() {
+    let pack = r#"[{"bn":"a/","bt":1.7672688e9,"bu":"Cel","bv":20,"n":"t","v":1.5},{"n":"t","t":-0.25,"v":2},
+        {"bn":"b/","bv":0,"n":"t","u":"K","v":293.10},{"bt":0,"n":"on","t":-60,"vb":true},{"n":"raw","vd":"aGk"},
+        {"bn":"meter","bs":1000,"u":"W","v":5,"s":7},{"bn":"only-base","bv":3}]"#;
+    let expected = [
+        "a/t=21.5 Cel at 1767268800000",
+        "a/t=22 Cel at 1767268799750",
+        "b/t=293.10 K at 1767268800000",
+        "b/on=true Cel at 1767225540000",
+        "meter.sum=1007",
+        "meter=5 W",
+    ];
+    assert_eq!(of("reading", "", pack), expected);
+}
+
+#[test]
+fn senml_record_that_cannot_be_understood_ends_its_pack() {
+    let declared = r#""datacontenttype":"Application/SenML+JSON; charset=utf-8","#;
+    for record in [r#"{"bver":11}"#, r#"{"factor_":10}"#, r#"{"bv":"10"}"#, "7"] {
+        let pack = format!(r#"[{{"n":"a","v":1,"vendor":2}},{record},{{"n":"b","v":2}}]"#);
+        assert_eq!(of("reading", declared, &pack), ["a=1"], "{record}");
+    }
+    assert_eq!(of("reading", "", r#"[{"n":"a","v":1,"vendor":2}]"#), ["a=1", "a.vendor=2"], "this is not SenML");
+}
+
+#[test]
 fn sparkplug_metrics_are_named_and_keep_their_time_and_unit() {
     let data = r#"{"message":"DBIRTH","group":"g","node":"n","device":"oven","seq":1,"metrics":[
         {"name":"bdSeq","value":1},{"name":"Device Control/Reboot","value":false},{"alias":9,"value":7},

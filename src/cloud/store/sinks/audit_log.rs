@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::state::LogExtent;
 use crate::audit::LaneAudit;
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 
 const PREFIX: &str = "state.log-";
 
@@ -69,13 +69,31 @@ impl AuditLog {
 }
 
 pub fn remove_all_but(dir: &Path, kept: Option<&LogExtent>) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.starts_with(PREFIX) && kept.is_none_or(|kept| kept.name != name) {
+    for name in names(dir)? {
+        if kept.is_none_or(|kept| kept.name != name) {
             files::remove_if_exists(&dir.join(name))?;
         }
     }
     Ok(())
+}
+
+/// Keeps the logs of a state file that cannot be read.
+pub fn quarantine_all(dir: &Path) -> io::Result<()> {
+    for name in names(dir)? {
+        quarantine::keep(&dir.join(name), "its state file cannot be read");
+    }
+    Ok(())
+}
+
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name.starts_with(PREFIX) && !quarantine::is_quarantined(Path::new(&name)) {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
 /// Returns the committed bytes of a log, or `None` if they are missing or damaged.

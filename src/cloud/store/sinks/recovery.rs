@@ -19,7 +19,7 @@ use super::files::{EXTENSION, FilesError, PARTIAL, failed};
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::audit::EventArrival;
 use crate::store::checkpoint::{Checkpoint, Position};
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 
 type State = (FileSinkState, Checkpoint);
 
@@ -121,6 +121,11 @@ fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
             Ok(None) => is_crash = false,
             Err(FilesError::State { reason: StateError::Damaged, .. }) => {
                 tracing::warn!(file = %path.display(), "the sink's state is damaged; rebuilding it from the files");
+                // A later format also looks damaged, and the files may no longer have all that the audit has counted.
+                quarantine::keep(&path, StateError::Damaged);
+                if path.ends_with(state::FILE) {
+                    audit_log::quarantine_all(dir).map_err(failed("cannot list", dir))?;
+                }
                 is_crash = false;
             }
             Err(e) => return Err(e),

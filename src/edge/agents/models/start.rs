@@ -10,15 +10,15 @@ use crate::blocking::run_blocking;
 use crate::inference::{self, Inference};
 use tidegate_commands::Publisher;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Model;
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::self_test::SelfTest;
 use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
-use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
+use tidegate_models::store::{self, Files, ModelStore, StoreError};
 
 /// Lets the inference engine check that a model file has passed its integrity check before running it.
 pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);
@@ -135,21 +135,8 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
     desired
 }
 
-/// Reads the assignments file. Returns an empty state if the file is missing or unreadable.
+/// Reads the assignments file. Without it, the current models stay active until the cloud assigns others.
 fn read(record: &Path) -> DesiredModels {
-    let found = disk::if_exists(disk::read(&Files, record, RECORD_BYTES_MAX));
-    let damaged = |reason: String| {
-        let path = record.display();
-        tracing::error!(%path, reason, "cannot read the saved list of models assigned to this gateway, so the current models stay active; \
-             assign the models again");
-        DesiredModels::default()
-    };
-    match found {
-        Ok(None) => DesiredModels::default(),
-        Ok(Some(bytes)) => {
-            let read = bytes.as_deref().and_then(DesiredModels::decode);
-            read.unwrap_or_else(|| damaged("the file is damaged".to_owned()))
-        }
-        Err(e) => damaged(e.to_string()),
-    }
+    let decode = |bytes: &[u8]| DesiredModels::decode(bytes).ok_or("it is damaged or of another version");
+    quarantine::load(record, RECORD_BYTES_MAX as u64, decode).unwrap_or_default()
 }

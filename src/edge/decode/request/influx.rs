@@ -9,6 +9,7 @@ use super::{Context, Decoded, ItemPositions, PartialEvent, TYPE_DEFAULT, too_man
 use crate::payload::error_extension;
 use crate::payload::influx::{Point, lines};
 use crate::rejection::{ItemPosition, Rejection, RejectionKind};
+use crate::url::decode_query_value;
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::limit::Limit;
 use tidegate_config::edge::Precision;
@@ -44,10 +45,11 @@ impl Default for InfluxOptions {
 }
 
 impl InfluxOptions {
-    /// Applies a query parameter. Returns `false` for Tidegate's own ones, and ignores unknown ones as InfluxDB does.
-    pub fn set(&mut self, name: &str, value: String) -> Result<bool, Rejection> {
+    /// Applies a query parameter whose value is still percent-encoded. Ignores unknown ones, as InfluxDB does.
+    pub fn set(&mut self, name: &str, encoded: &str) -> Result<(), Rejection> {
         match name {
             "precision" => {
+                let value = decode_query_value(name, encoded)?;
                 let name = match value.as_str() {
                     "" | "n" => "ns",
                     "u" => "us",
@@ -59,11 +61,10 @@ impl InfluxOptions {
                 };
                 self.unit_ns = precision.0;
             }
-            "db" | "bucket" => self.bucket = Some(value).filter(|name| !name.is_empty()),
-            "type" | "subject" | "source" => return Ok(false),
+            "db" | "bucket" => self.bucket = Some(decode_query_value(name, encoded)?).filter(|name| !name.is_empty()),
             _ => {}
         }
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -64,7 +64,7 @@ impl Format {
             return Ok(Self::Binary(Box::new(attributes)));
         }
         match content_type {
-            Some(sent) if is("application/json") => utf8(content_type).map(|()| Self::Plain(sent.to_owned())),
+            Some(sent) if is_json(sent) => utf8(content_type).map(|()| Self::Plain(sent.to_owned())),
             Some(sent) if is("text/plain") => Ok(Self::Text(sent.to_owned())),
             _ => Err(unsupported(essence)),
         }
@@ -105,8 +105,8 @@ fn unsupported(essence: &str) -> Rejection {
     Rejection::new(
         RejectionKind::UnsupportedMediaType,
         format!(
-            "{what}; send application/json, application/x-ndjson, text/plain, application/cloudevents+json, \
-             application/cloudevents-batch+json, or any other type with the event's attributes in ce-* headers"
+            "{what}; send application/json, a type that ends with +json, application/x-ndjson, text/plain, or any \
+             other type with the event's attributes in ce-* headers"
         ),
     )
 }

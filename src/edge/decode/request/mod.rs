@@ -2,7 +2,7 @@
 //!
 //! | content type | an event is | its data |
 //! |---|---|---|
-//! | `application/json` | the body | the body |
+//! | `*/json`, `*/*+json` | the body | the body |
 //! | `application/x-ndjson` | each line: a CloudEvent if it has `specversion`, else plain data | `data`, or the line |
 //! | `application/cloudevents+json` | the body (structured mode) | `data` or `data_base64` |
 //! | `application/cloudevents-batch+json` | each element of the array | the same |

@@ -10,7 +10,7 @@ use std::path::Path;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use zeroize::Zeroizing;
 
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::{SECRET_KEY_FILE_BYTES_MAX, SEED_BYTES};
@@ -43,9 +43,7 @@ fn load(data_dir: &Path) -> Option<SecretKey> {
     };
     match found.map(|pem| SecretKey::from_pem(&pem)) {
         Some(Ok(key)) => return Some(key),
-        Some(Err(error)) => {
-            tracing::error!(file = %path.display(), %error, "the gateway key is corrupt and will be replaced; check the disk");
-        }
+        Some(Err(error)) => quarantine::keep(&path, error),
         None => {}
     }
     match generate(&path) {

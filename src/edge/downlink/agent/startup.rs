@@ -65,6 +65,7 @@ pub fn choose_startup_config(
     check: impl Fn(&EdgeConfig) -> Result<(), String>,
 ) -> io::Result<StartupConfig> {
     let found = store.slots().scan()?;
+    store.slots().quarantine_unusable(&found);
     let decided_from = found.record.as_ref().ok().and_then(Option::as_ref).map_or(1, |record| record.next_report);
     let (mut machine, actions) = Machine::start(policy, &found, 0);
     let mut actions = VecDeque::from(actions);

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use super::AssignmentNumber;
 use super::record::{DocumentDigest, RECORD_BYTES_MAX, RecordError, Slot, TrialRecord};
 use super::start::{SlotContents, StoredDocument};
-use tidegate_common::sys::files;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_common::sys::{files, quarantine};
 
 /// Maximum size of a configuration document in bytes, limited by the size of the Pulsar message that delivers it.
 pub const DOCUMENT_BYTES_MAX: usize = 1 << 20;
@@ -65,6 +65,18 @@ impl Slots {
         // An unreadable sector damages only its own slot; the other slot may be intact.
         let stored = |slot| self.load(slot).ok().map(|(stored, _)| stored);
         Ok(SlotContents { record, slots: [stored(Slot::A), stored(Slot::B)] })
+    }
+
+    /// Quarantines the files that [`Self::scan`] could not use, because a start without them overwrites them.
+    pub fn quarantine_unusable(&self, found: &SlotContents) {
+        if let Err(error) = &found.record {
+            quarantine::keep(&self.record_path(), error);
+        }
+        for (slot, stored) in [Slot::A, Slot::B].into_iter().zip(&found.slots) {
+            if stored.is_none() {
+                quarantine::keep(&self.slot_path(slot), "it is unreadable, damaged or of another version");
+            }
+        }
     }
 
     /// Writes a configuration document to the file `slot` and syncs it to disk.

@@ -229,15 +229,18 @@ async fn read_small_body(
     Ok(body)
 }
 
-/// Returns the values of the query parameters in `names`. Rejects unknown, empty and duplicate parameters.
+/// Rejects an operator's request with a query parameter. The operator may expect it to change what the device is told.
+fn reject_query(head: &Parts) -> Result<(), Rejection> {
+    let Some((name, _)) = url::query_pairs(head.uri.query().unwrap_or_default()).next() else { return Ok(()) };
+    Err(Rejection::new(RejectionKind::BadRequest, format!("unknown query parameter {name:?}; send none")))
+}
+
+/// Returns the values of the query parameters in `names`, and rejects empty and duplicate ones. Ignores all others,
+/// because a device may be unable to leave them out.
 fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<String>; N], Rejection> {
     let mut found = [const { None }; N];
     for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
-        let Some(slot) = names.iter().position(|n| *n == name).and_then(|i| found.get_mut(i)) else {
-            let known = if N == 0 { "none".to_owned() } else { names.join(", ") };
-            let detail = format!("unknown query parameter {name:?}; supported parameters: {known}");
-            return Err(Rejection::new(RejectionKind::BadRequest, detail));
-        };
+        let Some(slot) = names.iter().position(|n| *n == name).and_then(|i| found.get_mut(i)) else { continue };
         // Unlike the event endpoints, the command API does not treat `+` as a space.
         let value = url::decode_path(value)?.into_owned();
         if value.is_empty() || slot.replace(value).is_some() {

@@ -344,10 +344,8 @@ fn context(
         input: Input::Http,
     };
     for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
-        if let Format::Influx(options) = format
-            && options.set(name, url::decode_query_value(name, value)?)?
-        {
-            continue;
+        if let Format::Influx(options) = format {
+            options.set(name, value)?;
         }
         parameter(&mut context, name, value)?;
     }
@@ -361,15 +359,13 @@ fn context(
     Ok(context)
 }
 
+/// Applies a query parameter. Ignores unknown ones, because senders add their own, such as ChirpStack's `event=up`.
 fn parameter(context: &mut Context, name: &str, value: &str) -> Result<(), Rejection> {
     let slot = match name {
         "subject" => &mut context.subject,
         "source" => &mut context.source,
         "type" => &mut context.ty,
-        _ => {
-            let detail = format!("unknown query parameter {name:?}; use type, subject or source");
-            return Err(Rejection::new(RejectionKind::BadRequest, detail));
-        }
+        _ => return Ok(()),
     };
     let value = url::decode_query_value(name, value)?;
     if value.is_empty() || slot.replace(value).is_some() {

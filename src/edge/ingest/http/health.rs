@@ -9,8 +9,8 @@ use super::{HttpContext, admin};
 use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
-use tidegate_common::sys::files;
 use tidegate_common::sys::machine::FileSystem;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::health::{Health, Problem};
 use tidegate_storage::outbox::LaneStatus;
@@ -109,6 +109,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     }
     problems.extend(disk_problems(gateway, &samples, free_bytes));
     problems.extend(device_problems(gateway, &samples));
+    problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
     let certificates = certificates(gateway, &samples);
     for (file, expires_s) in &certificates {
         problems.extend(match expires_s - now_ms / 1000 {
@@ -279,6 +280,14 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
         found.push(Problem::warning("disk-full", "The outbox is nearly full", detail));
     }
     found
+}
+
+/// Ends after a day, because nobody may be there to delete the files. `tidegate doctor` still lists them.
+fn quarantine_problem(data_dir: &Path) -> Option<Problem> {
+    let files = quarantine::recent(data_dir, DAY);
+    let first = files.first()?.display();
+    let summary = format!("The gateway runs without {} that it could not read", count(files.len() as u64, "file"));
+    Some(Problem::warning("file-quarantined", summary, format!("the first is kept as {first}; check the disk")))
 }
 
 fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {

@@ -306,6 +306,10 @@ fn events() -> Value {
     let event = reference("CloudEvent");
     json!({
         "application/json": { "schema": {}, "example": { "temperature": 21.5 } },
+        "application/senml+json": {
+            "schema": { "description": "Like every other type that ends with +json, it is stored as it is sent" },
+            "example": [{ "n": "temperature", "u": "Cel", "v": 21.5 }],
+        },
         "application/x-ndjson": { "schema": { "type": "string" }, "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n" },
         "text/plain": { "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" }, "example": "open" },
         "application/cloudevents+json": { "schema": event },

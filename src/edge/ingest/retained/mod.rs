@@ -7,7 +7,6 @@
 
 mod table;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use tidegate_common::event::content::RETAINED;
 use tidegate_common::event::{EXTENSIONS_MAX, Event};
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::broker::record::AppMessage;
 
 pub use table::{Age, Arrival};
@@ -54,14 +53,9 @@ impl LastValues {
     /// Reads the table, or starts an empty one if its file is missing or damaged. Performs blocking I/O.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let table = match files::read_prefix(&path, FILE_BYTES_MAX as u64) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Table::default(),
-            read => read.ok().and_then(|file| Table::decode(&file)).unwrap_or_else(|| {
-                let path = path.display();
-                tracing::warn!(%path, "cannot read the file used to deduplicate retained messages from MQTT bridges; some may be stored twice");
-                Table::default()
-            }),
-        };
+        let reason = "it is damaged or of another version, so retained messages of bridges may be stored twice";
+        let table = quarantine::load(&path, FILE_BYTES_MAX as u64, |file| Table::decode(file).ok_or(reason));
+        let table = table.unwrap_or_default();
         Self(Arc::new(Shared {
             path,
             table: Mutex::new(table),

@@ -375,6 +375,7 @@ fn commit_streams(lane: &LaneFixture, open: &mut (LaneFiles, Checkpoint), stream
     let logs = || {
         let entries = fs::read_dir(lane.path("")).unwrap().flatten();
         let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("state.log"));
+        let logs = logs.filter(|entry| !tidegate_common::sys::quarantine::is_quarantined(&entry.path()));
         logs.map(|entry| (entry.file_name(), entry.metadata().unwrap().len())).collect::<BTreeMap<_, _>>()
     };
     let ((files, checkpoint), before) = (open, logs());

@@ -10,7 +10,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::births::{BYTES_MAX, Birth, Births, Definition, Node};
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 
 /// Maximum size of a file of saved Sparkplug birth messages. JSON escaping can expand each byte of a name to six.
 const FILE_BYTES_MAX: u64 = 6 * BYTES_MAX as u64;
@@ -29,19 +29,19 @@ pub struct SavedBirths {
 }
 
 impl SavedBirths {
-    /// Loads saved Sparkplug birth messages into `births`, with blocking I/O. Damaged files are deleted.
+    /// Loads saved Sparkplug birth messages into `births`, with blocking I/O. Unreadable files are quarantined.
     pub fn load(dir: PathBuf, births: &mut Births) -> Self {
         let mut saved = Self { dir, nodes: HashMap::new() };
-        for path in fs::read_dir(&saved.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let paths = fs::read_dir(&saved.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        for path in paths.filter(|path| !quarantine::is_quarantined(path)) {
             match read(&path).filter(|(key, _)| saved.path(key) == path) {
                 Some((key, node)) => {
                     births.change(&key, |empty| *empty = node.clone());
                     saved.nodes.insert(key, Arc::new(node));
                 }
-                None => {
-                    tracing::warn!(file = %path.display(), "deleting a Sparkplug birth file that cannot be read");
-                    let _ = fs::remove_file(&path);
-                }
+                // A power cut has left this temporary file. If it stays, it only takes space.
+                None if path.extension().is_some_and(|extension| extension == "new") => _ = fs::remove_file(&path),
+                None => quarantine::keep(&path, "it is unreadable, damaged or of another version"),
             }
         }
         saved

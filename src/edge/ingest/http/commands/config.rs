@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 use super::device::no_store;
-use super::{ServerState, long_poll, parse_wait, query, read_small_body, with_commit_timeout};
+use super::{ServerState, long_poll, parse_wait, query, read_small_body, reject_query, with_commit_timeout};
 use crate::ingest::http::problem::{self, FullResponse};
 use tidegate_commands::command::{Config, check_content_type};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -64,7 +64,7 @@ pub async fn put(
     head: &Parts,
     body: &mut Incoming,
 ) -> Result<FullResponse, Rejection> {
-    let [] = query(head, [])?;
+    reject_query(head)?;
     if head.headers.contains_key(CONTENT_ENCODING) {
         return Err(Rejection::new(
             RejectionKind::UnsupportedMediaType,

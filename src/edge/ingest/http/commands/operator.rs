@@ -6,7 +6,7 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{ServerState, query, read_small_body, with_commit_timeout};
+use super::{ServerState, read_small_body, reject_query, with_commit_timeout};
 use crate::command_json;
 use crate::ingest::http::problem::{self, FullResponse};
 use tidegate_commands::{AddResult, CommandError, CommandState};
@@ -25,7 +25,7 @@ pub async fn post(
     head: &Parts,
     body: &mut Incoming,
 ) -> Result<FullResponse, Rejection> {
-    let [] = query(head, [])?;
+    reject_query(head)?;
     plain_json(head)?;
     let commands = &shared.gateway.commands;
     // JSON escapes and base64 at most double the size, except for text full of control characters.
