@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
 
 use crate::support::gateway::Gateway;
 
@@ -10,6 +9,8 @@ const LATER: &str = "written by a later version";
 
 /// Reading this file fails with EIO, even for root.
 const BAD_SECTOR: &str = "/proc/self/mem";
+/// Opening this file for reading fails with EACCES, even for root.
+const INACCESSIBLE: &str = "/proc/sys/vm/drop_caches";
 
 #[test]
 fn gateway_starts_and_quarantines_the_state_that_it_cannot_read() {
@@ -26,20 +27,20 @@ fn gateway_starts_and_quarantines_the_state_that_it_cannot_read() {
         "sparkplug/node.json",
     ];
     let unreadable = [
-        "known-time",
-        "devices-file",
-        "outbox/telemetry/ledger",
-        "outbox/telemetry/runs",
-        "commands/0000000009.log",
-        "state/0000000009.log",
+        ("known-time", BAD_SECTOR),
+        ("devices-file", BAD_SECTOR),
+        ("outbox/telemetry/runs", BAD_SECTOR),
+        ("outbox/telemetry/ledger", INACCESSIBLE),
+        ("commands/0000000009.log", INACCESSIBLE),
+        ("state/0000000009.log", INACCESSIBLE),
     ];
     for name in unknown {
         fs::create_dir_all(data.join(name).parent().unwrap()).unwrap();
         fs::write(data.join(name), LATER).unwrap();
     }
-    for name in unreadable {
+    for (name, target) in unreadable {
         tidegate_common::sys::files::remove_if_exists(&data.join(name)).unwrap();
-        symlink(BAD_SECTOR, data.join(name)).unwrap();
+        symlink(target, data.join(name)).unwrap();
     }
 
     gateway.start_again();
@@ -48,8 +49,7 @@ fn gateway_starts_and_quarantines_the_state_that_it_cannot_read() {
     let kept = |name: &str| data.join(format!("{name}.quarantined-1"));
     let mut lost = unknown.to_vec();
     lost.retain(|name| !fs::read_to_string(kept(name)).is_ok_and(|text| text == LATER));
-    let is_link_kept = |name: &&str| fs::read_link(kept(name)).is_ok_and(|target| target == Path::new(BAD_SECTOR));
-    lost.extend(unreadable.into_iter().filter(|name| !is_link_kept(name)));
+    lost.extend(unreadable.into_iter().map(|(name, _)| name).filter(|name| !kept(name).is_symlink()));
     assert!(lost.is_empty(), "{lost:?}\n{}", gateway.log_tail());
     assert!(problems.contains("file-quarantined"), "{problems}");
     let (_, findings, _) = gateway.cli(&["doctor", "--json"]);

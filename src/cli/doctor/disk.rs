@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::finding::Finding;
 use tidegate_common::sys::machine::FileSystem;
-use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
 use tidegate_common::sys::quarantine;
+use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
 
 const NAME: &str = "disk";
 

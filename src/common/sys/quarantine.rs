@@ -3,7 +3,8 @@
 //! The file may be of another version, or the disk may read it again later. It is renamed to `NAME.quarantined-N`, and
 //! its owner starts without it. Only an operator deletes it.
 //!
-//! Only the process that writes a file may quarantine it. A command that looks at a running gateway must not.
+//! Architecture invariant: state that cannot be derived again is never deleted because it is not understood. Only the
+//! process that writes a file may quarantine it, and never a command that looks at a running gateway.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -49,6 +50,15 @@ pub fn load<T, E: Display>(path: &Path, bytes_max: u64, parse: impl FnOnce(&[u8]
 /// Quarantines the file at `path` if reading it fails, whatever its content is.
 pub fn keep_if_unreadable(path: &Path) {
     if let Err(error) = File::open(path).and_then(|mut file| io::copy(&mut file, &mut io::sink()))
+        && !is_missing(&error)
+    {
+        keep(path, error);
+    }
+}
+
+/// Quarantines the file at `path` if opening it fails, for a caller that reads around bad sectors.
+pub fn keep_if_inaccessible(path: &Path) {
+    if let Err(error) = File::open(path)
         && !is_missing(&error)
     {
         keep(path, error);

@@ -171,7 +171,7 @@ impl Journal {
         let lock = DirLock::claim(dir).map_err(failed)?.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
         // Recovery would take such segments for damaged, and only the last few of those are kept.
         for number in segment::list(dir).map_err(failed)?.0 {
-            quarantine::keep_if_unreadable(&dir.join(segment::name(number)));
+            quarantine::keep_if_inaccessible(&dir.join(segment::name(number)));
         }
         let restored = recovery::recover(dir, each)?;
         metrics.damaged.inc_by(restored.damaged);

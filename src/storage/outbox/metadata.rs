@@ -170,7 +170,10 @@ fn has_segments(dir: &Path) -> bool {
 
 /// Quarantines the lane's files that the disk cannot read. They count as empty, and would be overwritten.
 pub fn quarantine_unreadable_files(lane_dir: &Path) {
-    for name in [RESERVE, RUNS, ROUTES, LOSS_LOG] {
+    for name in [RESERVE, LOSS_LOG] {
+        quarantine::keep_if_inaccessible(&lane_dir.join(name));
+    }
+    for name in [RUNS, ROUTES] {
         quarantine::keep_if_unreadable(&lane_dir.join(name));
     }
 }
