@@ -16,8 +16,10 @@ use crate::{admin, connection};
 use tidegate_common::listen::{self, BoundListener, Io, SharedConnection};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::refusals;
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::{ClientCertificates, ServerTls, Tls};
+use tidegate_common::security::strangers::{StrangerGuard, Strangers};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
@@ -52,6 +54,7 @@ pub struct Client {
     /// The client's verified certificate (DER).
     pub certificate: Option<Vec<u8>>,
     pub permit: ConnectionPermit,
+    pub stranger: StrangerGuard,
     pub capacity: Capacity,
 }
 
@@ -118,13 +121,28 @@ impl Listeners {
         let secure = self.secure.map(|(listener, tls)| ("tls_listen", listener, Some(tls), shared));
         for (key, listener, tls, shared) in secure.into_iter().chain([("listen", self.plain, None, None)]) {
             let (port, group) = (Arc::new(Port { broker: broker.clone(), tls, shared, capacity }), tasks.clone());
-            let limit = ConnectionLimit::new(connections);
+            let limit = ConnectionLimit::without_shares(connections);
             ports.push(PortUsage { key, capacity, limit: limit.clone() });
             tasks.spawn("broker listener", async move {
-                let on_connection = |stream, address, permit| {
-                    let (stopping, work) = (group.stopping().clone(), port.clone().serve(stream, address, permit));
+                let strangers = Strangers::default();
+                let on_connection = |stream, address: SocketAddr, permit: ConnectionPermit| {
+                    let stranger = strangers.add(address.ip());
+                    // Make room for the next client, which may be a gateway.
+                    if permit.free() == 0
+                        && let Some(source) = strangers.evict()
+                    {
+                        refusals::report(Limit::BrokerConnections, source);
+                    }
+                    let stopping = group.stopping().clone();
+                    let evicted = stranger.evicted();
+                    let work = port.clone().serve(stream, address, permit, stranger);
                     group.spawn_contained("broker connection", async move {
-                        if let Some(Err(reason)) = stopping.run_until_cancelled(work).await {
+                        let ended = tokio::select! {
+                            ended = work => ended,
+                            () = evicted.cancelled() => return,
+                            () = stopping.cancelled() => return,
+                        };
+                        if let Err(reason) = ended {
                             tracing::debug!(client = %address, %reason, "closed a connection to the broker");
                         }
                     });
@@ -150,11 +168,13 @@ impl Port {
         stream: TcpStream,
         address: SocketAddr,
         permit: ConnectionPermit,
+        stranger: StrangerGuard,
     ) -> io::Result<()> {
         // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
         let (local, is_tls) = (stream.local_addr()?, self.tls.is_some());
-        let mut client = Client { address, local, is_tls, certificate: None, permit, capacity: self.capacity };
+        let mut client =
+            Client { address, local, is_tls, certificate: None, permit, stranger, capacity: self.capacity };
         let stream: Box<dyn Io> = match &self.tls {
             Some(tls) => {
                 let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;
@@ -172,7 +192,8 @@ impl Port {
         }
         match (&self.shared, timeout(HANDSHAKE_TIMEOUT, peek_path(stream)).await??) {
             (Some(shared), (false, stream)) => {
-                let connection = SharedConnection { stream, peer: address, permit: client.permit };
+                let Client { permit, stranger, .. } = client;
+                let connection = SharedConnection { stream, peer: address, permit, stranger };
                 shared.send(connection).map_err(|_| io::Error::other("the cloud has stopped"))
             }
             (_, (_, stream)) => Box::pin(admin::serve(&self.broker, stream, &client)).await,

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::observe::limit::Limit;
 use crate::observe::refusals;
 use crate::security::connection_limit::{ConnectionLimit, ConnectionPermit};
+use crate::security::strangers::StrangerGuard;
 use crate::sys::limits;
 use crate::sys::watchdog::WatchedWork;
 
@@ -72,6 +73,7 @@ pub struct SharedConnection {
     pub stream: Box<dyn Io>,
     pub peer: SocketAddr,
     pub permit: ConnectionPermit,
+    pub stranger: StrangerGuard,
 }
 
 /// A bound TCP socket. Clients can already connect, and wait in the kernel's backlog until [`Self::accept`] runs.

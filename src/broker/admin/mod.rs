@@ -90,6 +90,10 @@ pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io:
     let service = service_fn(|request: Request<Incoming>| async {
         let identity = broker.authenticator.authenticate(bearer(request.headers()), client.certificate.as_deref());
         let role = identity.ok().map(|identity| identity.role);
+        let is_admin = role.as_deref().is_some_and(|role| broker.is_any_admin(role));
+        if is_admin {
+            client.stranger.trust();
+        }
         let (status, body) = match handle(broker, client, role.as_deref(), request).await {
             Ok(Value::Null) => (StatusCode::NO_CONTENT, String::new()),
             Ok(Value::String(text)) => (StatusCode::OK, text),
@@ -102,7 +106,7 @@ pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io:
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         // These connections count toward no share, so only admins may keep one.
-        if !role.is_some_and(|role| broker.is_any_admin(&role)) {
+        if !is_admin {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok::<_, Infallible>(response)

@@ -97,7 +97,11 @@ fn admit(broker: &Broker, client: &Client, connect: &CommandConnect) -> Result<A
         Err(refusal) if connect.client_version.starts_with("Tidegate-") => return Err(refusal),
         authorized => authorized.is_err(),
     };
-    let free = client.permit.free().checked_sub(client.capacity.reserved);
+    if !is_denied {
+        client.stranger.trust();
+    }
+    // The slots of strangers count as free, because strangers give way.
+    let free = (client.permit.free() + client.stranger.others()).checked_sub(client.capacity.reserved);
     // A broker without tokens takes every client for an admin, but gateways announce themselves.
     if free.is_none() && (peer.account.is_some() || instance.is_some()) {
         refusals::report(Limit::BrokerConnections, client.address.ip());

@@ -22,13 +22,13 @@ const ALL_BYTES_MAX: usize = 64 << 20;
 /// Bytes per semaphore permit. Counting in KiB keeps every permit count within 32 bits.
 const BYTES_PER_PERMIT: usize = 1 << 10;
 
-/// Memory budget for all request bodies. Clones share the same budget.
+/// Memory budget for request bodies. The default is the one that all operators share. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct BodyBudget(Arc<Semaphore>);
 
 impl Default for BodyBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(ALL_BYTES_MAX / BYTES_PER_PERMIT)))
+        Self::new(ALL_BYTES_MAX)
     }
 }
 
@@ -63,6 +63,10 @@ impl Body {
 }
 
 impl BodyBudget {
+    pub fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes.div_ceil(BYTES_PER_PERMIT))))
+    }
+
     pub async fn read<B: Buf>(
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,

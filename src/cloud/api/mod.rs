@@ -79,6 +79,10 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a whole connection on the embedded broker's port, which serves one exchange with a gateway.
 const BROKER_PORT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Maximum size of the read buffer, and so of a request's head, on the embedded broker's port. Hyper's default would let
+/// the strangers on a full port take 1.6 GB.
+const BROKER_PORT_BUFFER_BYTES: usize = 16 << 10;
+
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// Time that responses in progress get to finish at shutdown.
@@ -157,10 +161,13 @@ async fn serve_broker_port(
     shared: ApiContext,
 ) -> Result<(), Infallible> {
     while let Some(Some(connection)) = shared.tasks.stopping().run_until_cancelled(connections.recv()).await {
-        let peer = Peer { from: connection.peer.ip(), certificate: None, is_on_broker_port: true };
-        let work = serve_connection(connection.stream, peer, shared.clone(), ConnectionSlot::new(connection.permit));
-        shared.tasks.spawn_contained("cloud connection", async {
-            let _ = tokio::time::timeout(BROKER_PORT_TIMEOUT, work).await;
+        let SharedConnection { stream, peer, permit, stranger } = connection;
+        let peer = Peer { from: peer.ip(), certificate: None, is_on_broker_port: true };
+        let work = serve_connection(stream, peer, shared.clone(), ConnectionSlot::default());
+        shared.tasks.spawn_contained("cloud connection", async move {
+            // A request can outlast its connection, and must not keep the slot after an eviction.
+            let _permit = permit;
+            let _ = tokio::time::timeout(BROKER_PORT_TIMEOUT, stranger.evicted().run_until_cancelled(work)).await;
         });
     }
     Ok(())
@@ -206,6 +213,9 @@ where
     let mut server = http1::Builder::new();
     // The timer starts as soon as a request may arrive, so it also closes idle connections.
     server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    if peer.is_on_broker_port {
+        server.max_buf_size(BROKER_PORT_BUFFER_BYTES);
+    }
     let service = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let ended = tokio::select! {
@@ -349,7 +359,12 @@ async fn dispatch<B: Buf>(
         BodyKind::Nothing => Body::default(),
         BodyKind::Json(bytes_max) => {
             body::expect_json(&request.headers, bytes_max)?;
-            shared.bodies.read(body, bytes_max).await?
+            if route.role == operators::Role::Guest {
+                // Strangers could exhaust any shared budget. These bodies are small, and each needs a connection.
+                BodyBudget::new(bytes_max).read(body, bytes_max).await?
+            } else {
+                shared.bodies.read(body, bytes_max).await?
+            }
         }
         BodyKind::Model => {
             body::expect_model(&request.headers)?;

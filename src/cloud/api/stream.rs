@@ -22,9 +22,10 @@ use tidegate_common::sys::tasks::Tasks;
 /// State shared between an HTTP connection and its request handler.
 ///
 /// It exempts live stream subscribers from the connection limit, and passes the socket on after a WebSocket upgrade.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 
+#[derive(Default)]
 struct SlotState {
     permit: Option<connection_limit::ConnectionPermit>,
     upgrade: Option<(OnUpgrade, Subscription)>,

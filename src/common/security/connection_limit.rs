@@ -18,6 +18,7 @@ pub struct ConnectionLimit {
     free: Arc<Semaphore>,
     /// Open connections per address. Loopback is exempt, because a local proxy may forward all clients.
     taken: Mutex<HashMap<IpAddr, usize>>,
+    has_shares: bool,
 }
 
 /// An occupied connection slot, released on drop.
@@ -30,7 +31,12 @@ pub struct ConnectionPermit {
 
 impl ConnectionLimit {
     pub fn new(max_connections: usize) -> Arc<Self> {
-        Arc::new(Self { free: Arc::new(Semaphore::new(max_connections)), taken: Mutex::default() })
+        Arc::new(Self { free: Arc::new(Semaphore::new(max_connections)), taken: Mutex::default(), has_shares: true })
+    }
+
+    /// Creates a limit of which one address may use everything, for a port that evicts [strangers](super::strangers).
+    pub fn without_shares(max_connections: usize) -> Arc<Self> {
+        Arc::new(Self { free: Arc::new(Semaphore::new(max_connections)), taken: Mutex::default(), has_shares: false })
     }
 
     pub async fn acquire(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
@@ -49,7 +55,7 @@ impl ConnectionLimit {
     /// Counts a new connection against the limit for its client address. Returns `None` if `peer` already has too many
     /// connections.
     pub fn assign(self: &Arc<Self>, permit: OwnedSemaphorePermit, peer: IpAddr) -> Option<ConnectionPermit> {
-        let source = (!peer.to_canonical().is_loopback()).then(|| login_throttle::source(peer));
+        let source = (self.has_shares && !peer.to_canonical().is_loopback()).then(|| login_throttle::source(peer));
         if let Some(source) = source {
             let free = self.free.available_permits() as u64 + 1;
             let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
@@ -107,6 +113,12 @@ mod tests {
     fn local_proxy_may_use_all_connection_slots() {
         let places = ConnectionLimit::new(100);
         assert_eq!(std::iter::from_fn(|| enter(&places, [127, 0, 0, 1])).collect::<Vec<_>>().len(), 100);
+    }
+
+    #[test]
+    fn limit_without_shares_refuses_no_address() {
+        let places = ConnectionLimit::without_shares(100);
+        assert_eq!(std::iter::from_fn(|| enter(&places, [10, 0, 0, 1])).collect::<Vec<_>>().len(), 100);
     }
 
     #[test]

@@ -8,4 +8,5 @@ pub mod cross_site;
 pub mod local_token;
 pub mod login_throttle;
 pub mod server;
+pub mod strangers;
 pub mod tls;

@@ -3,3 +3,4 @@
 mod clients;
 mod rejections;
 mod shared_port;
+mod strangers;

@@ -10,6 +10,7 @@ use pulsar::message::proto::{
     BaseCommand, CommandConnect, CommandNewTxn, CommandSend, ProducerAccessMode, ServerError, base_command::Type,
 };
 
+use super::strangers::silent_connections;
 use crate::support::broker::Broker;
 use tidegate_pulsar::wire::{frame, requests};
 
@@ -38,6 +39,12 @@ impl Socket {
         let response = socket.ask(&requests::producer(TOPIC, 1, 1, name, ProducerAccessMode::Shared));
         assert!(response.producer_success.is_some(), "{response:?}");
         socket
+    }
+
+    fn connect_as_gateway(&mut self) -> BaseCommand {
+        let client_version = "Tidegate-0-keepalive-600-instance-7".to_owned();
+        let connect = Some(CommandConnect { client_version, protocol_version: Some(19), ..Default::default() });
+        self.ask(&BaseCommand { r#type: Type::Connect as i32, connect, ..Default::default() })
     }
 
     fn ask(&mut self, command: &BaseCommand) -> BaseCommand {
@@ -210,9 +217,8 @@ fn broker_that_is_full_of_gateways_states_its_limit_and_still_serves_the_cloud()
     assert!(tidegate_common::sys::limits::raise_open_files(4500).unwrap() >= 4500, "see `ulimit -Hn`");
     let (broker, mut gateways) = (start(), Vec::new());
     let refusal = loop {
-        let (mut socket, client_version) = (Socket::open(&broker), "Tidegate-0-keepalive-600-instance-7".to_owned());
-        let connect = Some(CommandConnect { client_version, protocol_version: Some(19), ..Default::default() });
-        match socket.ask(&BaseCommand { r#type: Type::Connect as i32, connect, ..Default::default() }).error {
+        let mut socket = Socket::open(&broker);
+        match socket.connect_as_gateway().error {
             Some(error) => break error.message,
             None => gateways.push(socket),
         }
@@ -220,4 +226,20 @@ fn broker_that_is_full_of_gateways_states_its_limit_and_still_serves_the_cloud()
     assert!(refusal.contains("at most 3840 gateways") && (3830..=3840).contains(&gateways.len()), "{refusal}");
     let mut cloud: Vec<_> = (0..200).map(|n| Socket::producer(&broker, &format!("cloud-{n}"))).collect();
     assert_eq!(cloud[199].publish(), 0);
+}
+
+#[test]
+#[ignore = "needs many open files"]
+fn strangers_give_their_connection_slots_to_gateways() {
+    assert!(tidegate_common::sys::limits::raise_open_files(4500).unwrap() >= 4500, "see `ulimit -Hn`");
+    let broker = start();
+    let mut bystander = Socket::producer(&broker, "bystander");
+    let port = bystander.0.peer_addr().unwrap().port();
+    let _strangers = silent_connections(port, 3900);
+    // Together, they are more than the port holds.
+    let mut gateways: Vec<_> = (0..400).map(|_| Socket::open(&broker)).collect();
+    for gateway in &mut gateways {
+        assert_eq!(gateway.connect_as_gateway().error, None);
+    }
+    assert_eq!(bystander.publish(), 0, "the oldest connection has authenticated, and stays");
 }
