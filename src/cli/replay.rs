@@ -59,7 +59,7 @@ pub struct SelectionArgs {
     /// Lane to read; optional if there is only one
     #[arg(long, conflicts_with = "topic")]
     lane: Option<String>,
-    /// Topic to read instead of a lane: persistent://tenant/namespace/name
+    /// Topic of the cloud's tenant to read instead of a lane: persistent://tenant/namespace/name
     #[arg(long)]
     topic: Option<String>,
     /// Read only this partition
@@ -93,7 +93,7 @@ pub struct SelectionArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct CopyArgs {
-    /// Destination topic: persistent://tenant/namespace/name
+    /// Destination topic in the cloud's tenant: persistent://tenant/namespace/name
     #[arg(long, value_name = "TOPIC")]
     into: String,
     /// Print the replay's ID and return without waiting for it to finish

@@ -135,7 +135,7 @@ impl ReplayRequest {
         let known = || lanes.join(", ");
         match (&self.lane, &self.topic) {
             (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
-            (None, Some(topic)) if topic.contains('/') => replayable_topic(topic),
+            (None, Some(topic)) if topic.contains('/') => replayable_topic(topic, tenant),
             (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
                 true => Ok(names::lane_topic(tenant, lane)),
                 false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
@@ -162,23 +162,30 @@ fn parse_bound(text: Option<&str>) -> Result<RangeBound, String> {
 }
 
 /// Normalizes a topic name to `persistent://tenant/namespace/topic`. The scheme is optional in the input.
-fn qualify_topic(name: &str) -> Result<String, String> {
+///
+/// Fails for a topic of another tenant. The cloud's role may be a superuser, but its operators run only this fleet.
+fn qualify_topic(name: &str, tenant: &str) -> Result<String, String> {
     let short = name.strip_prefix("persistent://").unwrap_or(name);
     let is_part = |part: &str| !part.is_empty() && part.chars().all(|c| !c.is_whitespace() && !c.is_control());
     if short.split('/').count() != 3 || !short.split('/').all(is_part) || short.contains("://") {
         return Err(format!("{name:?} is not a valid topic name; use persistent://tenant/namespace/name"));
     }
+    if short.split('/').next() != Some(tenant) {
+        return Err(format!(
+            "the topic {name:?} is outside this cloud's tenant {tenant:?}; use persistent://{tenant}/namespace/name"
+        ));
+    }
     Ok(format!("persistent://{short}"))
 }
 
-/// Returns whether `topic` holds secrets or control state. The tenant is ignored, because fleets can share a cluster.
+/// Returns whether `topic` holds secrets or control state.
 fn is_control_topic(topic: &str) -> bool {
     let is_control = |of| [names::REPORTS, names::ROLLOUTS].contains(&of) || names::Shard::of_namespace(of).is_some();
     topic.rsplit('/').nth(1).is_some_and(is_control)
 }
 
-fn replayable_topic(name: &str) -> Result<String, String> {
-    match qualify_topic(name)? {
+fn replayable_topic(name: &str, tenant: &str) -> Result<String, String> {
+    match qualify_topic(name, tenant)? {
         topic if is_control_topic(&topic) => Err(format!(
             "cannot replay {topic}, because its namespace holds the fleet's secrets; replay a lane instead"
         )),
@@ -191,7 +198,7 @@ fn replayable_topic(name: &str) -> Result<String, String> {
 /// Events copied into a lane would show up as duplicates in the audit and reach the lane's other consumers twice. The
 /// other namespaces hold the control state of the gateways and the cloud.
 fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
-    let topic = qualify_topic(name)?;
+    let topic = qualify_topic(name, tenant)?;
     let ours = [names::TELEMETRY, names::MODELS, names::CLOUD];
     if is_control_topic(&topic)
         || ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/")))
@@ -225,8 +232,8 @@ mod tests {
         assert_eq!(made.from, RangeBound::Time(1_769_860_800_000));
         assert_eq!(made.to, RangeBound::Position(EntryId { ledger: 7, entry: 9 }));
         assert_eq!((made.filter.data.len(), made.target, made.rate), (1, Target::Download, DEFAULT_RATE));
-        let short = plan(r#"{"topic":"a/b/c","target":"persistent://t/replays/x"}"#).unwrap();
-        assert_eq!(short.topic, "persistent://a/b/c");
+        let short = plan(r#"{"topic":"t/b/c","target":"persistent://t/replays/x"}"#).unwrap();
+        assert_eq!(short.topic, "persistent://t/b/c");
         assert_eq!(short.target, Target::Topic("persistent://t/replays/x".into()));
         assert_eq!(plan(r#"{"topic":"alarms"}"#).unwrap().target, Target::Count);
     }
@@ -244,11 +251,13 @@ mod tests {
             (r#"{"lane":"alarms","rate":0}"#, "rate 0 is out of range; use 1 to"),
             (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
-            (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
-            (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "t/replays"),
+            (r#"{"topic":"t/b/c","target":"t/b/c"}"#, "itself"),
+            (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "outside this cloud's tenant"),
+            (r#"{"lane":"alarms","target":"t2/replays/x"}"#, "outside this cloud's tenant"),
+            (r#"{"topic":"persistent://other/telemetry/alarms"}"#, "outside this cloud's tenant"),
             (r#"{"topic":"t/rollouts/keys"}"#, "secrets"),
-            (r#"{"topic":"persistent://other/control/inbox-a"}"#, "secrets"),
-            (r#"{"topic":"persistent://other/control-7/inbox-a"}"#, "secrets"),
+            (r#"{"topic":"persistent://t/control/inbox-a"}"#, "secrets"),
+            (r#"{"topic":"persistent://t/control-7/inbox-a"}"#, "secrets"),
             (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
             (r#"{"lane":"alarms","from":""}"#, "`from` is empty"),
             (r#"{"lane":"alarms","device":""}"#, "`device` is empty"),

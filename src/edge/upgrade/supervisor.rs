@@ -2,15 +2,17 @@
 //! speaks sd_notify(3), and passes signals and notifications on. It stays the parent after the commit, so that the
 //! commit costs no second restart.
 
-use std::io::{self, Write as _};
+use std::io::{self, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpStream, UnixDatagram};
 use tokio::process::{Child, ChildStderr};
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,6 +35,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// Number of the child's last bytes on standard error that a failure quotes.
 const TAIL_BYTES: usize = 520;
+/// A longer notification is cut off.
+const NOTIFICATION_BYTES_MAX: usize = 1024;
 
 pub enum Ending {
     /// The process must end with this code.
@@ -70,6 +74,7 @@ async fn run(mut command: Command, programs: &Programs, program: Program, config
     let name = format!("tidegate-{}", random::hex16());
     let socket = net::UnixDatagram::bind_addr(&net::SocketAddr::from_abstract_name(&name)?)?;
     socket.set_nonblocking(true)?;
+    sockopt::set_socket_passcred(&socket, true)?;
     let socket = UnixDatagram::from_std(socket)?;
     let silence = config.downlink.upgrade_trial.clamp(SILENCE.0, SILENCE.1);
     let silence = sd_notify::watchdog().map_or(silence, |own| own.min(silence));
@@ -94,11 +99,16 @@ async fn run(mut command: Command, programs: &Programs, program: Program, config
         is_committed: false,
         is_stopping: false,
     };
-    let (mut ticks, mut words, mut output) = (interval(TICK), [0; 1024], [0; 8192]);
+    let (mut ticks, mut output) = (interval(TICK), [0; 8192]);
     loop {
         tokio::select! {
             status = this.child.wait() => return Ok(this.ended(status?).await),
-            Ok(count) = socket.recv(&mut words) => this.notified(&String::from_utf8_lossy(&words[..count])),
+            Ok((sender, message)) = socket.async_io(Interest::READABLE, || receive(&socket)) => {
+                // An abstract socket has no permissions, so every local user can reach it.
+                if sender.is_some() && sender == this.child_pid() {
+                    this.notified(&message);
+                }
+            }
             count = read(&mut this.stderr, &mut output) => this.pass_on(&output[..count]),
             _ = terminate.recv() => this.stop(),
             _ = interrupt.recv() => this.stop(),
@@ -111,6 +121,19 @@ async fn run(mut command: Command, programs: &Programs, program: Program, config
             }
         }
     }
+}
+
+/// Returns the next notification, and the process that the kernel names as its sender.
+fn receive(socket: &UnixDatagram) -> io::Result<(Option<Pid>, String)> {
+    let mut bytes = [0; NOTIFICATION_BYTES_MAX];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let sender = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmCredentials(credentials) => Some(credentials.pid),
+        _ => None,
+    });
+    Ok((sender, String::from_utf8_lossy(&bytes[..received.bytes]).into_owned()))
 }
 
 /// Reads from the child's standard error. Never completes after its end.
@@ -245,10 +268,13 @@ impl Supervisor<'_> {
         self.signal(if again { Signal::KILL } else { Signal::TERM });
     }
 
+    fn child_pid(&self) -> Option<Pid> {
+        Pid::from_raw(i32::try_from(self.child.id()?).ok()?)
+    }
+
     fn signal(&self, signal: Signal) {
-        let pid = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         // The child may just have ended.
-        let _ = pid.map(|pid| kill_process(pid, signal));
+        let _ = self.child_pid().map(|pid| kill_process(pid, signal));
     }
 }
 

@@ -82,6 +82,11 @@ async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
     );
     let (code, text) = replay(&cloud, &["copy", "--into", "persistent://again/telemetry/telemetry"]);
     assert!(code == 64 && text.contains("duplicates"), "{text}");
+    broker.create_partitioned_topic("public/default/not-again", 1);
+    for [action, option] in [["copy", "--into"], ["read", "--topic"]] {
+        let (code, text) = replay(&cloud, &[action, option, "public/default/not-again"]);
+        assert!(code == 64 && text.contains("outside this cloud's tenant"), "{action}: {text}");
+    }
     assert_eq!(cloud.get("/v1/audit").unwrap()["totals"]["duplicates_removed"], 0);
     nothing_is_left(&broker);
 }

@@ -1,7 +1,10 @@
 //! Upgrades with good and bad programs. A release is a script that names its version and executes the real program.
 
 use std::fs;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
+use std::time::Duration;
 
 use super::{PATIENCE, Site, WAVES, post};
 use crate::support::BINARY;
@@ -40,6 +43,19 @@ impl Site {
         }
         said
     }
+}
+
+/// Waits until `name_file` names a supervisor's socket, and tells the supervisor that its child is ready.
+fn claim_readiness(name_file: &Path) {
+    let begun = std::time::Instant::now();
+    let address = loop {
+        if let Some(name) = fs::read_to_string(name_file).unwrap_or_default().strip_prefix('@') {
+            break SocketAddr::from_abstract_name(name).unwrap();
+        }
+        assert!(begun.elapsed() < PATIENCE, "the release did not start");
+        std::thread::sleep(Duration::from_millis(100));
+    };
+    UnixDatagram::unbound().unwrap().send_to_addr(b"READY=1", &address).unwrap();
 }
 
 #[test]
@@ -113,10 +129,15 @@ fn a_program_that_cannot_run_or_crashes_stops_at_the_canary() {
 }
 
 #[test]
-fn a_program_that_hangs_stops_at_the_canary() {
+fn a_program_that_hangs_stops_at_the_canary_whatever_other_processes_say() {
     let mut site = Site::start(2, "upgrade_trial = \"14s\"");
-    site.publish("9.0.1", script("9.0.1", "exec sleep 600"), "");
-    site.expect_failure("9.0.1", "did not start within 20s");
+    let name_file = site.server.path("socket-name");
+    let hang = format!("printf %s \"$NOTIFY_SOCKET\" >{}; exec sleep 600", name_file.display());
+    site.publish("9.0.1", script("9.0.1", &hang), "");
+    std::thread::scope(|scope| {
+        scope.spawn(|| claim_readiness(&name_file));
+        site.expect_failure("9.0.1", "did not start within 20s");
+    });
     site.publish("9.0.2", script("9.0.2", "(sleep 4; kill -STOP $$) &"), "");
     site.expect_failure("9.0.2", "its last lines: ");
 }
