@@ -149,7 +149,8 @@ center() { tidegate "$@" --config /root/server/cloud.toml; }
 runs() { ready && center nodes press-7 --json | grep "\"software\": *\"$1\"" >/dev/null; }
 
 upgrade_from_the_center() {
-  tidegate init --name 127.0.0.1 --dir /root/server >/dev/null
+  TIDEGATE_PASSPHRASE=$(tidegate init --name 127.0.0.1 --dir /root/server | sed -n 's/^ *TIDEGATE_PASSPHRASE=//p')
+  export TIDEGATE_PASSPHRASE
   center cloud 2>/root/server/log &
   eventually center nodes
   echo TIDEGATE_DOWNLINK_UPGRADE_TRIAL=30s >/etc/tidegate/edge.env

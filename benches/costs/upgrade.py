@@ -100,7 +100,8 @@ def one_round(name, version, old_version):
 
 with sandbox():
     old_version, version = (run(program, "--version").split()[1] for program in (OLD, NEW))
-    run(TIDEGATE, "init", "--name", "localhost", "--dir", "server", stderr=subprocess.DEVNULL)
+    said = run(TIDEGATE, "init", "--name", "localhost", "--dir", "server", stderr=subprocess.DEVNULL)
+    os.environ["TIDEGATE_PASSPHRASE"] = said.split("TIDEGATE_PASSPHRASE=")[1].split()[0]
     start("cloud", TIDEGATE, "cloud", "--config", "server/cloud.toml")
     eventually(lambda: center("nodes"))
     center("release", "publish", version, NEW, "--base", OLD)

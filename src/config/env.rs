@@ -11,8 +11,11 @@ use tidegate_common::sys::machine;
 /// Prefix of all Tidegate environment variables.
 pub const PREFIX: &str = tidegate_common::sys::command::ENV_PREFIX;
 
+/// The variable from which commands take the passphrase of an encrypted signing key.
+pub const PASSPHRASE_VARIABLE: &str = "TIDEGATE_PASSPHRASE";
+
 /// Variables used by the CLI, the build and scripts, which do not correspond to configuration keys.
-const NOT_CONFIGURATION: [&str; 11] = [
+const NOT_CONFIGURATION: [&str; 12] = [
     "TIDEGATE_CLOUD",
     "TIDEGATE_CLOUD_CA_FILE",
     "TIDEGATE_CLOUD_CERTIFICATE_FILE",
@@ -21,6 +24,7 @@ const NOT_CONFIGURATION: [&str; 11] = [
     "TIDEGATE_CONFIG",
     "TIDEGATE_EDGE",
     "TIDEGATE_LOG",
+    PASSPHRASE_VARIABLE,
     "TIDEGATE_REWRITE_CONFIG",
     "TIDEGATE_PULSAR_CACHE", // deploy/pulsar/pulsar.sh
     "TIDEGATE_PULSAR_SH",    // tests that start a broker

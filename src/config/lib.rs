@@ -52,7 +52,7 @@ pub use changes::Changes;
 pub use cloud::CloudConfig;
 pub use document::CONFIG_DIR;
 pub use edge::EdgeConfig;
-pub use env::Env;
+pub use env::{Env, PASSPHRASE_VARIABLE};
 pub use local_config::LocalConfig;
 pub use mode::Mode;
 pub use names::{node_id, to_node_id};

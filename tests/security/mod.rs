@@ -11,6 +11,7 @@ mod lockout;
 mod logs;
 mod pulsar_roles;
 mod root;
+mod server_keys;
 use crate::support::ports::address_in_network;
 
 /// Returns the address at which a test plays another machine.

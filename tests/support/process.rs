@@ -237,15 +237,20 @@ impl Drop for Tidegate {
 
 /// Runs a command of the binary to its end: exit code, standard output, standard error.
 pub fn run(binary: &Path, args: &[&str]) -> (i32, String, String) {
-    // No login of the developer can be in this directory.
-    run_as(binary, Path::new("/dev/null"), args)
+    run_with_env(binary, &[], args)
 }
 
 /// Like [`run`], for an operator whose saved login is in `config_home`.
 pub fn run_as(binary: &Path, config_home: &Path, args: &[&str]) -> (i32, String, String) {
+    run_with_env(binary, &[("XDG_CONFIG_HOME", config_home.to_str().unwrap())], args)
+}
+
+/// Like [`run`], with further environment variables.
+pub fn run_with_env(binary: &Path, env: &[(&str, &str)], args: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(program(binary));
-    let out =
-        command.args(args).env("XDG_CONFIG_HOME", config_home).stdin(Stdio::null()).output().expect("run tidegate");
+    // No login of the developer can be in this directory.
+    command.args(args).env("XDG_CONFIG_HOME", "/dev/null").envs(env.iter().copied());
+    let out = command.stdin(Stdio::null()).output().expect("run tidegate");
     (
         out.status.code().unwrap_or(-1),
         String::from_utf8_lossy(&out.stdout).into_owned(),

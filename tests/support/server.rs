@@ -16,7 +16,7 @@ use super::BINARY;
 use super::broker::{Broker, Options};
 use super::certificates::certificates;
 use super::ports::free_ports;
-use super::process::{Tidegate, run};
+use super::process::{Tidegate, run, run_with_env};
 use super::tokens;
 
 /// Timeout for a start, a stop or a state of the API. Only a hang exceeds it.
@@ -151,7 +151,18 @@ impl Server {
 
     /// Runs `tidegate` with the server's configuration: exit code, standard output, standard error.
     pub fn cli(&self, args: &[&str]) -> (i32, String, String) {
-        run(Path::new(BINARY), &[args, &["--config", self.config()]].concat())
+        let env = [("TIDEGATE_PASSPHRASE", self.passphrase())];
+        run_with_env(Path::new(BINARY), &env, &[args, &["--config", self.config()]].concat())
+    }
+
+    /// Returns the passphrase of the root and release keys, which `tidegate init` printed.
+    pub fn passphrase(&self) -> &str {
+        self.said.lines().find_map(|line| line.strip_prefix("  TIDEGATE_PASSPHRASE=")).unwrap_or_default()
+    }
+
+    /// Returns the spare root key in PEM format, which `tidegate init` printed last.
+    pub fn spare_root_key(&self) -> &str {
+        &self.said[self.said.find("-----BEGIN").expect("a printed key")..]
     }
 
     /// Like [`Self::cli`] for a command that must succeed. Returns its standard output.

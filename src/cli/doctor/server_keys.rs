@@ -1,14 +1,16 @@
-//! Checks a server's certificates and trust bundle, and which signing keys are still on it.
+//! Checks a server's certificates and trust bundle, and which signing keys are on it without a passphrase.
 
 use std::path::Path;
 
 use super::certificates;
 use super::finding::Finding;
 use crate::shared::bundle;
+use crate::shared::files::{is_encrypted_key, read};
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS, offline_key};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
+use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_storage::service_user;
 
 const NAME: &str = "keys";
@@ -36,7 +38,8 @@ pub fn check(config: &CloudConfig, config_file: Option<&Path>) -> Vec<Finding> {
 fn offline_keys(config_file: &Path) -> Option<Finding> {
     // The service's user cannot look into that directory.
     let _root = service_user::act_as_root();
-    let is_here = |name: &&str| offline_key(config_file, name).is_some();
+    let is_encrypted = |file: &Path| read(file, SECRET_KEY_FILE_BYTES_MAX).is_ok_and(|pem| is_encrypted_key(&pem));
+    let is_here = |name: &&str| offline_key(config_file, name).is_some_and(|file| !is_encrypted(&file));
     let here: Vec<&str> = ROOT_KEYS.into_iter().chain([ARTIFACT_KEY, RELEASE_KEY]).filter(is_here).collect();
     let why = match here[..] {
         [] => return None,

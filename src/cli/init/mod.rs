@@ -13,19 +13,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::{ArgGroup, Args};
+use zeroize::Zeroizing;
 
 use self::staging::{Place, Staging};
 use crate::shared::authority::{self, CertificateAuthority, CertificateFiles, DAYS_DEFAULT, server_params};
 use crate::shared::bundle::{self, Changes, SignedBundle};
 use crate::shared::error::CliError;
-use crate::shared::files::{create_secret_key, replace};
+use crate::shared::files::{create_encrypted_key, create_secret_key, replace};
 use crate::shared::operators;
+use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::{CloudConfig, Env};
+use tidegate_config::{CloudConfig, Env, PASSPHRASE_VARIABLE};
+use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::bundle::split_address;
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::wire::Address;
@@ -33,6 +36,9 @@ use tidegate_pulsar::wire::Address;
 pub const AFTER: &str = "\
 Creates a CA, a certificate, the signing keys, the secrets, a first administrator and cloud.toml. Everything uses TLS
 and tokens, and only gateways that have joined may deliver. No key is ever overwritten.
+
+It prints two secrets once, and saves neither: the passphrase of the root and release keys, and the spare root key.
+Keep its output out of logs. Commands ask for the passphrase on the terminal, or take it from TIDEGATE_PASSPHRASE.
 
   sudo tidegate init --name cloud.example               the installed service, which it starts
   sudo tidegate init --name cloud.example --port 443
@@ -133,16 +139,25 @@ impl InitArgs {
     }
 }
 
+/// The secrets that `init` prints. The server keeps only the login token.
+struct Secrets {
+    /// The first administrator's login token.
+    login: String,
+    passphrase: Passphrase,
+    /// In PEM format. It is not encrypted, so that a lost passphrase does not cost both root keys.
+    spare_root_key: Zeroizing<String>,
+}
+
 pub fn run(args: &InitArgs) -> Result<(), CliError> {
     let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
-    let login = create(args, &place, &Clock::system())?;
+    let secrets = create(args, &place, &Clock::system())?;
     let is_started = place.is_installed() && Path::new("/run/systemd/system").is_dir();
-    print(&summary(args, &place, &login, is_started));
+    print(&summary(args, &place, &secrets, is_started));
     if is_started { start_service() } else { Ok(()) }
 }
 
-/// Creates all files or none, and returns the first administrator's login token.
-fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliError> {
+/// Creates all files or none.
+fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliError> {
     let now = authority::now(clock)?;
     let staging = Staging::start(place)?;
     check_ports(args, place)?;
@@ -157,9 +172,13 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliEr
         replace(&own.join(secret), &random::bytes::<32>(), 0o600)?;
     }
     create_secret_key(&own.join("controller.key"))?;
-    let offline = |name| create_secret_key(&dir.join(OFFLINE_DIR).join(name));
-    let (root, spare, artifact) = (offline(ROOT_KEYS[0])?, offline(ROOT_KEYS[1])?, offline(ARTIFACT_KEY)?);
-    let release = offline(RELEASE_KEY)?;
+    let offline = dir.join(OFFLINE_DIR);
+    let passphrase = Passphrase::generate();
+    let artifact = create_secret_key(&offline.join(ARTIFACT_KEY))?;
+    let release = create_encrypted_key(&offline.join(RELEASE_KEY), &passphrase)?;
+    let root = create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?;
+    let spare_root_key = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
+    let spare = SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?;
 
     // The configuration loads only if these files exist.
     for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
@@ -191,7 +210,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<String, CliEr
         pulsar::provision(&config, service, clock)?;
     }
     staging.commit()?;
-    Ok(login)
+    Ok(Secrets { login, passphrase, spare_root_key })
 }
 
 /// Fails if two ports are the same, or if the service could not start because one is taken.
@@ -222,7 +241,7 @@ fn start_service() -> Result<(), CliError> {
     Ok(())
 }
 
-fn summary(args: &InitArgs, place: &Place, login: &str, is_started: bool) -> String {
+fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, is_started: bool) -> String {
     let (config, offline) = (place.dir.join(CONFIG_FILE), place.dir.join(OFFLINE_DIR));
     let (config, offline, api) = (config.display(), offline.display(), args.address(args.api_port()));
     let (sudo, option) =
@@ -241,8 +260,17 @@ fn summary(args: &InitArgs, place: &Place, login: &str, is_started: bool) -> Str
          Next:\n{start}  {sudo}tidegate join-token create{option}\n\n\
          To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
          tidegate login {login}\n\n\
-         Move {offline} off this server, and keep two copies. Whoever has its keys\n\
-         controls every gateway. Until then, pushes from this server need no --sign.\n",
-        args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default()
+         Copy {offline} to your own machine. As long as its {ARTIFACT_KEY} is also here, pushes\n\
+         from this server need no --sign, and a thief of the server can push too.\n\n\
+         Save the following two secrets now, and not on this server. They are never shown again.\n\n\
+         The passphrase opens the root key and the release key, for upgrades and for changes of keys:\n  \
+         {PASSPHRASE_VARIABLE}={passphrase}\n\n\
+         The spare root key replaces a lost or stolen root key. Whoever has it controls every gateway.\n\
+         Put these three lines into a safe, as the file {spare_file}:\n{spare}",
+        args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default(),
+        login = secrets.login,
+        passphrase = secrets.passphrase.reveal(),
+        spare_file = ROOT_KEYS[1],
+        spare = *secrets.spare_root_key,
     )
 }

@@ -19,7 +19,7 @@ struct Cli {
 
 fn init(place: &Place, options: &str) -> Result<String, String> {
     let cli = Cli::try_parse_from(format!("init {options}").split(' ')).map_err(|e| e.to_string())?;
-    create(&cli.args, place, &Clock::system()).map_err(|e| e.message)
+    create(&cli.args, place, &Clock::system()).map(|secrets| secrets.login).map_err(|e| e.message)
 }
 
 fn place(dir: &Path) -> Place {

@@ -8,6 +8,8 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::error::CliError;
+#[cfg(feature = "cloud")]
+use super::passphrase::{Passphrase, unlock};
 use tidegate_common::sys::{files, random};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
@@ -22,15 +24,40 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliErro
     Ok(bytes)
 }
 
+/// Reads a signing key, and asks for its passphrase if it has one.
 pub fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
     let pem = read(path, SECRET_KEY_FILE_BYTES_MAX)?;
+    if is_encrypted_key(&pem) {
+        return unlock(path, &pem);
+    }
     SecretKey::from_pem(&pem).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
+}
+
+pub fn is_encrypted_key(pem: &[u8]) -> bool {
+    pem.trim_ascii_start().starts_with(b"-----BEGIN ENCRYPTED PRIVATE KEY-----")
+}
+
+#[cfg(not(feature = "cloud"))]
+fn unlock(path: &Path, _pem: &[u8]) -> Result<SecretKey, CliError> {
+    Err(CliError::usage(format!(
+        "{} is encrypted, and the program for gateways cannot open it; use the full program",
+        path.display()
+    )))
 }
 
 /// Creates a signing key in a new file, which belongs to the owner of its directory.
 pub fn create_secret_key(path: &Path) -> Result<SecretKey, CliError> {
     let seed = Zeroizing::new(random::bytes());
     write_new(path, SecretKey::pem_of_seed(&seed).as_bytes())?;
+    SecretKey::from_seed(&seed).map_err(CliError::internal)
+}
+
+/// Like [`create_secret_key`], but the file is of no use without `passphrase`.
+#[cfg(feature = "cloud")]
+pub fn create_encrypted_key(path: &Path, passphrase: &Passphrase) -> Result<SecretKey, CliError> {
+    let seed = Zeroizing::new(random::bytes());
+    let pem = passphrase.encrypt(&SecretKey::pem_of_seed(&seed)).map_err(CliError::internal)?;
+    write_new(path, pem.as_bytes())?;
     SecretKey::from_seed(&seed).map_err(CliError::internal)
 }
 

@@ -22,6 +22,8 @@ pub mod node_state;
 #[cfg(feature = "cloud")]
 pub mod operators;
 #[cfg(feature = "cloud")]
+pub mod passphrase;
+#[cfg(feature = "cloud")]
 pub mod pulsar_args;
 pub mod remote;
 pub mod rollout;

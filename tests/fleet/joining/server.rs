@@ -150,9 +150,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
 
     // Other findings depend on the machine.
     let (_, doctor, _) = server.cli(&["doctor"]);
-    for finding in
-        ["{\"status\":\"ready\"}", "the trust bundle matches", "still has root-1.key, root-2.key, artifact.key"]
-    {
+    for finding in ["{\"status\":\"ready\"}", "the trust bundle matches", "still has artifact.key"] {
         assert!(doctor.contains(finding), "{doctor}");
     }
     fs::rename(server.path("offline-keys"), server.path("elsewhere")).unwrap();
@@ -253,7 +251,8 @@ fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
 
     // The thief also signs a bundle that agrees with the files.
     server.set("control.root_keys", &toml::Value::from([roots(&server), roots(&thief)].concat()).to_string());
-    let key = thief.path("offline-keys/root-1.key");
+    let key = thief.path("root-2.key");
+    fs::write(&key, thief.spare_root_key()).unwrap();
     server.succeed(&words(&format!("keys bundle --yes --pulsar pulsar://thief.example:6650 --key {}", key.display())));
     asks("keys bundle --new-ca", "thief.example");
     fs::write(server.path("bundle.json"), "").unwrap();
