@@ -47,7 +47,9 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.push(Check::blocking("process", move || {
         let status = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
         let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        [vec![process(listen, &api)], sink_problems(&status), limits::check(&status, &dir)].concat()
+        let history = if status["ready"] == true { history_problem(&api) } else { None };
+        [vec![process(listen, &api)], sink_problems(&status), Vec::from_iter(history), limits::check(&status, &dir)]
+            .concat()
     }));
     let (settings, file) = (config.clone(), target.file.clone());
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
@@ -121,6 +123,14 @@ fn sink_problems(status: &Value) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Reports why history does not answer. Returns `None` if it does, if it is turned off, or if no process runs.
+fn history_problem(api: &LocalCloud) -> Option<Finding> {
+    let answer: Value = serde_json::from_str(&api.get("/v1/devices").ok()?).ok()?;
+    let reason = answer["detail"].as_str().filter(|_| answer["status"] == 503)?;
+    let why = "charts, exports and alerts about readings do not work";
+    Some(Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade())
 }
 
 /// Returns `None` if the sink has no directory yet, or this user cannot read it.

@@ -79,7 +79,7 @@ pub struct Silence {
 
 /// The state that survives a restart.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct Engine {
     #[serde(with = "as_list")]
     alerts: BTreeMap<Key, Alert>,

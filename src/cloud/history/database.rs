@@ -87,6 +87,10 @@ pub fn quarantine(dir: &Path, damage: &rusqlite::Error) -> Result<(), Quarantine
 
 impl Database {
     pub fn open(dir: &Path, settings: &Settings) -> Result<Self, HistoryError> {
+        // SQLite takes a truncated file for a new database, and deletes its log.
+        if dir.join(FILE).metadata().is_ok_and(|file| file.len() == 0) {
+            quarantine::try_keep(&dir.join(FILE), &["-wal"], "it is empty")?;
+        }
         let sql = Connection::open(dir.join(FILE))?;
         sql.set_prepared_statement_cache_capacity(32);
         // An exclusive lock needs no shared memory, which a network file system lacks.

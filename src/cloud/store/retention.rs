@@ -24,8 +24,8 @@ pub const PART: &str = "old events";
 /// A limit is enforced in steps of this share, because only completed files are deleted.
 const STEPS: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// Maximum pause after a failure. It is short, so that a single failure raises no alert.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Maximum pause after a start or a failure. It is short, so that a single failure raises no alert.
+const SHORT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks of a size limit, per MiB of it.
 const INTERVAL_PER_MIB: Duration = Duration::from_millis(2);
 /// The growth of the files is measured over the last week, but at least over an hour.
@@ -72,7 +72,7 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: Can
     let Some(interval) = keep_for.map(|time| time / STEPS).into_iter().chain(for_size).min() else { return };
     let interval = interval.clamp(Duration::from_secs(1), INTERVAL_MAX);
     monitors.iter().for_each(|monitor| monitor.set_retention_pending(true));
-    let mut pause = interval;
+    let mut pause = interval.min(SHORT_INTERVAL_MAX);
     while stopping.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         let (own, now_ms, own_stopping, runtime) = (sink.clone(), clock.unix_ms(), stopping.clone(), Handle::current());
         let deleting = tokio::task::spawn_blocking(move || delete(&own, now_ms, &runtime, &own_stopping));
@@ -88,7 +88,7 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: Can
             }
             monitor.set_retention_pending(false);
         }
-        pause = if deleted.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX) };
+        pause = if deleted.is_ok() { interval } else { interval.min(SHORT_INTERVAL_MAX) };
     }
 }
 

@@ -230,8 +230,8 @@ fn find_lost(scan: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(S
     if scan.last >= next {
         lost.push((
             (next, scan.last),
-            "the newest segment is damaged and may have held events with these sequence numbers, which will not be \
-             reused",
+            "the newest segment is damaged, or the checkpoint `mark` is, so these sequence numbers may have been used \
+             and will not be reused",
         ));
     }
     let known = scan.cursor();

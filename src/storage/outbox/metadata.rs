@@ -168,13 +168,15 @@ fn has_segments(dir: &Path) -> bool {
         .any(|segment| super::segment::parse_dir_name(&segment.file_name().to_string_lossy()).is_some())
 }
 
-/// Quarantines the lane's files that the disk cannot read. They count as empty, and would be overwritten.
+/// Quarantines the lane's files that cannot be read. They count as empty, and would be overwritten.
 pub fn quarantine_unreadable_files(lane_dir: &Path) {
     for name in [RESERVE, LOSS_LOG] {
         quarantine::keep_if_inaccessible(&lane_dir.join(name));
     }
     for name in [RUNS, ROUTES] {
-        quarantine::keep_if_unreadable(&lane_dir.join(name));
+        quarantine::load(&lane_dir.join(name), u64::from(u32::MAX), |bytes| {
+            unframe::<serde::de::IgnoredAny>(bytes).ok_or("its checksum is wrong")
+        });
     }
 }
 

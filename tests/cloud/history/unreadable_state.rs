@@ -36,6 +36,8 @@ fn history_of_another_version_stays_and_raises_an_alert() {
     let page = site.wait(0, "/v1/devices", |page| page["total"] == 1 || page.to_string().contains("version 99"));
     assert!(fs::read(site.path(HISTORY)).unwrap() == before, "the database was changed: {page}");
     site.wait(0, "/v1/alerts", |alerts| alerts["items"].to_string().contains("schema version 99"));
+    let (_, findings, _) = site.cli(0, &["doctor"]);
+    assert!(findings.contains("schema version 99"), "{findings}");
 
     // The remedy needs no restart.
     fs::rename(site.path(HISTORY), site.path("history.db")).unwrap();
@@ -67,4 +69,14 @@ fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
     assert!(lost.is_empty(), "{lost:?}");
     assert_eq!(page["quarantined"].as_array().unwrap().len(), 2, "{page}");
     eventually("the audit", || site.get(0, "/v1/audit")["totals"]["delivered"] == 1);
+}
+
+#[test]
+fn cloud_quarantines_empty_history_and_alerts_with_unknown_fields() {
+    let mut site = stopped_site("history-empty");
+    site.file(HISTORY, "");
+    site.file("cloud-0/events/_history/alerts.json", r#"{"version":7,"items":[1]}"#);
+    site.clouds[0].restart();
+    let page = wait_for_pump(&site);
+    assert_eq!(page["quarantined"].as_array().unwrap().len(), 2, "{page}");
 }
