@@ -15,6 +15,9 @@ other-unit     Answers as unit 7.
 short-reads    Is silent above five registers.
 echo           Sends the request back before the reply.
 only-echo      Sends the request back, and no reply.
+repeats        Answers in 100 ms, and repeats every seventh reply 60 ms later.
+second-master  Answers in 100 ms. Before two of eleven answers, it spends as long on a reply with 777 for another master.
+glued          Sends a reply with 777 in one piece with every fifth answer.
 moving-factor  Has 2500 at address 10, with its factor at 116. The factor changes with every request.
 sunspec        Is the test device of pysunspec2, with model 701 once per unit: as it is, at night, and with random raw
                values. Prints a JSON line with the model's points, and what pysunspec2 reads from each unit.
@@ -55,7 +58,7 @@ def registers(unit, address, count):
     return b"".join(struct.pack(">H", special.get(at, at)) for at in range(address, address + count))
 
 
-def answer(request):
+def answer(client, request):
     global requests
     requests += 1
     transaction = {"swapped-id": request[1::-1], "fixed-id": b"\xff\xff"}.get(quirk, request[:2])
@@ -68,6 +71,17 @@ def answer(request):
         return b""
     data = registers(unit, address, count)
     reply = frame(transaction, bytes([7 if quirk == "other-unit" else unit, function, len(data)]) + data)
+    if quirk in ("repeats", "second-master", "glued"):
+        foreign = frame(transaction, bytes([unit, function, len(data)]) + struct.pack(">H", 777) * count)
+        if quirk == "glued":
+            return reply if requests % 5 else foreign + reply
+        time.sleep(0.1)
+        if quirk == "repeats" and requests % 7 == 0:
+            client.sendall(reply)
+            time.sleep(0.06)
+        if quirk == "second-master" and requests % 11 in (0, 5):
+            client.sendall(foreign)
+            time.sleep(0.1)
     if quirk == "late-bridge":
         earlier = held.pop() if held else b""
         if address == 230 and next(is_late):
@@ -78,6 +92,7 @@ def answer(request):
 
 
 def serve(client):
+    client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected_at, is_first = time.monotonic(), True
     with client, contextlib.suppress(OSError):
         while request := client.recv(8 if is_rtu else 12, socket.MSG_WAITALL):
@@ -87,7 +102,7 @@ def serve(client):
             is_first = False
             if not is_deaf:
                 with bus:
-                    client.sendall(answer(request))
+                    client.sendall(answer(client, request))
 
 
 def accept():

@@ -365,7 +365,7 @@ fn violation(rule: &AlertRule, Sample { number, state, .. }: &Sample) -> Option<
 
 fn describe(rule: &AlertRule, key: &Key, sample: &Sample, unit: Option<&str>) -> String {
     let (number, series) = (sample.number.unwrap_or_default(), &key.series);
-    let unit = unit.map(|unit| format!(" {unit}")).unwrap_or_default();
+    let unit = unit.filter(|unit| !unit.is_empty()).map(|unit| format!(" {unit}")).unwrap_or_default();
     let what =
         match (&sample.state, rule.above.filter(|above| number > *above), rule.below.filter(|below| number < *below)) {
             _ if rule.condition() == When::Alarm => {

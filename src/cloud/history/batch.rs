@@ -37,7 +37,9 @@ pub struct DeviceBatch {
 
 #[derive(Debug, Default)]
 pub struct SeriesBatch {
+    /// The unit of the latest reading that states one, and that reading's time. An empty unit takes back an earlier one.
     pub unit: Option<String>,
+    pub unit_ms: Option<i64>,
     /// In the order of arrival.
     pub samples: Vec<Sample>,
     /// The index and the text of the sample with the latest time.
@@ -113,10 +115,9 @@ impl Batch {
 impl SeriesBatch {
     fn add(&mut self, reading: &Reading<'_>, at_ms: i64) {
         let text = truncate(reading.text, TEXT_BYTES_MAX);
-        if let Some(unit) =
-            reading.unit.map(|unit| truncate(unit, UNIT_BYTES_MAX)).filter(|unit| self.unit.as_deref() != Some(unit))
-        {
-            self.unit = Some(unit.to_owned());
+        if let Some(unit) = reading.unit.filter(|_| Some(at_ms) >= self.unit_ms) {
+            truncate(unit, UNIT_BYTES_MAX).clone_into(self.unit.get_or_insert_default());
+            self.unit_ms = Some(at_ms);
         }
         if self.newest().is_none_or(|(newest, _)| at_ms >= newest.at_ms) {
             self.newest.0 = self.samples.len();

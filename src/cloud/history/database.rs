@@ -19,7 +19,7 @@ use tidegate_config::history::History as Settings;
 
 const FILE: &str = "history.db";
 /// A database with another version stays as it is, and history stops.
-pub const VERSION: i64 = 2;
+pub const VERSION: i64 = 3;
 const DAY_MS: i64 = 86_400_000;
 
 /// The step of each resolution and how long it is kept at most, in milliseconds.
@@ -41,7 +41,8 @@ create table devices (id integer primary key, name text not null, gateway text n
   clock_offset_ms integer, unique (name, gateway));
 create index devices_of_gateway on devices (gateway, name);
 create table series (id integer primary key, device integer not null, name text not null, unit text,
-  first_ms integer not null, at_ms integer not null, text text not null, number real, unique (device, name));
+  first_ms integer not null, at_ms integer not null, text text not null, number real, unit_ms integer,
+  unique (device, name));
 create table blocks (series integer, level integer, number integer, buckets blob not null,
   primary key (series, level, number)) without rowid;
 create table extents (file text, start integer, end integer not null, min_ms integer not null, max_ms integer not null,
@@ -177,11 +178,12 @@ impl Database {
         for (name, series) in &device.series {
             let Some((newest, text)) = series.newest() else { continue };
             let first_ms = series.samples.iter().map(|sample| sample.at_ms).min();
-            let row = params![id, name, series.unit, first_ms, newest.at_ms, text, newest.number];
-            let update = "update series set unit = coalesce(?3, unit), first_ms = min(first_ms, ?4), at_ms = max(at_ms, ?5), \
+            let row = params![id, name, series.unit, first_ms, newest.at_ms, text, newest.number, series.unit_ms];
+            let update = "update series set unit = iif(?8 >= coalesce(unit_ms, ?8), nullif(?3, ''), unit), \
+                unit_ms = iif(?8 >= coalesce(unit_ms, ?8), ?8, unit_ms), first_ms = min(first_ms, ?4), at_ms = max(at_ms, ?5), \
                 text = iif(?5 >= at_ms, ?6, text), number = iif(?5 >= at_ms, ?7, number) \
                 where device = ?1 and name = ?2 returning id";
-            let insert = "insert into series values (null, ?, ?, ?, ?, ?, ?, ?) returning id";
+            let insert = "insert into series values (null, ?, ?, nullif(?, ''), ?, ?, ?, ?, ?) returning id";
             let id = match self.id(update, row)? {
                 None if self.admit(share, now_ms) => self.id(insert, row)?,
                 known => known,

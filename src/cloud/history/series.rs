@@ -35,6 +35,7 @@ pub enum Value {
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'r> {
     pub series: &'r str,
+    /// Empty if the event says that the series has no unit, and `None` if it says nothing.
     pub unit: Option<&'r str>,
     pub time: Timestamp,
     /// The value as it was sent, without quotes.
@@ -156,7 +157,7 @@ struct Walk<'w, 'j> {
     top: Option<&'w Members<'j>>,
     time: Timestamp,
     unit: Option<String>,
-    /// The units that the event's attribute `tgunits` gives, by series.
+    /// The units that the event's attribute `tgunits` gives, by series. An empty map says that no value has one.
     declared_units: Option<BTreeMap<String, String>>,
     left: usize,
     take: &'w mut dyn FnMut(Reading<'_>),
@@ -344,7 +345,11 @@ impl Walk<'_, '_> {
 
     fn emit(&mut self, text: &str, is_string: bool) {
         let Some(series) = self.rule.map_or(Some(&*self.name), |rule| rule.name(&self.name)) else { return };
-        let declared = self.declared_units.as_ref().and_then(|units| units.get(series)).map(String::as_str);
+        let declared = match &self.declared_units {
+            Some(units) if units.is_empty() => Some(""),
+            Some(units) => units.get(series).map(String::as_str),
+            None => None,
+        };
         let known = self.rule.and_then(|rule| rule.unit(series));
         let named = known.and_then(|unit| unit.strip_prefix('$')).map(|field| string(get(self.top?, field)?));
         let unit = match &named {

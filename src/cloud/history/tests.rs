@@ -80,6 +80,26 @@ fn backlog_lies_at_its_own_times_and_does_not_replace_the_last_value() {
 }
 
 #[test]
+fn unit_is_taken_back_and_backlog_does_not_restore_it() {
+    let rig = Rig::new(Settings::default());
+    let unit_after = |events: &[(i64, &str)]| {
+        rig.store(events.iter().map(|(minutes_ago, units)| {
+            let mut event = event("g", "d", rig.start - minutes_ago * MINUTE, json!({"p": 5}));
+            event["extensions"] = json!({"tgunits": units});
+            event
+        }));
+        rig.series("d", (HOUR, 0))[0]["unit"].take()
+    };
+    let watts = r#"{"p":"W"}"#;
+    assert_eq!(unit_after(&[(9, watts)]), "W");
+    assert_eq!(unit_after(&[(8, r#"{"q":"V"}"#)]), "W");
+    assert_eq!(unit_after(&[(5, "{}"), (7, watts)]), Value::Null);
+    assert_eq!(unit_after(&[(6, watts)]), Value::Null);
+    assert_eq!(unit_after(&[(4, watts)]), "W");
+    assert_eq!(unit_after(&[(3, r#"{"p":""}"#)]), Value::Null);
+}
+
+#[test]
 fn each_resolution_has_minimum_mean_maximum_and_count() {
     let rig = Rig::new(Settings::default());
     let reading = |minute| event("g", "d", rig.start - 40 * DAY + minute * MINUTE, json!({"bar": minute % 60}));

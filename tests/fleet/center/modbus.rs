@@ -48,3 +48,20 @@ fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
     site.fails("command send meter stop --node gw-0 --id early --wait 60s", 1, "never writes to a machine");
     assert_eq!(send(&site, "meter-writer", "other").0, 0);
 }
+
+#[test]
+#[ignore = "needs pymodbus"]
+fn removed_modbus_unit_leaves_the_chart() {
+    let (mut site, device) = (Site::start(1, "trial_timeout = \"10s\""), ModbusDevice::with_quirk("tcp", "none"));
+    let steps = [
+        (r#"{ name = "p", address = 1, unit = "W" }, { name = "q", address = 9, unit = "V" }"#, "1", "p", Some("W")),
+        (r#"{ name = "p", address = 2 }, { name = "q", address = 9, unit = "V" }"#, "2", "p", None),
+        (r#"{ name = "q", address = 3 }"#, "3", "q", None),
+    ];
+    for (values, text, name, unit) in steps {
+        site.ok(&site.push_line(&device.table("meter", &format!("values = [{values}]")), "--node gw-0"));
+        let path = format!("/v1/series?device=meter&name={name}");
+        let chart = site.server.wait_until(&path, |chart| chart["series"][0]["text"] == text);
+        assert_eq!(chart["series"][0]["unit"].as_str(), unit, "{chart}");
+    }
+}

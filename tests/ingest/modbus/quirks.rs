@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{BINARY, data, read_command, wait_for_reads};
+use super::{BINARY, data, mark, read_command, wait_for_reads};
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
@@ -34,6 +34,33 @@ async fn reply_that_a_bridge_hands_to_the_next_connection_gives_no_wrong_value()
     let right = json!({"volts": 230, "watts": 5000});
     assert!(polls.iter().flatten().all(|(name, value)| right[name] == *value), "{polls:?}");
     assert!(polls.iter().any(|poll| !poll.contains_key("volts")), "no reply was late");
+}
+
+/// `TIDEGATE_TEST_POLLS` sets the number of good polls of each unit. The second master's line has two units.
+#[tokio::test]
+#[ignore = "needs pymodbus"]
+async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
+    let quirks = ["repeats", "second-master", "glued"];
+    let converters = quirks.map(|quirk| ModbusDevice::with_quirk("rtu+tcp", quirk));
+    let keys = r#"interval = "50ms"
+        values = [{ name = "volts", address = 230 }, { name = "watts", address = 5000 }]"#;
+    let mut tables: String = quirks.iter().zip(&converters).map(|(name, device)| device.table(name, keys)).collect();
+    tables += &converters[1].table("neighbor", &format!("{keys}\nunit = 2"));
+    let mut gateway = Gateway::builder().sections(&tables).start();
+    for polls in 1..=setting("TIDEGATE_TEST_POLLS", 4) {
+        for name in quirks {
+            wait_for_reads(&mut gateway, name, polls);
+        }
+    }
+    let events = gateway.stop_and_read_events().await;
+    let right = json!({"volts": 230, "watts": 5000});
+    for event in &events {
+        assert!(data(event).iter().all(|(name, value)| right[name] == *value), "{event:?}");
+    }
+    for names in [&["repeats"][..], &["second-master", "neighbor"], &["glued"]] {
+        let mut own = events.iter().filter(|event| names.contains(&event.subject.as_deref().unwrap()));
+        assert!(own.any(|event| mark(event).contains("replies outnumber its requests")), "{names:?}");
+    }
 }
 
 /// `TIDEGATE_TEST_POLLS` sets the number of polls of each live unit.

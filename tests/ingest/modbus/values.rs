@@ -74,3 +74,35 @@ async fn bcd_sign_and_magnitude_and_bytes_are_read_and_units_are_sent_once() {
     let counts: Vec<_> = attributes.map(|(_, units)| units.matches("kWh").count()).collect();
     assert_eq!((counts.len(), counts.iter().sum::<usize>()), (2, 100));
 }
+
+#[tokio::test]
+#[ignore = "needs pymodbus"]
+async fn modbus_code_for_no_value_matches_the_bits_or_the_number() {
+    let device = ModbusDevice::with_quirk("tcp", "none");
+    // Every register holds its address. The register before 0xFFFF is the factor -2.
+    let cases = [
+        (r#"address = 0xFFFF, type = "sm16", scale_register = 0xFFFE"#, json!(null)),
+        (r#"address = 0xFFFF, type = "bcd16", scale_register = 0xFFFE"#, json!(null)),
+        (r#"address = 0xFFFF, type = "u8", byte = "low", scale_register = 0xFFFE"#, json!(null)),
+        (r#"address = 0xA70F, type = "sm16", no_value = [-9999], scale = 0.1"#, json!(null)),
+        (r#"address = 0xA70F, type = "sm16", no_value = [0xA70F]"#, json!(null)),
+        (r#"address = 0xD8F1, type = "sm16", no_value = [-9999]"#, json!(-22_769)),
+        (r#"address = 0xFFFF, type = "sm16", no_value = [-1]"#, json!(null)),
+        (r#"address = 0x8000, type = "sm16", no_value = [-32768]"#, json!(null)),
+        (r#"address = 0x9999, type = "bcd16", no_value = [9999]"#, json!(null)),
+        (r#"address = 0x9999, type = "bcd16", no_value = [0x9999]"#, json!(null)),
+        (r#"address = 0x9998, type = "bcd16", no_value = [9999]"#, json!(9998)),
+    ];
+    let values: String =
+        cases.iter().enumerate().map(|(index, (keys, _))| format!("{{ name = \"{index}\", {keys} }},")).collect();
+    let table = device.table("meter", &format!("interval = \"20ms\"\ntimeout = \"60s\"\nvalues = [{values}]"));
+    let mut gateway = Gateway::builder().sections(&table).start();
+    wait_for_reads(&mut gateway, "meter", 3);
+    let events = gateway.stop_and_read_events().await;
+    for (index, (keys, expected)) in cases.iter().enumerate() {
+        assert_eq!(data(&events[0])[&index.to_string()], *expected, "{keys}");
+    }
+    // A device without units says so once, and nothing else is marked.
+    let attributes: Vec<_> = events.iter().flat_map(|event| event.extensions.clone()).collect();
+    assert_eq!(attributes, [("tgunits".to_owned(), "{}".to_owned())]);
+}

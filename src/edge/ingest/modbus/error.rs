@@ -43,6 +43,11 @@ pub enum ReadError {
         "the reply has another function or count than the request; check for a second master, or raise the timeout"
     )]
     OtherRequest,
+    #[error(
+        "the unit's replies outnumber its requests, so a value could be another register's; check for a second master, \
+         or a converter that repeats replies"
+    )]
+    Surplus,
     #[error("only an echo of the request came back; check url and unit, and that the line is not looped back")]
     Echo,
     #[error("the reply is not Modbus TCP; if the converter passes RTU frames through, use a url with rtu+tcp://")]

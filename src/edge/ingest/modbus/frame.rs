@@ -12,6 +12,9 @@ const CRC_BYTES: usize = 2;
 /// The bit that turns a function code into that of its exception.
 const EXCEPTION: u8 = 0x80;
 
+/// The highest address of a unit on a serial line. An RS-485 driver that turns off often leaves a byte above it, or 0.
+const UNIT_MAX: u8 = 247;
+
 /// Transaction ID, protocol ID and length (Modbus Messaging on TCP/IP 1.0b, §3.1.3).
 const TCP_HEADER_BYTES: usize = 6;
 
@@ -116,6 +119,19 @@ impl TcpFrame {
     }
 }
 
+/// Returns the unit of each RTU frame in `input`. A cut or damaged frame counts if it starts like one of a read.
+pub fn rtu_senders(mut input: &[u8]) -> Vec<u8> {
+    let mut senders = Vec::new();
+    while !input.is_empty() {
+        if let [unit, 1..=4 | 0x81..=0x84, ..] | [unit @ 1..=UNIT_MAX] = input {
+            senders.push(*unit);
+        }
+        let length = rtu_body(input).map_or(1, |body| body.len() + CRC_BYTES);
+        input = &input[length..];
+    }
+    senders
+}
+
 /// Returns the body of the reply to a read that `input` starts with, if it is whole and its checksum is right.
 fn rtu_body(input: &[u8]) -> Option<&[u8]> {
     let length = match input {
@@ -142,6 +158,15 @@ mod tests {
                     assert_eq!(request.find_rtu_reply(&echo[..length]), None, "{request:?}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn modbus_rtu_frames_are_counted_also_if_cut_but_noise_is_not() {
+        let reply = [1, 3, 2, 0, 1, 0x79, 0x84];
+        assert_eq!(rtu_senders(&[&[0xff], &reply[..], &[0]].concat()), [1]);
+        for length in [1, 2, reply.len()] {
+            assert_eq!(rtu_senders(&[&reply[..], &reply[..length]].concat()), [1, 1]);
         }
     }
 

@@ -6,9 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use tokio::time::{Instant, sleep_until};
+
 use super::error::{ReadError, ReadResult};
 use super::frame::Request;
 use super::rtu::RtuLine;
+use super::surplus::Hold;
 use super::tcp::{Network, SharedIds, Sockets, TcpLine};
 use super::transactions::TransactionIds;
 use tidegate_common::sys::random;
@@ -49,6 +52,30 @@ pub(super) fn new_ids() -> SharedIds {
 impl<N: Network> Line<N> {
     pub(super) fn new(network: N, ids: SharedIds) -> Self {
         Self { tcp: TcpLine::new(network, ids), rtu: RtuLine::default(), units: BTreeMap::new() }
+    }
+
+    /// Starts a series of reads, whose values count only if the hold's verdict allows it.
+    pub(super) async fn begin_poll(&mut self, device: &Modbus) -> Hold {
+        self.finish_hold(device).await;
+        self.rtu.surplus.begin_poll(device.unit)
+    }
+
+    /// Returns when the hold after the device's last reply ends. Modbus TCP needs none.
+    pub(super) fn held_until(&self, device: &Modbus) -> Option<Instant> {
+        self.rtu.surplus.held_until(device.unit)
+    }
+
+    /// Waits for the end of that hold, and counts the frames that came during it.
+    pub(super) async fn finish_hold(&mut self, device: &Modbus) {
+        if let Some(time) = self.held_until(device) {
+            sleep_until(time).await;
+        }
+        self.drain(device);
+    }
+
+    /// Counts the RTU frames that have come without a request.
+    pub(super) fn drain(&mut self, device: &Modbus) {
+        self.rtu.drain(device);
     }
 
     /// Reads `span`, which one request must be able to hold.

@@ -14,6 +14,7 @@ mod line;
 mod poller;
 pub mod registers;
 mod rtu;
+mod surplus;
 mod tcp;
 mod transactions;
 
@@ -213,6 +214,7 @@ impl ModbusDevices {
 /// Reads `span` with as many requests as it takes. The error names the addresses that failed.
 pub async fn read(line: &mut Line, device: &Modbus, span: Span) -> Result<Vec<u16>, OperatorReadError> {
     let mut registers = Vec::new();
+    let hold = line.begin_poll(device).await;
     for part in span.requests(device.max_registers) {
         let mut result = line.read(device, part).await;
         // The device may ignore the start of a connection, or a probe.
@@ -221,5 +223,7 @@ pub async fn read(line: &mut Line, device: &Modbus, span: Span) -> Result<Vec<u1
         }
         registers.extend(result.map_err(|error| OperatorReadError::Failed { span: part, unit: device.unit, error })?);
     }
+    line.finish_hold(device).await;
+    hold.verdict().map_err(|error| OperatorReadError::Failed { span, unit: device.unit, error })?;
     Ok(registers)
 }

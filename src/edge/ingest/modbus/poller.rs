@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::error::ReadError;
 use super::registers::{Block, decode, has_changed, plan};
+use super::surplus::Hold;
 use super::{Device, DeviceMetrics, PollContext};
 use crate::ingest::busy_retry;
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp};
@@ -38,6 +39,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 const FREE_FAILURES: u32 = 2;
 
 /// The attribute with the units of measure, as a JSON object. History keeps them, so few events need it.
+/// An empty unit takes back an earlier one, and an empty object does so for all values of its event.
 const UNITS: &str = "tgunits";
 /// Time after which a value's unit is sent again, in case history has lost it.
 const UNITS_INTERVAL: Duration = Duration::from_secs(3600);
@@ -66,6 +68,8 @@ struct Poll {
     problems: Vec<String>,
     /// The time for which a failed read has held the line.
     wasted: Option<Duration>,
+    /// When the last read ended, in Unix milliseconds.
+    time_ms: i64,
 }
 
 impl Poller {
@@ -87,9 +91,9 @@ impl Poller {
         let (device, mut due) = (self.device.clone(), Instant::now());
         let config = &device.config;
         loop {
-            let Poll { values, mut problems, wasted } = self.poll().await;
+            let Poll { values, mut problems, wasted, time_ms } = self.poll().await;
             let is_read = values.iter().any(Option::is_some);
-            if let Err(error) = self.store(values, &problems, due).await {
+            if let Err(error) = self.store(values, &problems, due, time_ms).await {
                 problems.insert(0, format!("a poll was not stored: {error}"));
                 self.metrics.unstored.inc();
             }
@@ -125,9 +129,10 @@ impl Poller {
         if self.blocks.is_empty() || self.planned_at.elapsed() > REPLAN_INTERVAL {
             (self.blocks, self.planned_at) = (plan(config, 0..config.values.len()), Instant::now());
         }
-        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new(), wasted: None };
+        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new(), wasted: None, time_ms: 0 };
         let mut left = VecDeque::from(std::mem::take(&mut self.blocks));
         let mut line = self.device.line.lock().await;
+        let hold = line.begin_poll(config).await;
         while let Some(block) = left.pop_front() {
             let Block { span, values } = &block;
             let asked_at = Instant::now();
@@ -163,12 +168,36 @@ impl Poller {
             }
             self.blocks.push(block);
         }
+        poll.time_ms = self.context.clock.unix_ms();
+        let held_until = line.held_until(config).filter(|_| poll.values.iter().any(Option::is_some));
+        drop(line);
+        let Some(held_until) = held_until else { return poll };
+        if let Err(error) = self.await_verdict(hold, held_until).await {
+            poll.values.fill(None);
+            poll.problems = vec![error.to_string()];
+        }
         poll
     }
 
+    /// Waits until a surplus reply would have shown. Other devices may use the line meanwhile.
+    async fn await_verdict(&self, mut hold: Hold, held_until: Instant) -> Result<(), ReadError> {
+        sleep_until(held_until).await;
+        tokio::select! {
+            mut line = self.device.line.lock() => line.drain(&self.device.config),
+            () = hold.counted(held_until) => {}
+        }
+        hold.verdict()
+    }
+
     /// Stores a poll, unless it only repeats the last event.
-    async fn store(&mut self, values: Vec<Option<Json>>, problems: &[String], due: Instant) -> Result<(), AppendError> {
-        let (config, PollContext { router, scoring, clock, node, .. }) = (&self.device.config, &self.context);
+    async fn store(
+        &mut self,
+        values: Vec<Option<Json>>,
+        problems: &[String],
+        due: Instant,
+        time_ms: i64,
+    ) -> Result<(), AppendError> {
+        let (config, PollContext { router, scoring, node, .. }) = (&self.device.config, &self.context);
         let is_read = values.iter().any(Option::is_some);
         if is_read {
             router.device_activity().record(&config.name);
@@ -190,8 +219,9 @@ impl Poller {
             extensions.push(error_extension(&problems.join("; ")));
         }
         if !units.is_empty() {
-            let by_name =
-                units.iter().map(|index| &config.values[*index]).map(|value| (&value.name, value.unit.clone()));
+            let has_units = self.has_units();
+            let named = units.iter().filter(|_| has_units).map(|index| &config.values[*index]);
+            let by_name = named.map(|value| (&value.name, value.unit.clone().unwrap_or_default()));
             extensions.push((UNITS.to_owned(), Json::from_iter(by_name).to_string()));
         }
         let event = Event {
@@ -200,7 +230,7 @@ impl Poller {
             source: format!("/nodes/{node}/modbus/{}", percent_encoding::utf8_percent_encode(&config.name, SEGMENT)),
             ty: config.r#type.clone(),
             subject: Some(config.name.clone()),
-            time: Timestamp::from_unix_ms(clock.unix_ms()),
+            time: Timestamp::from_unix_ms(time_ms),
             time_is_ours: true,
             datacontenttype: Some("application/json".to_owned()),
             dataschema: None,
@@ -225,19 +255,24 @@ impl Poller {
     fn due_units(&self, values: &[Option<Json>], now: Instant) -> Vec<usize> {
         let mut due = Vec::new();
         let mut bytes = "{".len();
+        let has_units = self.has_units();
         for (index, value) in self.device.config.values.iter().enumerate() {
-            let Some(unit) = &value.unit else { continue };
+            let unit = value.unit.as_deref().unwrap_or_default();
             let is_recent = self.units_stored_at.get(&index).is_some_and(|at| now - *at < UNITS_INTERVAL);
             if is_recent || values[index].is_none() {
                 continue;
             }
-            bytes += format!("{}:{},", Json::from(value.name.as_str()), Json::from(unit.as_str())).len();
-            if bytes > ATTRIBUTE_BYTES_MAX {
+            bytes += format!("{}:{},", Json::from(value.name.as_str()), Json::from(unit)).len();
+            if has_units && bytes > ATTRIBUTE_BYTES_MAX {
                 break;
             }
             due.push(index);
         }
         due
+    }
+
+    fn has_units(&self) -> bool {
+        self.device.config.values.iter().any(|value| value.unit.is_some())
     }
 
     /// Updates the status, the metrics and the log. Returns whether any poll has read a value.

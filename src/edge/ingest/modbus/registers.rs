@@ -102,15 +102,31 @@ fn text(words: impl Iterator<Item = u16>) -> Decoded {
 fn is_no_value(value: &Value, raw: u64) -> bool {
     let all_ones = u64::MAX >> (64 - value.bits());
     match (&value.no_value, value.data_type()) {
-        (Some(codes), _) => {
-            codes.iter().any(|code| *code as u64 & all_ones == raw || float(value, raw) == Some(*code as f64))
-        }
+        (Some(codes), _) => codes.iter().any(|code| is_number(value, raw, *code) || is_bits(value, raw, *code)),
         (None, _) if value.scale_register.is_none() => false,
         // SunSpec's codes.
-        (None, DataType::I16 | DataType::I32 | DataType::I64) => raw == 1 << (value.bits() - 1),
-        (None, DataType::U16 | DataType::U32 | DataType::U64) => raw == all_ones,
-        (None, _) => false,
+        (None, DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64) => raw == 1 << (value.bits() - 1),
+        // With sign and magnitude, this is the lowest number.
+        (None, _) => raw == all_ones,
     }
+}
+
+/// Returns whether `raw` decodes to `code`, before any scaling.
+fn is_number(value: &Value, raw: u64, code: i64) -> bool {
+    match value.data_type() {
+        DataType::F32 => f32::from_bits(raw as u32) == code as f32,
+        DataType::F64 => f64::from_bits(raw) == code as f64,
+        _ => integer(value, raw) == Ok(code.into()),
+    }
+}
+
+/// Returns whether `code` spells the bits of `raw`, a negative one in two's complement.
+fn is_bits(value: &Value, raw: u64, code: i64) -> bool {
+    let all_ones = u64::MAX >> (64 - value.bits());
+    let has_sign_bit = matches!(value.data_type(), DataType::Sm16 | DataType::Sm32 | DataType::Sm64);
+    // The two's complement of -9999 is a valid reading of such a type, -22769.
+    let is_only_a_number = has_sign_bit && code < -1 && code.unsigned_abs() <= all_ones >> 1;
+    !is_only_a_number && code as u64 & all_ones == raw
 }
 
 fn number(value: &Value, raw: u64, exponent: i16) -> Result<Json, Flaw> {

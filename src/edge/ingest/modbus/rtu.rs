@@ -2,7 +2,8 @@
 //!
 //! An RTU reply does not say which request it answers, and a serial port cannot be closed on it. A unit that has left a
 //! request unanswered therefore gets no other until its late reply was seen, or is long overdue. In case it comes even
-//! later, the unit's next reply is thrown away, and the line must then fall silent.
+//! later, the unit's next reply is thrown away, and the line must then fall silent. A frame that no request
+//! accounts for goes to the [`SurplusWatch`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,10 +16,11 @@ use rustix::fs::{Mode, OFlags};
 use rustix::termios::{self, ControlModes, InputModes, OptionalActions};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::error::{ReadError, ReadResult, is_reply};
-use super::frame::Request;
+use super::frame::{Request, rtu_senders};
+use super::surplus::SurplusWatch;
 use super::tcp::{Network as _, Sockets};
 use tidegate_config::modbus::{Endpoint, Modbus, Parity};
 
@@ -46,6 +48,7 @@ pub struct RtuLine {
     /// How long the line must be silent before the next request, because a reply may be in flight.
     silence: Duration,
     units: BTreeMap<u8, UnitState>,
+    pub surplus: SurplusWatch,
 }
 
 /// A serial port or a socket.
@@ -77,7 +80,18 @@ impl RtuLine {
         self.silence = device.timeout.min(SILENCE_MAX);
     }
 
+    /// Counts and discards the frames that have arrived since the last request.
+    pub fn drain(&mut self, device: &Modbus) {
+        let Some(port) = self.port.take() else { return };
+        if self.discard_input(&port, device).is_ok() {
+            self.port = Some(port);
+        }
+    }
+
     pub async fn exchange(&mut self, device: &Modbus, request: Request) -> ReadResult {
+        if let Some(time) = self.surplus.blocked_until() {
+            sleep_until(time).await;
+        }
         let port = self.silent_port(device).await?;
         self.silence = Duration::ZERO;
         let is_owing =
@@ -90,19 +104,23 @@ impl RtuLine {
         self.units.insert(request.unit, UnitState::Owing(overdue));
         self.require_silence(device);
         let mut input = Vec::new();
+        let asked_at = Instant::now();
         let reply = timeout(device.timeout, send_and_receive(&port.file, request, &mut input)).await;
-        let sender = request.skip_echo(&input).first().copied();
+        let received = request.skip_echo(&input);
         let result = match reply {
             Ok(result) => result,
             Err(_) if input.is_empty() => Err(ReadError::Timeout(device.timeout)),
-            Err(_) if sender.is_none() => Err(ReadError::Echo),
+            Err(_) if received.is_empty() => Err(ReadError::Echo),
             Err(_) => Err(ReadError::Damaged),
         };
+        self.count_frames(received, device);
         if is_reply(&result) {
             self.silence = Duration::ZERO;
             self.units.insert(request.unit, UnitState::InStep);
-        } else if let Some(unit) = sender {
-            self.note_reply_of(unit);
+            self.surplus.record_reply(device, asked_at.elapsed());
+        } else if result == Err(ReadError::OtherRequest) {
+            // It may be the true reply to the request before.
+            self.surplus.record_surplus(device, request.unit);
         }
         let is_serial = matches!(device.url, Endpoint::Serial(_));
         if is_reply(&result) || is_serial && result != Err(ReadError::Closed) {
@@ -137,19 +155,36 @@ impl RtuLine {
         let pause = self.silence.max(device.delay).max(frame_gap);
         for _ in 0..NOISY_PAUSES_MAX {
             sleep(pause.max(device.connect_delay.saturating_sub(port.opened_at.elapsed()))).await;
-            let mut bytes = [0; 4096];
-            match (&port.file).read(&mut bytes) {
-                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
-                Ok(0) | Err(_) => return Err(ReadError::Closed),
-                Ok(_) => self.note_reply_of(bytes[0]),
+            if self.discard_input(port, device)? == 0 {
+                return Ok(());
             }
         }
         Err(ReadError::Noisy)
     }
 
-    /// Records a frame that was not the expected reply. Its first byte names the unit.
-    fn note_reply_of(&mut self, unit: u8) {
-        self.units.insert(unit, UnitState::Doubtful);
+    /// Returns the number of bytes that were waiting.
+    fn discard_input(&mut self, port: &Port, device: &Modbus) -> Result<usize, ReadError> {
+        let now = Instant::now();
+        let mut bytes = [0; 4096];
+        let count = match (&port.file).read(&mut bytes) {
+            Err(e) if e.kind() == ErrorKind::WouldBlock => 0,
+            Ok(0) | Err(_) => return Err(ReadError::Closed),
+            Ok(count) => count,
+        };
+        self.count_frames(&bytes[..count], device);
+        self.surplus.record_counted(now);
+        Ok(count)
+    }
+
+    /// Sets each frame against the reply that its unit owes. A unit that was never asked has no value to spoil.
+    fn count_frames(&mut self, input: &[u8], device: &Modbus) {
+        for unit in rtu_senders(input) {
+            let Some(state) = self.units.get_mut(&unit) else { continue };
+            if !matches!(state, UnitState::Owing(_)) {
+                self.surplus.record_surplus(device, unit);
+            }
+            *state = UnitState::Doubtful;
+        }
     }
 }
 
