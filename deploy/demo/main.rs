@@ -15,7 +15,9 @@ mod support {
     pub mod process;
 }
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -151,23 +153,58 @@ fn start(options: &Options) -> Result<System, String> {
         "[pulsar]\nservice = \"{pulsar}\"\nadmin = \"{admin}\"\n\n[[lane]]\nname = \"telemetry\"\npartitions = 4\n\n[[sink]]\nkind = \"files\"\ndir = {events_dir:?}\n"
     );
     let edge_toml = format!(
-        "[node]\nid = \"demo-edge\"\ndata_dir = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n[uplink]\npulsar = [\"{pulsar}\"]\n",
+        "[node]\nid = \"demo-edge\"\ndata_dir = {:?}\n\n[[lane]]\nname = \"telemetry\"\n",
         dir.join("edge-data")
     );
     let provision = dir.join("provision.toml");
     std::fs::write(&provision, &cloud_toml).map_err(|e| e.to_string())?;
     say("creating the tenant, namespaces, topics and subscription (tidegate provision)");
     let provision = provision.to_string_lossy().into_owned();
-    let (code, out, err) = support::process::run(&options.tidegate, &["provision", "--config", &provision]);
-    if code != 0 {
-        return Err(format!("tidegate provision exited with code {code}:\n{out}{err}"));
-    }
-    say("starting the cloud process and the edge");
-    let mut cloud = Tidegate::start(&options.tidegate, "cloud", &dir, &cloud_toml);
-    let mut edge = Tidegate::start(&options.tidegate, "edge", &dir, &edge_toml);
+    succeed(&options.tidegate, &["provision", "--config", &provision])?;
+    say("starting the cloud process, and letting the edge join");
+    let mut cloud = start_cloud(&options.tidegate, &dir, &cloud_toml)?;
     cloud.wait_ready(START_MAX);
+    let token = succeed(&options.tidegate, &["join-token", "create", "--config", cloud.config()])?;
+    let (edge_file, http) = Tidegate::write_config("edge", &dir, &edge_toml);
+    succeed(&options.tidegate, &["join", token.trim(), "--config", &edge_file.to_string_lossy()])?;
+    let mut edge = Tidegate::start_with_file(&options.tidegate, "edge", edge_file, http);
     edge.wait_ready(START_MAX);
     Ok(System { broker, edge, cloud, events_dir })
+}
+
+/// Creates the signing keys and the trust bundle, and starts a cloud that gateways on this machine can join.
+fn start_cloud(program: &Path, dir: &Path, config: &str) -> Result<Tidegate, String> {
+    let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
+    let create_key = |role: &str| {
+        let said = succeed(program, &["keys", "signing", &path(&format!("{role}.key")), "--role", role])?;
+        let public = said.split_whitespace().find(|word| word.starts_with("tidegate-pub-"));
+        public.map(str::to_owned).ok_or_else(|| format!("tidegate keys signing printed no public key:\n{said}"))
+    };
+    let root = create_key("root")?;
+    let artifact = create_key("artifact")?;
+    create_key("controller")?;
+    let mut secret = [0; 32];
+    File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut secret)).map_err(|e| e.to_string())?;
+    std::fs::write(path("join.secret"), secret).map_err(|e| e.to_string())?;
+    std::fs::write(path("bundle.json"), "").map_err(|e| e.to_string())?;
+    let config = format!(
+        "{config}\n[control]\nroot_keys = [{root:?}]\nartifact_keys = [{artifact:?}]\n\
+         controller_key = \"$CONFIG_DIR/controller.key\"\n\n\
+         [join]\nbundle_file = \"$CONFIG_DIR/bundle.json\"\nsecret_file = \"$CONFIG_DIR/join.secret\"\n"
+    );
+    let (file, http) = Tidegate::write_config("cloud", dir, &config);
+    let (key, address) = (path("root.key"), http.to_string());
+    succeed(
+        program,
+        &["keys", "bundle", "--config", &path("cloud.toml"), "--key", &key, "--address", &address, "--yes"],
+    )?;
+    Ok(Tidegate::start_with_file(program, "cloud", file, http))
+}
+
+/// Runs a command of `program`, and returns its standard output.
+fn succeed(program: &Path, words: &[&str]) -> Result<String, String> {
+    let (code, out, err) = support::process::run(program, words);
+    if code == 0 { Ok(out) } else { Err(format!("tidegate {} exited with code {code}:\n{out}{err}", words[0])) }
 }
 
 /// Shows progress, injects the faults, and waits until all events have arrived.

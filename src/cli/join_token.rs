@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::shared::args::ProfileArgs;
-use crate::shared::cloud_client::CloudArgs;
+use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
 use crate::shared::node_state::{groups, labels};
 use crate::shared::table::table;
@@ -16,10 +16,10 @@ const AFTER: &str = "\
   tidegate join-token create --group plant-7
   tidegate join-token create --uses 200 --expires 365d --require-approval > join-token
   tidegate join-token list
-  tidegate join-token revoke 3f9c0a7be214
+  tidegate join-token revoke 3f9c0a7be214 --gateways
 
 Whoever has a token can add gateways to its groups and read their documents. The cloud stores only a hash, so it shows a
-token only once. Revoking a token does not affect the gateways that have joined with it.
+token only once. \"tidegate nodes\" shows the token with which each gateway came.
 
 Exit codes: 0 success; 64 the cloud rejected the request; 75 the cloud is unreachable.";
 
@@ -41,6 +41,9 @@ pub enum JoinTokenCommand {
     Revoke {
         /// The ID that "tidegate join-token list" shows
         id: String,
+        /// Also revoke every gateway that came with the token, as after a leak
+        #[arg(long)]
+        gateways: bool,
         #[command(flatten)]
         at: CloudArgs,
     },
@@ -75,15 +78,24 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
             let head = ["ID", "STATE", "USES", "EXPIRES", "GROUPS", "LABELS", "CREATED BY", "NOTE"];
             Ok(table(&head, &tokens.iter().map(row).collect::<Vec<_>>()))
         }
-        JoinTokenCommand::Revoke { id, at } => {
+        JoinTokenCommand::Revoke { id, gateways, at } => {
             // The path goes into the operator log, so it must not be the token itself.
             if id.is_empty() || !id.bytes().all(|c| c.is_ascii_hexdigit()) {
                 return Err(CliError::usage(
                     "this is not the ID of a token; \"tidegate join-token list\" shows the IDs",
                 ));
             }
-            let uses = uses(&at.client()?.delete(&format!("{PATH}/{id}"))?["uses"]).unwrap_or_default();
-            Ok(format!("revoked join token {id}; {uses} had joined with it\n"))
+            let answer = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;
+            print_cloud_warnings(&answer);
+            let count = answer["gateways"].as_array().map_or(0, Vec::len);
+            let came = format!("{} that came with it", pluralize(count, "gateway"));
+            if *gateways {
+                Ok(format!("revoked join token {id}, and {came}\n"))
+            } else if count > 0 {
+                Ok(format!("revoked join token {id}, but not the {came}; add --gateways for that\n"))
+            } else {
+                Ok(format!("revoked join token {id}\n"))
+            }
         }
     }
 }

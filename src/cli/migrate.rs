@@ -232,7 +232,7 @@ fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str) -> String {
          2. If the cluster requires tokens, set token_key_file or token_command under [join].\n\
          3. Run \"tidegate keys bundle\" with a root key, so that joined gateways learn the new address.\n\
          4. Start \"tidegate cloud\" again. Joined gateways that can reach its port {} follow in some minutes.\n   \
-         Change [uplink] on any gateway that was set up by hand, and run \"tidegate access grant\" for it.\n\
+         Change [uplink] on any gateway that has not joined, and run \"tidegate access grant\" for it.\n\
          5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
         config.http.listen.port(),
         config.broker.dir.display(),

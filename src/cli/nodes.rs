@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::shared::args::ProfileArgs;
-use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::cloud_client::{CloudArgs, encode, print_cloud_warnings};
 use crate::shared::error::CliError;
 use crate::shared::node_state::{groups, labels, state};
 use crate::shared::table::table;
@@ -25,6 +25,9 @@ STATE is \"ok\" when the gateway runs its assigned documents and models, and rep
 configuration without a pushed document.
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
+
+/// Number of unknown keys below the list of gateways. Strangers must not fill the screen.
+const UNKNOWN_KEYS_SHOWN_MAX: usize = 20;
 
 #[derive(Args, Clone, Debug)]
 #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
@@ -59,6 +62,9 @@ enum NodesCommand {
         /// Give that machine this name and a key of its own
         #[arg(long = "as", value_name = "NAME", value_parser = node_id)]
         new_name: Option<String>,
+        /// Give the name to this unknown key from "tidegate nodes", and revoke the name's former key
+        #[arg(long, value_name = "ID", conflicts_with_all = ["machine", "new_name"])]
+        key: Option<String>,
     },
     /// Lock a gateway out at once, and keep its name blocked
     Revoke(Target),
@@ -97,7 +103,10 @@ struct Target {
 impl Target {
     /// Sends a request about this gateway, and prints the cloud's warnings.
     fn post(&self, action: &str, request: &Value) -> Result<Value, CliError> {
-        self.at.client()?.post(&format!("/v1/nodes/{}/{action}", self.node), &request.to_string()).inspect(warn)
+        self.at
+            .client()?
+            .post(&format!("/v1/nodes/{}/{action}", self.node), &request.to_string())
+            .inspect(print_cloud_warnings)
     }
 }
 
@@ -107,7 +116,11 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
 
 fn change(command: &NodesCommand) -> Result<String, CliError> {
     let done = match command {
-        NodesCommand::Approve { target, machine, new_name } => {
+        NodesCommand::Approve { target, key: Some(key), .. } => {
+            target.post("approve", &json!({ "key": key }))?;
+            format!("key {key} now has the name {}; it delivers within six hours if it is online", target.node)
+        }
+        NodesCommand::Approve { target, machine, new_name, key: None } => {
             target.post("approve", &json!({ "machine": machine, "as": new_name }))?;
             match (machine, new_name) {
                 (_, Some(name)) => {
@@ -129,14 +142,11 @@ fn change(command: &NodesCommand) -> Result<String, CliError> {
                     eprintln!("revoked the key of {node}; run this once on its replacement: sudo tidegate join TOKEN");
                     token.to_owned()
                 }
-                (None, None) => format!(
-                    "revoked the key of {node}, and the next one that reports is trusted; if the broker enforces \
-                     permissions, run \"tidegate access grant {node}\", after a theft with a new --role"
-                ),
+                (None, None) => format!("revoked the key of {node}; set up [join] to let a replacement join"),
             }
         }
         NodesCommand::Remove(Target { node, at }) => {
-            warn(&at.client()?.delete(&format!("/v1/nodes/{node}"))?);
+            print_cloud_warnings(&at.client()?.delete(&format!("/v1/nodes/{node}"))?);
             format!("removed {node}")
         }
         NodesCommand::Set { target, profile, no_groups } => {
@@ -146,12 +156,6 @@ fn change(command: &NodesCommand) -> Result<String, CliError> {
         }
     };
     Ok(done + "\n")
-}
-
-fn warn(answer: &Value) {
-    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        eprintln!("tidegate: warning: {warning}");
-    }
 }
 
 fn list(args: &NodesArgs) -> Result<String, CliError> {
@@ -166,18 +170,42 @@ fn list(args: &NodesArgs) -> Result<String, CliError> {
     if args.json {
         return Ok(nodes.iter().map(|node| format!("{node}\n")).collect());
     }
+    let is_whole_fleet = args.node.is_none() && args.group.is_none();
+    let unknown = if is_whole_fleet { unknown_keys(&cloud.get("/v1/unknown-keys")?) } else { String::new() };
     if nodes.is_empty() {
-        return Ok("no gateway has reported yet; add one with \"tidegate join-token create\"\n".to_owned());
+        return Ok(format!("no gateway has reported yet; add one with \"tidegate join-token create\"\n{unknown}"));
     }
-    let head = ["NODE", "GROUPS", "LABELS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
+    let head = ["NODE", "GROUPS", "LABELS", "JOIN TOKEN", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
     let overview = table(&head, &nodes.iter().flat_map(rows).collect::<Vec<_>>());
     Ok(match (args.health, &nodes[..]) {
         (true, _) => health(&nodes),
         (false, [node]) if args.node.is_some() && !node["health"].is_null() => {
             format!("{overview}\n{}", health(&nodes))
         }
-        (false, _) => overview,
+        (false, _) => overview + &unknown,
     })
+}
+
+/// Returns a table of the keys that the cloud does not know, or nothing if there are none.
+fn unknown_keys(list: &Value) -> String {
+    let Some(keys) = list["items"].as_array().filter(|keys| !keys.is_empty()) else { return String::new() };
+    let row = |key: &Value| {
+        let mut cells = ["key", "node", "hardware"].map(|field| text(key, field)).to_vec();
+        cells.extend([
+            key["hardware_of"].as_str().unwrap_or("-").to_owned(),
+            text(key, "from"),
+            ago(&key["last_seen_at"]),
+        ]);
+        cells
+    };
+    let rows: Vec<_> = keys.iter().take(UNKNOWN_KEYS_SHOWN_MAX).map(row).collect();
+    let head = ["UNKNOWN KEY", "CALLS ITSELF", "HARDWARE", "HARDWARE OF", "FROM", "LAST SEEN"];
+    let mut out = format!("\n{}", table(&head, &rows));
+    let (hidden, dropped) = (keys.len() - rows.len(), list["dropped"].as_u64().unwrap_or(0));
+    if hidden > 0 {
+        out += &format!("and {hidden} more in /v1/unknown-keys; the cloud has dropped {dropped} from that list\n");
+    }
+    out + "Anybody can send a key and claim any hardware. If one is yours: tidegate nodes approve NAME --key KEY\n"
 }
 
 /// Returns a table with the figures of the last heartbeats, and then each problem with its cause.
@@ -228,8 +256,9 @@ fn rows(node: &Value) -> Vec<Vec<String>> {
     let document = |key: &str| if node[key].is_null() { "-".to_owned() } else { document_label(&node[key]) };
     let last_seen = ago(&node["last_seen_at"]);
     let (runs, is_to_run) = (document("committed"), document("assignment"));
+    let token = node["join_token"].as_str().unwrap_or("-").to_owned();
     let mut rows =
-        vec![vec![name.clone(), groups(node), labels(node), software, last_seen, runs, is_to_run, state(node)]];
+        vec![vec![name.clone(), groups(node), labels(node), token, software, last_seen, runs, is_to_run, state(node)]];
     let machines = node["machines"].as_array().filter(|machines| machines.len() > 1);
     for (index, machine) in machines.into_iter().flatten().enumerate() {
         let (hardware, since) = (text(machine, "hardware"), ago(&machine["first_seen_at"]));
@@ -239,7 +268,7 @@ fn rows(node: &Value) -> Vec<Vec<String>> {
             None if index == 0 => format!("{hardware} is the original, first seen {since}"),
             None => format!("clone, first seen {since}: tidegate nodes approve {name} --machine {hardware} --as NEW"),
         };
-        let empty = std::iter::repeat_n(String::new(), 6);
+        let empty = std::iter::repeat_n(String::new(), 7);
         rows.push(std::iter::once(format!("  machine {}", index + 1)).chain(empty).chain([state]).collect());
     }
     rows

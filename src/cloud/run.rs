@@ -73,6 +73,7 @@ pub struct RunningCloud {
     pub http: SocketAddr,
     pub tasks: Tasks,
     pub metrics: Metrics,
+    pub control: Control,
     spans: Tasks,
     monitors: Arc<[LaneMonitor]>,
 }
@@ -85,10 +86,10 @@ impl RunningCloud {
         let (http, clock) = (listener.local_addr(), Clock::system());
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
-        let monitors = start(&tasks, config, listener, clock, &metrics)?;
+        let (monitors, control) = start(&tasks, config, listener, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, metrics, spans, monitors })
+        Ok(Self { http, tasks, metrics, control, spans, monitors })
     }
 
     /// Returns a function that formats the current status for the service manager.
@@ -115,7 +116,7 @@ pub fn start(
     listener: api::Listener,
     clock: Clock,
     metrics: &Metrics,
-) -> Result<Arc<[LaneMonitor]>, StartError> {
+) -> Result<(Arc<[LaneMonitor]>, Control), StartError> {
     config.sinks.iter().try_for_each(create_sink_directory)?;
     let new_monitor = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
     let of_sink = |sink| config.lanes.iter().map(move |lane| new_monitor(sink, lane));
@@ -175,7 +176,7 @@ pub fn start(
             keeper,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
-            control,
+            control: control.clone(),
             models,
             replays,
             bodies: Default::default(),
@@ -185,7 +186,7 @@ pub fn start(
             problems: lock_watch::start(tasks, config, metrics),
         },
     );
-    Ok(monitors)
+    Ok((monitors, control))
 }
 
 fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {

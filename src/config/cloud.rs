@@ -310,16 +310,14 @@ section! {
     /// configuration. The others still show the state of the fleet and accept operator requests.
     "control" => Control {
         /// File with the private key used to sign configuration and model updates for gateways. Create it with
-        /// `tidegate keys signing FILE --role controller`, and add the public key to `downlink.controller_keys` on the
-        /// gateways.
+        /// `tidegate keys signing FILE --role controller`. Gateways learn all signing keys from the trust bundle.
         controller_key: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/controller.key\"");
         /// Public keys used to verify the signatures of configuration documents. Documents signed with any other key
-        /// are rejected. Use the same keys as in `downlink.artifact_keys` on the gateways.
+        /// are rejected.
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign releases. Use the same keys as in `downlink.release_keys` on the gateways.
+        /// Public keys that may sign releases.
         release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys used to verify the keyring, a signed list of trusted and revoked keys. Use the same keys as in
-        /// `downlink.root_keys` on the gateways.
+        /// Public keys used to verify the keyring, a signed list of trusted and revoked keys.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// IDs of signing keys that are no longer trusted.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
@@ -354,8 +352,8 @@ section! {
         /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored from
         /// a backup recognizes the gateways that joined later. Required with `bundle_file`.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
-        /// Whether only joined gateways may deliver events and send reports. Everything else is then dead-lettered,
-        /// including the events of gateways that were set up by hand and of your own producers.
+        /// Whether only joined gateways may deliver events. Everything else is then dead-lettered,
+        /// including the events of gateways on their own and of your own producers.
         required: bool = false, key(Flag);
         /// File with the key that signs the gateways' tokens for a Pulsar cluster: the broker's `tokenSecretKey`, or the
         /// PEM private key for its `tokenPublicKey`. Whoever can read it can also create superuser tokens; use

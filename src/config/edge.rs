@@ -10,7 +10,7 @@ pub use super::devices::{
 };
 pub use super::inference::Inference;
 use super::joined::Joined;
-use super::key_text::{RevokedId, TrustedKey};
+use super::key_text::RevokedId;
 pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
@@ -387,21 +387,9 @@ section! {
 }
 
 section! {
-    /// `[downlink]`: the signing keys that this gateway trusts for pushed configuration, and how a new configuration is
-    /// tested before it is kept. Without keys, all pushed configuration is rejected. `tidegate config verify` checks a
-    /// signed file against these keys. A gateway that has joined gets the keys from the cloud, unless they are set here.
+    /// `[downlink]`: what the cloud may change on this gateway, and how a new configuration is tested before it is
+    /// kept. Only a gateway that has joined takes instructions, and its trust bundle names the signing keys.
     "downlink" => Downlink {
-        /// Root public keys. Their owners can remotely add or revoke the other signing keys by signing a new key list
-        /// (keyring).
-        root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign configuration documents. Keep their private keys on an operator's machine, not in
-        /// the cloud.
-        artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign assignments, the messages that tell a gateway which configuration to run. The
-        /// cloud holds the private keys (`control.controller_key`).
-        controller_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign releases of Tidegate itself. Keep their private keys away from the cloud.
-        release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// Whether `tidegate upgrade` may replace the running program with a signed release.
         upgrades: bool = false, key(Flag).default_note("true after `tidegate join`, otherwise false").example("true");
         /// How long a new release must run, deliver an event and serve devices before the upgrade is committed.
@@ -434,6 +422,13 @@ section! {
         /// counts as failed.
         health_timeout: Duration = Duration::from_secs(20),
             key(Time(Duration::from_millis(100), Duration::from_secs(600)));
+    }
+    joined {
+        /// The public keys of the trust bundle, by role.
+        root_keys: Vec<String>;
+        artifact_keys: Vec<String>;
+        controller_keys: Vec<String>;
+        release_keys: Vec<String>;
     }
 }
 

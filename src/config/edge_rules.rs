@@ -204,16 +204,8 @@ fn standby(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Validates the health check command in `[downlink]`. Also warns if a key appears in both `artifact_keys` and
-/// `controller_keys`.
+/// Validates the health check command in `[downlink]`.
 fn downlink(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
-    let both = downlink.controller_keys.iter().find(|key| downlink.artifact_keys.contains(key));
-    if let Some(key) = both {
-        let text = format!(
-            "{key} is also in artifact_keys, so its holder can both sign and assign configuration; use a separate key for each role"
-        );
-        reader.warn(KeyPath::of::<Downlink>("controller_keys"), text);
-    }
     let Some(program) = downlink.health_command.first() else { return };
     if !program.starts_with('/') {
         let text = format!("{program:?} is not an absolute path; write the program's full path, starting with /");

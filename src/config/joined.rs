@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
+use super::edge::Downlink;
 use tidegate_common::sys::crc32c::CRC32C;
 use tidegate_common::sys::files;
 
@@ -32,7 +33,7 @@ pub struct Joined {
     pub node: String,
     /// The gateway key in PEM format.
     pub key: String,
-    /// Whether the gateway may deliver: it has joined, or goes on as it was set up by hand. If not, it only buffers.
+    /// Whether the gateway may deliver: it has joined, or goes on as it did on its own. If not, it only buffers.
     pub is_admitted: bool,
     /// The secrets that tag batches in hexadecimal, by the gateway's current and former names.
     pub tag_secrets: BTreeMap<String, String>,
@@ -78,6 +79,19 @@ impl Joined {
         (&self.node, &self.key) == (&other.node, &other.key)
     }
 
+    /// Returns whether the cloud has granted credentials. Only then does the gateway report and take instructions.
+    pub fn is_managed(&self) -> bool {
+        !self.tag_secrets.is_empty()
+    }
+
+    /// Makes `downlink` trust the signing keys of the trust bundle.
+    pub(super) fn add_keys_to(&self, downlink: &mut Downlink) {
+        downlink.root_keys.clone_from(&self.root_keys);
+        downlink.artifact_keys.clone_from(&self.artifact_keys);
+        downlink.controller_keys.clone_from(&self.controller_keys);
+        downlink.release_keys.clone_from(&self.release_keys);
+    }
+
     /// Returns the value for a section and key in the syntax of a variable.
     pub(super) fn value(&self, data_dir: &Path, key: (&str, &str)) -> Option<String> {
         let file = |name| data_dir.join(name).display().to_string();
@@ -89,10 +103,6 @@ impl Joined {
             ("uplink", "retry_min") if self.retry_min_ms > 0 => format!("{}ms", self.retry_min_ms),
             ("uplink", "token_file") if self.has_token => file(TOKEN_FILE),
             ("uplink", "ca_file") if self.has_ca => file(CA_FILE),
-            ("downlink", "root_keys") => self.root_keys.join(","),
-            ("downlink", "artifact_keys") => self.artifact_keys.join(","),
-            ("downlink", "controller_keys") => self.controller_keys.join(","),
-            ("downlink", "release_keys") => self.release_keys.join(","),
             ("downlink", "upgrades") if !data_dir.join(NO_UPGRADES_FILE).exists() => true.to_string(),
             _ => return None,
         };

@@ -51,6 +51,9 @@ impl EdgeConfig {
         edge_rules::default_node_id(&mut config.node, reader, env);
         proxy::apply_variables(&mut config.uplink, reader, env);
         profile::apply(&mut config.uplink, reader);
+        if let Some(joined) = &config.joined {
+            joined.add_keys_to(&mut config.downlink);
+        }
         let first = reader.problem_count();
         edge_rules::check(&config, reader);
         if config.joined.as_ref().is_some_and(|joined| !joined.is_admitted) {

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::super::edge::{self, Downlink};
-use super::super::key_text::format_public_key;
 use super::super::table::Section as _;
 use super::*;
 use crate::devices::Mqtt;
@@ -11,19 +10,14 @@ use crate::edge::Http;
 
 /// Returns a local configuration with every setting that a document must not change.
 fn own() -> String {
-    let key = |n: u8| format_public_key(&[n; 32]);
-    format!(
-        "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
+    "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
-         [downlink]\nroot_keys = [\"{}\"]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\nrevoked = [\"0123456789abcdef\"]\n\
+         [downlink]\nrevoked = [\"0123456789abcdef\"]\n\
          allowed_files = [\"/nowhere/ca.pem\"]\nallowed_servers = [\"pulsar+ssl://a\"]\n\
-         [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n",
-        key(2),
-        key(3),
-        key(4)
-    )
+         [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n"
+        .to_owned()
 }
 
 fn over_in(text: &str, env: &Env) -> Result<OverlaidConfig, Vec<String>> {

@@ -122,23 +122,26 @@ fn changed(section: &str, now: Vec<(&str, Option<String>)>, before: Vec<(&str, O
         .collect()
 }
 
-/// Defines a section's struct and implements `Default` and [`Section`] for it.
+/// Defines a section's struct and implements `Default` and [`Section`] for it. The fields under `joined` are no
+/// keys: only joining fills them.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])*
         $name:literal => $Type:ident {
             $( $(#[doc = $key_doc:literal])* $key:ident: $KeyType:ty = $default:expr, $spec:expr; )*
         }
+        $( joined { $( $(#[doc = $joined_doc:literal])* $joined:ident: $JoinedType:ty; )* } )?
     ) => {
         $(#[doc = $doc])*
         #[derive(Clone, Debug, PartialEq)]
         pub struct $Type {
             $( $(#[doc = $key_doc])* pub $key: $KeyType, )*
+            $( $( $(#[doc = $joined_doc])* pub $joined: $JoinedType, )* )?
         }
 
         impl Default for $Type {
             fn default() -> Self {
-                Self { $( $key: $default, )* }
+                Self { $( $key: $default, )* $( $( $joined: Default::default(), )* )? }
             }
         }
 
@@ -153,7 +156,10 @@ macro_rules! section {
             }
 
             fn read(fields: &mut $crate::reader::TableReader<'_, '_>) -> Self {
-                Self { $( $key: fields.take($crate::table::plain(stringify!($key)), &$spec).unwrap_or_else(|| $default), )* }
+                Self {
+                    $( $key: fields.take($crate::table::plain(stringify!($key)), &$spec).unwrap_or_else(|| $default), )*
+                    $( $( $joined: Default::default(), )* )?
+                }
             }
 
             fn values(&self) -> Vec<(&'static str, Option<String>)> {

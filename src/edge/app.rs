@@ -47,7 +47,7 @@ use tidegate_config::edge::Trace;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
-use tidegate_membership::Membership;
+use tidegate_membership::{InProcessCloud, Membership};
 use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
@@ -100,6 +100,7 @@ pub struct PreparedGateway {
     http: Listener,
     mqtt: mqtt::Listener,
     logs: Logs,
+    own_cloud: Option<Arc<dyn InProcessCloud>>,
 }
 
 impl PreparedGateway {
@@ -123,7 +124,12 @@ impl PreparedGateway {
         if plan.startup.config.log != source.local.config().log {
             logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
         }
-        Ok(Self { source, plan, http, mqtt, logs })
+        Ok(Self { source, plan, http, mqtt, logs, own_cloud: None })
+    }
+
+    /// Makes the gateway join and renew at `cloud`, whatever addresses its trust bundle has.
+    pub fn set_own_cloud(&mut self, cloud: Arc<dyn InProcessCloud>) {
+        self.own_cloud = Some(cloud);
     }
 
     /// Opens the stores, starts the uplink, and then serves the ports.
@@ -184,7 +190,7 @@ impl Gateway {
 }
 
 async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
-    let PreparedGateway { source, plan, http: listener, mqtt, logs } = prepared;
+    let PreparedGateway { source, plan, http: listener, mqtt, logs, own_cloud } = prepared;
     let (config, clock) = (plan.startup.config.clone(), Clock::system());
     plan.log();
     let (hang_up, http) = (listen(SignalKind::hangup())?, listener.local_addr());
@@ -245,7 +251,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
-    let context = agent_context(edge, &source, &gateway);
+    let context = agent_context(edge, &source, &gateway, own_cloud);
     let membership = context.membership.clone();
     plan.start_agents(source, context, &metrics, hang_up)?;
     watch_routes(&uplink);
@@ -311,7 +317,12 @@ fn mqtt_context<'c>(
 ///
 /// Its connection to the cloud runs in the uplink's task group, so it outlives ingest and can send the final `Leaving`
 /// report.
-fn agent_context(mut edge: RunningEdge, source: &ConfigInput, gateway: &HttpContext) -> AgentContext<RunningEdge> {
+fn agent_context(
+    mut edge: RunningEdge,
+    source: &ConfigInput,
+    gateway: &HttpContext,
+    own_cloud: Option<Arc<dyn InProcessCloud>>,
+) -> AgentContext<RunningEdge> {
     let HttpContext { downlink: status, clock, commands, ref metrics, .. } = gateway.clone();
     let gateway = gateway.clone();
     let health = Box::new(move || health::check(&gateway));
@@ -321,7 +332,7 @@ fn agent_context(mut edge: RunningEdge, source: &ConfigInput, gateway: &HttpCont
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
     let link_use = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
-    let membership = Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), link_use, metrics);
+    let membership = Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), link_use, own_cloud, metrics);
     AgentContext {
         tasks: edge.tasks.clone(),
         edge,

@@ -21,7 +21,7 @@ const PER_REPORTS_TOPIC: usize = 80;
 pub struct Shard(pub u16);
 
 impl Shard {
-    /// The shard of a small fleet, and of all gateways that were set up by hand.
+    /// The shard of a small fleet, and of one whose permissions are granted by hand.
     pub const FIRST: Self = Self(0);
 
     /// Returns the last shard of a fleet of this size.

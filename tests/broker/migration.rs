@@ -14,6 +14,7 @@ use crate::support::broker::{Broker, Options};
 use crate::support::cloud::stored_in;
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
+use crate::support::joining::{join_section, start_gateway};
 use crate::support::keys::key;
 use crate::support::models::noise;
 use crate::support::oracle::judge;
@@ -77,7 +78,9 @@ fn migration_from_embedded_broker_lists_unread_topics_it_did_not_copy() {
 
 fn server_moves(pulsar: &Broker) {
     let server = Server::new();
+    let mut first_cloud = server.cloud(EMBEDDED, &SINKS);
     let mut gateway = server.gateway("press-7", &server.embedded_url());
+    assert_eq!(first_cloud.terminate(PATIENCE), Some(0));
     let devices = devices(gateway.url());
     server.fill_the_embedded_broker(&mut gateway, &devices, pulsar);
     server.refuses_a_target_with_data(pulsar);
@@ -159,7 +162,7 @@ impl Server {
             let dir = self.path(sink);
             toml += &format!("[[sink]]\nkind = \"files\"\nname = \"{sink}\"\ndir = {dir:?}\ncommit_after = \"50ms\"\n");
         }
-        fs::write(self.path("cloud.toml"), toml).unwrap();
+        fs::write(self.path("cloud.toml"), toml + &join_section(self.dir.path(), self.http)).unwrap();
         self.path("cloud.toml").into()
     }
 
@@ -169,23 +172,23 @@ impl Server {
         cloud
     }
 
+    /// Starts a gateway that joins through the running cloud.
     fn gateway(&self, name: &str, url: &str) -> Tidegate {
         let dir = self.dir.path().join(name);
         let toml = format!(
-            "[node]\nid = \"{name}\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n\
-             [downlink]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
+            "[node]\nid = \"{name}\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n",
             dir.join("data"),
-            key(ARTIFACT).public(),
-            key(CONTROLLER).public(),
         );
-        Tidegate::start(binary(), "edge", &dir, &toml)
+        // This token needs no approval for a name that already has groups.
+        start_gateway(&dir, &toml, self.operate(&format!("nodes replace {name}")).trim())
     }
 
     /// Runs an operator's command, whose words are separated by spaces.
-    fn operate(&self, words: &str) {
+    fn operate(&self, words: &str) -> String {
         let config = self.path("cloud.toml");
         let (code, out, err) = run(binary(), &words.split(' ').chain(["--config", &config]).collect::<Vec<_>>());
         assert_eq!(code, 0, "{words}: {out}{err}");
+        out
     }
 
     /// Leaves a document, a model, a pending command, and events that one sink or both have not stored.

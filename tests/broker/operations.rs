@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
+use crate::support::joining::{fake_token, start_gateway};
 use crate::support::lane_producer::PARTITIONS;
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
@@ -62,7 +63,7 @@ async fn uplink_and_control_link_follow_a_cluster_migration() {
         broker.create_namespace("restricted/telemetry");
         broker.create_partitioned_topic("restricted/telemetry/telemetry", 2);
     }
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &blue));
+    let mut edge = start_gateway(dir.path(), &setup::edge_toml(dir.path(), &blue), &fake_token());
     let start_cloud = |broker| Cloud::start(broker, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let mut cloud = start_cloud(&blue);
     edge.wait_ready(WITHIN);

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use crate::support::joining::{fake_token_with, join};
+use crate::support::keys::Keys;
 use crate::support::process::run;
 
 /// A temporary directory in which CLI commands run.
@@ -56,16 +58,17 @@ impl ConfigWorkspace {
         (after("public key"), after("key id"))
     }
 
-    /// Writes a local configuration that trusts these keys.
+    /// Writes a local configuration, and joins a fleet whose keys are in these files.
     fn gateway(&self, artifact: &str, controller: &str, root: &str) {
         self.write(
             "edge.toml",
-            &format!(
-                "[node]\nid = \"press-7\"\n[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
-                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n\
-                 allowed_servers = [\"pulsar+ssl://broker.example\"]\n"
-            ),
+            "[node]\nid = \"press-7\"\ndata_dir = \"$CONFIG_DIR/data\"\n\
+             [uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
+             [downlink]\nallowed_servers = [\"pulsar+ssl://broker.example\"]\n",
         );
+        let key = |file| tidegate_fleet::artifact::SecretKey::from_pem(&fs::read(self.path(file)).unwrap()).unwrap();
+        let keys = Keys { root: key(root), artifact: key(artifact), controller: key(controller) };
+        join(&self.path("edge.toml"), &fake_token_with(&keys, &[]));
     }
 }
 
@@ -75,11 +78,11 @@ const PRESS: &str =
 #[test]
 fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     let desk = ConfigWorkspace::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artifact");
-    let (cloud, _) = desk.key("./cloud.key", "controller");
-    let (root, _) = desk.key("./root.key", "root");
+    let (_, anna_id) = desk.key("./anna.key", "artifact");
+    desk.key("./cloud.key", "controller");
+    desk.key("./root.key", "root");
     assert_eq!(fs::metadata(desk.path("anna.key")).unwrap().permissions().mode() & 0o777, 0o600);
-    desk.gateway(&anna, &cloud, &root);
+    desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
 
     let checked = desk.ok(&["check", "./press.toml"]);
@@ -127,10 +130,10 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
 #[test]
 fn keyring_replaces_stolen_signing_key_remotely() {
     let desk = ConfigWorkspace::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artifact");
-    let (cloud, _) = desk.key("./cloud.key", "controller");
-    let (root, root_id) = desk.key("./root.key", "root");
-    desk.gateway(&anna, &cloud, &root);
+    let (_, anna_id) = desk.key("./anna.key", "artifact");
+    desk.key("./cloud.key", "controller");
+    let (_, root_id) = desk.key("./root.key", "root");
+    desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
     desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
     let (ben, ben_id) = desk.key("./ben.key", "artifact");
@@ -192,11 +195,11 @@ fn config_check_rejects_document_denied_by_rego_policy() {
 #[test]
 fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     let desk = ConfigWorkspace::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artifact");
-    let (cloud, cloud_id) = desk.key("./cloud.key", "controller");
-    let (root, _) = desk.key("./root.key", "root");
+    let (_, anna_id) = desk.key("./anna.key", "artifact");
+    let (_, cloud_id) = desk.key("./cloud.key", "controller");
+    desk.key("./root.key", "root");
     let (_, stranger_id) = desk.key("./stranger.key", "artifact");
-    desk.gateway(&anna, &cloud, &root);
+    desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
     let sign = |key: &str, more: &[&str]| {
         let words: Vec<&str> = ["sign", "./press.toml", "--key", key, "--version", "1", "-o", "./out"]

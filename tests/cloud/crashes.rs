@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::Cloud;
+use crate::support::joining::start_gateway;
 use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
@@ -341,7 +342,7 @@ struct Small {
 }
 
 impl Small {
-    fn start(broker: &Broker, dir: &Path, on_full: &str) -> Self {
+    fn start(broker: &Broker, dir: &Path, on_full: &str, token: &str) -> Self {
         let dir = dir.join(on_full);
         let url = broker.service_url();
         let config = format!(
@@ -350,7 +351,7 @@ impl Small {
              [uplink]\npulsar = [\"{url}\"]\ntenant = \"t\"\nretry_max = \"500ms\"\n",
             dir.join("data")
         );
-        let mut edge = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", &dir, &config);
+        let mut edge = start_gateway(&dir, &config, token);
         edge.wait_ready(Duration::from_secs(30));
         Self { edge, accepted: 0 }
     }
@@ -399,9 +400,13 @@ impl Small {
 async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     provision(&config_for(&broker, "t"), false).unwrap();
-    broker.proxy().close();
     let dir = tempfile::tempdir().unwrap();
-    let mut gateways = ["refuse", "drop-oldest", "thin"].map(|on_full| Small::start(&broker, dir.path(), on_full));
+    let (mut cloud, token) = Cloud::start_joinable(&broker, "t", &["telemetry"], dir.path());
+    let mut gateways =
+        ["refuse", "drop-oldest", "thin"].map(|on_full| Small::start(&broker, dir.path(), on_full, &token));
+    cloud.stop();
+    broker.proxy().close();
+    broker.proxy().cut();
     std::thread::scope(|threads| {
         for gateway in &mut gateways {
             threads.spawn(|| gateway.fill());
@@ -409,7 +414,7 @@ async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
     });
 
     broker.proxy().open();
-    let mut cloud = Cloud::start(&broker, "t", &["telemetry"], dir.path());
+    cloud.restart();
     let accepted: u64 = gateways.iter().map(|gateway| gateway.accepted).sum();
     let audit = cloud.wait_for("/v1/audit", |audit| {
         // Totals are absent until the checkpoint is loaded.

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 
 use crate::support::gateway::Gateway;
 use crate::support::keys::ARTIFACT;
-use crate::support::keys::Keys;
 use crate::support::keys::key;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
@@ -102,7 +101,7 @@ fn scoring(file: &str, keys: &str) -> Gateway {
 }
 
 fn start_with(sections: &str, install: impl FnOnce(&Path)) -> Gateway {
-    let builder = Gateway::builder().name("edge").mqtt("").sections(&Keys::usual().trusted("85s")).sections(sections);
+    let builder = Gateway::builder().name("edge").mqtt("").managed().sections(sections);
     install(&builder.dir().join("data"));
     // No further wait: a ready gateway must already score.
     builder.start()

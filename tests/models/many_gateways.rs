@@ -41,7 +41,7 @@ fn start(names: &[String], rest: &str) -> Vec<Gateway> {
     let per_thread = names.len().div_ceil(STARTING_MAX);
     std::thread::scope(|scope| {
         let start = |names: &'_ [String]| -> Vec<Gateway> {
-            names.iter().map(|name| Gateway::builder().name(name).mqtt("").sections(rest).start()).collect()
+            names.iter().map(|name| Gateway::builder().name(name).mqtt("").managed().sections(rest).start()).collect()
         };
         let threads: Vec<_> = names.chunks(per_thread).map(|names| scope.spawn(move || start(names))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -55,8 +55,8 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let names: Vec<String> = (0..count).map(|n| format!("gateway-{n}")).collect();
     let refs: Vec<&str> = names.iter().map(String::as_str).collect();
     let fake_cloud = FakeCloud::start(&broker, TENANT, &refs).await;
-    let (trusted, url) = (fake_cloud.keys.trusted("60s"), broker.service_url());
-    let rest = format!("{trusted}[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n");
+    let url = broker.service_url();
+    let rest = format!("[downlink]\ntrial_timeout = \"60s\"\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n");
     let begun = Instant::now();
     let mut nodes = tokio::task::spawn_blocking(move || start(&names, &rest)).await.unwrap();
     println!("{count} gateways started in {:.1} s", begun.elapsed().as_secs_f64());

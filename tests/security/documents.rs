@@ -16,7 +16,6 @@ use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::fake_cloud::{FakeCloud, versioned};
 use crate::support::gateway::Gateway;
-use crate::support::keys::Keys;
 use crate::support::site::Site;
 use tidegate_downlink::trial::slots::Slots;
 use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
@@ -260,9 +259,8 @@ async fn gateway_refuses_pulsar_cluster_migration_that_would_send_token_unencryp
     let successor = Server::start(b"");
     let url = format!("pulsar://{}", successor.address);
     let old = Server::answering(move |request| migrated_to(&url, request.into()));
-    let downlink = Keys::usual().trusted("80s");
-    let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n{downlink}", old.address);
-    let node = Gateway::builder().name("migrated").mqtt("").sections(&local).start();
+    let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n", old.address);
+    let node = Gateway::builder().name("migrated").mqtt("").managed().sections(&local).start();
     let has_stayed = || {
         let is_refusal = |line: &str| line.contains("control link") && line.contains("with a service URL for TLS");
         node.process.log().lines().any(is_refusal)

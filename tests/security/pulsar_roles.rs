@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use crate::security::access_table;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
+use crate::support::joining::{fake_token, start_gateway};
 use crate::support::process::{Tidegate, run};
 use crate::support::python::python;
 use crate::support::server::SecuredPulsar;
@@ -70,7 +71,7 @@ fn start(dir: &Path, node: &str, broker: &Broker) -> Tidegate {
     let file = dir.join("token");
     std::fs::write(&file, token(node, 3600)).unwrap();
     let config = format!("{}token_file = {file:?}\n", setup::edge_toml_in(&dir.join("data"), node, broker));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", &dir, &config);
+    let mut edge = start_gateway(&dir, &config, &fake_token());
     edge.wait_ready(WITHIN);
     edge
 }
@@ -207,7 +208,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     }
     let keys = format!("token = \"{}\"\nbusy_timeout = \"1s\"\nretry_max = \"1s\"\n", token("press-7", 3600));
     let edge = setup::edge_toml_in(&dir.path().join("data"), "press-7", broker) + &keys;
-    let mut edge = Tidegate::start(binary, "edge", dir.path(), &edge);
+    let mut edge = start_gateway(dir.path(), &edge, &fake_token());
     edge.wait_ready(WITHIN);
     edge.wait_for("to connect", WITHIN, |edge| {
         edge.get("/v1/status").unwrap_or_default()["lanes"][0]["link"]["state"] == "up"

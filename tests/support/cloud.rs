@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::broker::Broker;
+use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
 use super::process::Tidegate;
 
@@ -50,14 +51,24 @@ impl Cloud {
 
     /// Starts a cloud with these `[pulsar]` keys and these sections, which include the sinks.
     pub fn start_at(pulsar: &str, tenant: &str, lanes: &[&str], dir: &Path, sections: &str) -> Self {
-        let events = dir.join("events");
+        let toml = Self::toml(pulsar, tenant, lanes) + sections;
+        Self { process: Tidegate::start(Path::new(super::BINARY), "cloud", dir, &toml), events: dir.join("events") }
+    }
+
+    /// Starts a cloud that gateways can join, and returns it with a token.
+    pub fn start_joinable(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path) -> (Self, String) {
+        let (pulsar, events) = (format!("service = {:?}", broker.service_url()), dir.join("events"));
+        let process = start_cloud(dir, &(Self::toml(&pulsar, tenant, lanes) + &files_in(&events)));
+        let token = Admission::of(&process).token(&[]);
+        (Self { process, events }, token)
+    }
+
+    fn toml(pulsar: &str, tenant: &str, lanes: &[&str]) -> String {
         let mut toml = format!("[pulsar]\n{pulsar}\ntenant = \"{tenant}\"\n");
         for lane in lanes {
             toml += &format!("\n[[lane]]\nname = \"{lane}\"\npartitions = {PARTITIONS}\n");
         }
-        toml += sections;
-        let process = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "cloud", dir, &toml);
-        Self { process, events }
+        toml
     }
 
     /// Starts it again, after [`Cloud::kill9`] or [`Cloud::stop`].

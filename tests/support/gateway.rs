@@ -209,6 +209,16 @@ impl GatewayBuilder {
         Self { joining: Some(Joining::Command(token.trim().to_owned())), ..self }
     }
 
+    /// Joins a fake cloud, so that the gateway trusts the usual keys. See [`super::joining::fake_token`].
+    pub fn managed(self) -> Self {
+        self.join(&super::joining::fake_token())
+    }
+
+    /// Appends a `[downlink]` section. The next call of [`Self::sections`] may begin with more of its keys.
+    pub fn trial_timeout(self, time: &str) -> Self {
+        self.sections(&format!("[downlink]\ntrial_timeout = {time:?}\n"))
+    }
+
     /// Puts `token` into the data directory, as in an image. See [`Gateway::wait_joined`].
     pub fn with_join_token(self, token: &str) -> Self {
         Self { joining: Some(Joining::File(token.trim().to_owned())), ..self }
@@ -280,8 +290,7 @@ impl GatewayBuilder {
         let mut name = name.unwrap_or_default();
         match joining {
             Some(Joining::Command(token)) => {
-                let (code, out, err) = run(Path::new(BINARY), &["join", &token, "--config", file.to_str().unwrap()]);
-                assert_eq!(code, 0, "{out}{err}");
+                super::joining::join(&file, &token);
                 name = EdgeConfig::load(Some(&file), &Env::empty()).unwrap().0.node.id;
             }
             Some(Joining::File(token)) => {

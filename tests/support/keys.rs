@@ -23,15 +23,6 @@ impl Keys {
         Self { root: key(ROOT), artifact: key(ARTIFACT), controller: key(CONTROLLER) }
     }
 
-    /// Returns the `[downlink]` section of a gateway that trusts these keys.
-    pub fn trusted(&self, trial_timeout: &str) -> String {
-        let [root, artifact, controller] = self.public();
-        format!(
-            "[downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\n\
-             controller_keys = [\"{controller}\"]\ntrial_timeout = \"{trial_timeout}\"\n"
-        )
-    }
-
     pub fn trust_store(&self) -> TrustStore {
         let [root_keys, artifact_keys, controller_keys] = self.public().map(|key| vec![key]);
         TrustStore::new(&Downlink { root_keys, artifact_keys, controller_keys, ..Downlink::default() }).unwrap()

@@ -16,6 +16,7 @@ pub mod fake_cloud;
 pub mod files;
 pub mod gateway;
 pub mod http_devices;
+pub mod joining;
 pub mod keys;
 pub mod lane_producer;
 pub mod modbus;

@@ -117,8 +117,8 @@ struct Process {
 }
 
 impl SimulatedGateway {
-    /// Creates a gateway's files without starting it.
-    pub fn new(name: &str, place: &FleetSettings) -> Self {
+    /// Creates a gateway's files and joins with `token`, without starting it.
+    pub fn new(name: &str, place: &FleetSettings, token: &str) -> Self {
         let this = Self { name: name.to_owned(), seen: Arc::default(), place: place.clone(), process: None };
         let FleetSettings { url, tenant, downlink, .. } = place;
         let dir = this.dir();
@@ -127,6 +127,7 @@ impl SimulatedGateway {
             "[node]\nid = \"{name}\"\ndata_dir = {dir:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n{downlink}"
         );
         std::fs::write(dir.join("edge.toml"), toml).unwrap();
+        super::joining::join(&dir.join("edge.toml"), token);
         this
     }
 

@@ -15,7 +15,8 @@ use super::BINARY;
 use super::broker::Broker;
 use super::fake_cloud::FakeCloud;
 use super::gateway::{Gateway, GatewayBuilder};
-use super::keys::{ARTIFACT, CONTROLLER, Keys, ROOT, key, signed_document, write_key};
+use super::joining::{Admission, fake_token, start_cloud};
+use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
 
@@ -74,7 +75,7 @@ impl Site {
         let mut site = Self::new(broker, tenant);
         site.fake_cloud = Some(FakeCloud::start(&site.broker, tenant, &[tenant]).await);
         let gateway = site.new_gateway(tenant).mqtt("").sections(uplink);
-        site.gateways.push(gateway.sections(&(Keys::usual().trusted(trial_timeout) + downlink)).start());
+        site.gateways.push(gateway.managed().trial_timeout(trial_timeout).sections(downlink).start());
         site
     }
 
@@ -97,7 +98,7 @@ impl Site {
             public(ROOT),
             dir.join("models"),
         );
-        self.clouds.push(Tidegate::start(Path::new(BINARY), "cloud", &dir, &toml));
+        self.clouds.push(start_cloud(&dir, &toml));
     }
 
     /// Prepares a gateway in the directory `name`. Its configuration ends within the `[uplink]` to this site.
@@ -105,25 +106,16 @@ impl Site {
         Gateway::builder_in(&self.path(name)).name(name).uplink(&self.broker.service_url(), &self.tenant)
     }
 
-    /// Starts a gateway in the group `plant-7` that trusts the site's keys. `downlink` is as in
+    /// Starts a gateway that joins the group `plant-7`, or else a fake cloud. `downlink` is as in
     /// [`Site::with_fake_cloud`].
     pub fn add_gateway(&mut self, name: &str, trial_timeout: &str, downlink: &str) {
-        let downlink = Keys::usual().trusted(trial_timeout) + downlink;
-        if !self.clouds.is_empty() {
-            self.group_setter()(name, "plant-7");
-        }
-        self.gateways.push(self.new_gateway(name).sections(&downlink).start());
+        let token = if self.clouds.is_empty() { fake_token() } else { self.admission().token(&["plant-7"]) };
+        self.gateways.push(self.new_gateway(name).join(&token).trial_timeout(trial_timeout).sections(downlink).start());
     }
 
-    /// Returns a function that puts a gateway into a group through the first cloud process, once that is ready.
-    pub fn group_setter(&self) -> impl Fn(&str, &str) + Send + Sync + use<> {
-        self.wait_ready(0);
-        let (url, bearer) = (self.clouds[0].url(), self.clouds[0].bearer());
-        move |node, group| {
-            let (url, body) = (format!("{url}/v1/nodes/{node}/set"), format!("{{\"groups\":[{group:?}]}}"));
-            let (status, answer) = operator_request("POST", &url, &bearer, "application/json", body.as_bytes());
-            assert_eq!(status, 200, "{answer:#}");
-        }
+    /// Returns the way in through the first cloud process, once that is ready.
+    pub fn admission(&self) -> Admission {
+        Admission::of(&self.clouds[0])
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
+use crate::support::joining::{fake_token, start_gateway};
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, setup, topic};
@@ -87,7 +88,7 @@ fn control_link_follows_uplink_failover() {
         setup::edge_toml(dir.path(), &east),
         west.service_url()
     );
-    let mut edge = Tidegate::start(binary, "edge", dir.path(), &config);
+    let mut edge = start_gateway(dir.path(), &config, &fake_token());
     let is_at = |edge: &Tidegate, cluster: &str| {
         let status = edge.get("/v1/status").unwrap_or_default();
         status["lanes"][0]["link"]["cluster"] == cluster && status["downlink"]["link"]["state"] == "up"

@@ -16,7 +16,7 @@ use tidegate_fleet::report::Outcome;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::fake_cloud::FakeCloud;
-use crate::support::keys::Keys;
+use crate::support::joining::{fake_token, join};
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
 use crate::support::process::{Running, output_file, program};
@@ -181,12 +181,12 @@ async fn gateway_delivers_bridges_and_takes_a_push_through_a_proxy_once_its_pass
     let password = factory.path("password");
     fs::write(&password, format!("{PASSWORD}-outdated\n")).unwrap();
     let keys = format!(
-        "{PULSAR}\nproxy_user = \"gw\"\nproxy_password_file = {password:?}\n{}\
+        "{PULSAR}\nproxy_user = \"gw\"\nproxy_password_file = {password:?}\n\
          [[bridge]]\nname = \"far\"\nurl = \"mqtt://mqtt.example:{}\"\n[log]\nlevel = \"debug\"",
-        Keys::usual().trusted("60s"),
         mosquitto.port()
     );
     let mut command = factory.tidegate("edge", &keys);
+    join(&factory.path("edge.toml"), &fake_token());
     // There is no ca_file, so the broker's CA must come from the system's store.
     command.env("HTTPS_PROXY", factory.proxy()).env("SSL_CERT_FILE", factory.path("ca.pem"));
     let _gateway = factory.spawn(&mut command, "edge.log");

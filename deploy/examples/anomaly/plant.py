@@ -56,11 +56,13 @@ def get(url: str) -> Any:
 class Process:
     """A Tidegate process with its own directory for configuration and log."""
 
-    def __init__(self, program: Path, mode: str, directory: Path, config: str, port: int) -> None:
+    def __init__(self, program: Path, mode: str, directory: Path, config: str, port: int, join_token: str) -> None:
         directory.mkdir(parents=True)
         self.url, self.directory, self.log = f"http://127.0.0.1:{port}", directory, directory / "log"
         path = directory / f"{mode}.toml"
         path.write_text(f'[http]\nlisten = "127.0.0.1:{port}"\n\n{config}')
+        if join_token:
+            subprocess.run([program, "join", join_token, "--config", path], capture_output=True, check=True)
         with self.log.open("wb") as log:
             # In a new session, the child does not get Ctrl-C, so this script can stop the processes in order.
             self.child = subprocess.Popen(
@@ -128,28 +130,31 @@ class Plant:
     def _start(self) -> None:
         broker, admin, bookie, cloud, *edges = free_ports(4 + len(GATEWAYS))
         self._broker("start", "--port", str(broker), "--web-port", str(admin), "--bookie-port", str(bookie))
-        artifact, controller = (
-            self._signing(name, role) for name, role in (("anna", "artifact"), ("controller", "controller"))
-        )
+        root, artifact = self._signing("root", "root"), self._signing("anna", "artifact")
+        self._signing("controller", "controller")
+        (self.directory / "join.secret").write_bytes(os.urandom(32))
+        (self.directory / "bundle.json").touch()
         service = f"pulsar://127.0.0.1:{broker}"
-        config = cloud_config(service, admin, self.directory, artifact)
+        config = cloud_config(service, admin, self.directory, root, artifact)
         provision = self.directory / "provision.toml"
         provision.write_text(config)
         self.tidegate("provision", "--config", str(provision))
+        signing = ("--key", str(self.directory / "root.key"), "--address", f"127.0.0.1:{cloud}", "--yes")
+        self.tidegate("keys", "bundle", "--config", str(provision), *signing)
         self.cloud = self._process("cloud", "cloud", config, cloud)
         # Every command that changes something in the cloud needs this token, including those in train.py.
         os.environ["TIDEGATE_CLOUD_TOKEN_FILE"] = str(self.directory / "models" / "local.token")
+        self.cloud.wait_ready()
+        created = self.tidegate("join-token", "create", "--group", GROUP, "--cloud", self.cloud.url)
         for name, port in zip(GATEWAYS, edges, strict=True):
-            config = edge_config(name, service, self.directory / name / "data", artifact, controller, self.fields)
-            self.gateways[name] = self._process("edge", name, config, port)
+            config = edge_config(name, self.directory / name / "data", self.fields)
+            self.gateways[name] = self._process("edge", name, config, port, created.split()[0])
         for process in self.processes:
             process.wait_ready()
         wait("the gateways to come online", READY_SECONDS, lambda: self.present() == len(GATEWAYS), self.cloud)
-        for name in GATEWAYS:
-            self.tidegate("nodes", "set", name, "--group", GROUP, "--cloud", self.cloud.url)
 
-    def _process(self, mode: str, name: str, config: str, port: int) -> Process:
-        process = Process(self.program, mode, self.directory / name, config, port)
+    def _process(self, mode: str, name: str, config: str, port: int, join_token: str = "") -> Process:
+        process = Process(self.program, mode, self.directory / name, config, port, join_token)
         self.processes.append(process)
         return process
 
@@ -218,9 +223,10 @@ class Plant:
             signal.signal(number, handler)
 
 
-def cloud_config(service: str, admin: int, directory: Path, artifact: str) -> str:
+def cloud_config(service: str, admin: int, directory: Path, root: str, artifact: str) -> str:
     """Returns cloud.toml. Files rotate every second, because training reads only closed files."""
-    quoted = {name: json.dumps(str(directory / name)) for name in ("lake", "models", "controller.key")}
+    names = ("lake", "models", "controller.key", "bundle.json", "join.secret")
+    quoted = {name: json.dumps(str(directory / name)) for name in names}
     return f"""[pulsar]
 service = "{service}"
 admin = "http://127.0.0.1:{admin}"
@@ -239,14 +245,19 @@ rotate_after = "1s"
 
 [control]
 controller_key = {quoted["controller.key"]}
+root_keys = ["{root}"]
 artifact_keys = ["{artifact}"]
+
+[join]
+bundle_file = {quoted["bundle.json"]}
+secret_file = {quoted["join.secret"]}
 
 [models]
 dir = {quoted["models"]}
 """
 
 
-def edge_config(name: str, service: str, data: Path, artifact: str, controller: str, fields: tuple[str, ...]) -> str:
+def edge_config(name: str, data: Path, fields: tuple[str, ...]) -> str:
     """Returns edge.toml. latency_max is high because an event waits until its whole batch is scored."""
     pointers = json.dumps([f"/{field}" for field in fields])
     return f"""[node]
@@ -255,13 +266,6 @@ data_dir = {json.dumps(str(data))}
 
 [mqtt]
 listen = "off"
-
-[uplink]
-pulsar = ["{service}"]
-
-[downlink]
-artifact_keys = ["{artifact}"]
-controller_keys = ["{controller}"]
 
 [[inference]]
 model = "{MODEL}"

@@ -13,7 +13,7 @@ use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
 A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
-identity ([node]), its listen addresses, its trusted keys ([downlink]), its tenant and the log format. A key in the
+identity ([node]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in the
 document replaces the local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that need
 a restart, such as [commands] and [tls], must match the local configuration. Other files, and other addresses for a local
 token or password, need downlink.allowed_files or downlink.allowed_servers on the gateway.

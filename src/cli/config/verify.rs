@@ -14,7 +14,7 @@ use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Assignment, Command, DocumentRef, Envelope, PayloadKind, Rejection, TrustStore};
 
 pub(super) const AFTER: &str = "\
-Verifies the signature against the keys in the gateway's local configuration ([downlink]) and in --keyring, checks the
+Verifies the signature against the keys in the gateway's trust bundle and in --keyring, checks the
 expiry, and validates a document as that gateway would. It does not know which versions the gateway has already
 accepted.
 

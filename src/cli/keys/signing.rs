@@ -47,14 +47,14 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let key = create_secret_key(&args.file)?;
     let public = key.public();
     let (setting, signs) = match args.role {
-        Role::Artifact => ("artifact_keys", "documents"),
-        Role::Controller => ("controller_keys", "assignments"),
-        Role::Release => ("release_keys", "releases"),
-        Role::Root => ("root_keys", "keyrings"),
+        Role::Artifact => (format!("artifact_keys = [\"{public}\"]"), "documents"),
+        Role::Controller => (format!("controller_key = {:?}", args.file), "assignments"),
+        Role::Release => (format!("release_keys = [\"{public}\"]"), "releases"),
+        Role::Root => (format!("root_keys = [\"{public}\"]"), "trust bundles"),
     };
     Ok(format!(
         "Created {}, which signs {signs}. Keep it secret, and back it up.\n\npublic key  {public}\nkey id      {}\n\n\
-         To make a gateway trust it, set in edge.toml:\n\n[downlink]\n{setting} = [\"{public}\"]\n",
+         To make gateways trust it, set this in cloud.toml, and run \"tidegate keys bundle\":\n\n[control]\n{setting}\n",
         args.file.display(),
         public.id(),
     ))

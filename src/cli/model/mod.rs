@@ -16,7 +16,7 @@ use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
 const AFTER: &str = "\
-The author of a model signs it with a key that both the gateways (downlink.artifact_keys) and the cloud
+The author of a model signs it with a key that both the gateways (their trust bundle) and the cloud
 (control.artifact_keys) trust. Neither the cloud nor anyone in between can forge or modify a model.
 
   tidegate keys signing anna.key --role artifact

@@ -10,7 +10,7 @@ use super::server_files::{covers, issuer_of, read_cas};
 use tidegate_common::security::certificates;
 use tidegate_config::CloudConfig;
 use tidegate_config::edge::Downlink;
-use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{
     BrokerAccess, CaCertificate, Envelope, PayloadKind, PublicKey, SecretKey, TrustBundle, TrustStore,
@@ -95,7 +95,7 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
     issuers.dedup();
     let issuers: Vec<CaCertificate> = issuers.into_iter().collect::<Option<_>>().unwrap_or_default();
     let cas = first_filled([&changes.cas, &issuers, previous.map_or(&[], |old| &old.cas[..])]);
-    if addresses.is_empty() || cas.is_empty() {
+    if addresses.is_empty() || cas.is_empty() && !addresses.iter().all(|address| is_loopback(address)) {
         let option = if addresses.is_empty() { "--address" } else { "--ca-file" };
         return Err(CliError::usage(format!(
             "the first trust bundle needs {option}; see `tidegate keys bundle --help`"
@@ -152,7 +152,7 @@ fn addresses_of(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &
     if !config.is_embedded && !shared.is_empty() {
         (addresses, pulsar) = (first_filled([&rest, &shared]), Vec::new());
     }
-    let default = if config.is_embedded {
+    let default = if config.is_embedded && config.broker.tls_listen.is_some() {
         let of_broker = changes.addresses.iter().filter(|address| port_of(address) != Some(config.http.listen.port()));
         first_filled([&of_broker.map(url_of).collect::<Vec<_>>(), &pulsar])
     } else {

@@ -460,6 +460,13 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, KEEP).to_string()
 }
 
+/// Prints the `warnings` of a response.
+pub fn print_cloud_warnings(answer: &Value) {
+    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("tidegate: warning: {warning}");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

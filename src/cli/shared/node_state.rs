@@ -54,11 +54,7 @@ pub fn state(node: &Value) -> String {
     if machines.len() > 1 {
         parts.push(format!("{} machines use this name", machines.len()));
     } else if node["duplicate_identity"] == true {
-        let remedy = if standing == Some("joined") {
-            "they lack distinct hardware IDs; set node.hardware_id"
-        } else {
-            "give one of them another node.id"
-        };
+        let remedy = "they lack distinct hardware IDs; set node.hardware_id";
         parts.push(format!("duplicate identity: two machines use this name ({remedy})"));
     }
     if standing == Some("joined") && node["last_seen_at"].is_null() {

@@ -75,11 +75,22 @@ pub fn env_for(file: &Path, env: Env) -> Env {
     connected().unwrap_or(env)
 }
 
+/// Returns whether the gateway of a standalone names no uplink, and has joined no other cloud.
+pub fn delivers_to(local: &LocalConfig, cloud: &CloudConfig) -> bool {
+    let roots = &local.config().downlink.root_keys;
+    let is_elsewhere = !roots.is_empty() && !roots.iter().any(|root| cloud.control.root_keys.contains(root));
+    !is_elsewhere && !is_set(local, "uplink.pulsar")
+}
+
+fn is_set(local: &LocalConfig, key: &str) -> bool {
+    matches!(local.source_of(key), "variable" | "local file")
+}
+
 /// Adds the variables that make the gateway deliver to the broker of `cloud`, unless `file` or `env` names an uplink.
 pub fn gateway_env(file: &Path, mut env: Env, cloud: &CloudConfig) -> Result<Env, ConfigErrors> {
     let local = LocalConfig::load(Some(file), env.clone())?;
     let (uplink, pulsar) = (&local.config().uplink, &cloud.pulsar);
-    if !uplink.pulsar.is_empty() {
+    if !delivers_to(&local, cloud) {
         return Ok(env);
     }
     env.set_default("TIDEGATE_UPLINK_PULSAR", &pulsar.service);
@@ -87,7 +98,7 @@ pub fn gateway_env(file: &Path, mut env: Env, cloud: &CloudConfig) -> Result<Env
     if let (None, Some(file)) = (&uplink.ca_file, &pulsar.ca_file) {
         env.set_default("TIDEGATE_UPLINK_CA_FILE", file);
     }
-    if uplink.token.is_none() && uplink.token_file.is_none() {
+    if !is_set(&local, "uplink.token") && !is_set(&local, "uplink.token_file") {
         match (&pulsar.token_file, &pulsar.token) {
             (Some(file), _) => env.set_default("TIDEGATE_UPLINK_TOKEN_FILE", file),
             (None, Some(token)) => env.set_default("TIDEGATE_UPLINK_TOKEN", token.reveal()),

@@ -2,10 +2,12 @@
 //!
 //! The parts read an ordinary `edge.toml` and `cloud.toml`, so the same files can later run as separate processes.
 
+mod joining;
 mod signing_keys;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Args;
 
@@ -60,15 +62,18 @@ pub struct StandaloneArgs {
 }
 
 pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
-    let Setup { edge_file, cloud_file, gateway, cloud } = Setup::load(args)?;
+    let Setup { edge_file, cloud_file, gateway, cloud, joins } = Setup::load(args)?;
     let edge = gateway.local.config().clone();
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
-    let gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
+    let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {
         let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
         let server = Server::start(&cloud, listener).await.map_err(in_file(&cloud_file))?;
+        if joins {
+            gateway.set_own_cloud(Arc::new(joining::OwnCloud(server.cloud.control.clone())));
+        }
         let gateway = gateway.start().await.map_err(in_file(&edge_file))?;
         let post = local_url("http", gateway.http);
         let look = local_url(endpoint::cloud_scheme(&cloud), server.cloud.http);
@@ -97,6 +102,8 @@ struct Setup {
     cloud_file: PathBuf,
     gateway: ConfigInput,
     cloud: CloudConfig,
+    /// Whether the gateway joins this cloud, or has joined it.
+    joins: bool,
 }
 
 impl Setup {
@@ -117,6 +124,14 @@ impl Setup {
             Ok(false) => {}
             // Events flow without these keys.
             Err(e) => eprintln!("tidegate: warning: nothing can be pushed without signing keys: {e}"),
+        }
+        let joins = cloud.join.bundle_file.is_some()
+            && standalone_files::delivers_to(
+                &LocalConfig::load(Some(&edge_file), Env::of_process()).map_err(config_error)?,
+                &cloud,
+            );
+        if joins && edge.joined.is_none() {
+            joining::store_token(&edge, &cloud)?;
         }
         create_missing_secret(&cloud, &cloud_file)?;
         embedded::authorize(&mut cloud)?;
@@ -144,7 +159,7 @@ impl Setup {
             has_launcher: false,
             diagnostics,
         };
-        Ok(Self { edge_file, cloud_file, gateway, cloud })
+        Ok(Self { edge_file, cloud_file, gateway, cloud, joins })
     }
 }
 

@@ -1,56 +1,72 @@
-//! Gives a standalone its own signing keys, so that pushes, models and commands work without any setup.
+//! Gives a standalone its own signing keys and trust bundle, so that pushes, models and commands work without any setup.
 
 use std::fs;
 use std::path::Path;
 
+use crate::shared::bundle::{self, Changes};
 use crate::shared::error::CliError;
 use crate::shared::files::{create_secret_key, replace, secret_key};
 use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS};
 use crate::shared::standalone_files;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, random};
 use tidegate_config::{CONFIG_DIR, CloudConfig, EdgeConfig, Mode};
 
 const CONTROLLER_KEY: &str = "controller.key";
+const BUNDLE_FILE: &str = "bundle.json";
+const JOIN_SECRET: &str = "join.secret";
 
-/// Creates the keys and adds them to both files, unless the operator has set up keys or another broker. Returns whether
-/// `cloud_file` has changed. It is written last, so an interrupted run is repeated.
+/// Creates the keys and the first trust bundle, and names them in `cloud_file`, unless the operator has set up keys or
+/// another broker. Returns whether that file has changed. It is written last, so an interrupted run is repeated.
 pub fn add_if_missing(
     (edge, edge_file): (&EdgeConfig, &Path),
     (cloud, cloud_file): (&CloudConfig, &Path),
 ) -> Result<bool, CliError> {
-    let (downlink, control) = (&edge.downlink, &cloud.control);
     let (controller, offline) = (cloud_file.with_file_name(CONTROLLER_KEY), cloud_file.with_file_name(OFFLINE_DIR));
     let is_own = standalone_files::sibling(edge_file, Mode::Cloud).as_deref() == Some(cloud_file);
     let is_alone = cloud.is_embedded && edge.uplink.pulsar.is_empty();
-    let cloud_has_keys = control.controller_key.is_some() || control.artifact_keys.len() + control.root_keys.len() > 0;
-    let edge_has_keys = downlink.controller_keys.len() + downlink.artifact_keys.len() + downlink.root_keys.len() > 0;
-    if !is_own || !is_alone || cloud_has_keys || edge_has_keys && !offline.exists() {
+    let control = &cloud.control;
+    let has_keys = control.controller_key.is_some() || control.artifact_keys.len() + control.root_keys.len() > 0;
+    if !is_own || !is_alone || has_keys || cloud.join.bundle_file.is_some() {
         return Ok(false);
     }
     files::create_data_dir(&offline).map_err(|e| CliError::cannot_write(&offline, &e))?;
-    let public = |file: &Path| {
-        let key = if file.exists() { secret_key(file) } else { create_secret_key(file) };
-        key.map(|key| format!("\"{}\"", key.public()))
-    };
-    let [root, spare, artifact] = [ROOT_KEYS[0], ROOT_KEYS[1], ARTIFACT_KEY].map(|name| public(&offline.join(name)));
-    let common = format!("root_keys = [\n  {},\n  {},\n]\nartifact_keys = [{}]\n", root?, spare?, artifact?);
-    let of_edge = format!("{common}controller_keys = [{}]\n", public(&controller)?);
-    if !edge_has_keys {
-        add_keys(edge_file, "downlink", &of_edge)?;
+    let key = |file: &Path| if file.exists() { secret_key(file) } else { create_secret_key(file) };
+    let [root, spare, artifact] = [ROOT_KEYS[0], ROOT_KEYS[1], ARTIFACT_KEY].map(|name| key(&offline.join(name)));
+    let (root, spare, artifact) = (root?, spare?.public().to_string(), artifact?.public().to_string());
+    key(&controller)?;
+    replace(&cloud_file.with_file_name(JOIN_SECRET), &random::bytes::<32>(), 0o600)?;
+
+    let mut config = cloud.clone();
+    config.control.controller_key = Some(controller);
+    config.control.root_keys = vec![root.public().to_string(), spare.clone()];
+    config.control.artifact_keys = vec![artifact.clone()];
+    config.join.bundle_file = Some(cloud_file.with_file_name(BUNDLE_FILE));
+    let control_keys = format!(
+        "root_keys = [\n  \"{}\",\n  \"{spare}\",\n]\nartifact_keys = [\"{artifact}\"]\n\
+         controller_key = \"{CONFIG_DIR}/{CONTROLLER_KEY}\"\n",
+        root.public()
+    );
+    let join_keys =
+        format!("bundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\nsecret_file = \"{CONFIG_DIR}/{JOIN_SECRET}\"\n");
+    let changes = Changes { addresses: vec![format!("127.0.0.1:{}", cloud.http.listen.port())], ..Changes::default() };
+    bundle::save(&config, &bundle::next(&config, None, &changes)?, &[root])?;
+
+    let text = fs::read_to_string(cloud_file).map_err(|e| CliError::cannot_read(cloud_file, &e))?;
+    let text = with_keys(&with_keys(&text, "control", &control_keys), "join", &join_keys);
+    if text.parse::<toml::Table>().is_err() {
+        let file = cloud_file.display();
+        return Err(CliError::usage(format!(
+            "cannot edit {file}; add these keys:\n[control]\n{control_keys}[join]\n{join_keys}"
+        )));
     }
-    add_keys(cloud_file, "control", &format!("{common}controller_key = \"{CONFIG_DIR}/{CONTROLLER_KEY}\"\n"))?;
+    replace(cloud_file, text.as_bytes(), 0o640)?;
     Ok(true)
 }
 
-fn add_keys(file: &Path, section: &str, keys: &str) -> Result<(), CliError> {
-    let text = fs::read_to_string(file).map_err(|e| CliError::cannot_read(file, &e))?;
+fn with_keys(text: &str, section: &str, keys: &str) -> String {
     let header = format!("[{section}]\n");
-    let new = match format!("\n{text}").split_once(&format!("\n{header}")) {
+    match format!("\n{text}").split_once(&format!("\n{header}")) {
         Some((before, after)) => format!("{before}\n{header}{keys}{after}")[1..].to_owned(),
         None => format!("{text}\n{header}{keys}"),
-    };
-    if new.parse::<toml::Table>().is_err() {
-        return Err(CliError::usage(format!("cannot edit [{section}] in {}; add these keys:\n{keys}", file.display())));
     }
-    replace(file, new.as_bytes(), 0o640)
 }

@@ -1,4 +1,4 @@
-//! Serves `/v1/join` to gateways, and the join tokens to operators.
+//! Serves `/v1/join` to gateways, and the join tokens and the unknown keys to operators.
 
 use std::net::IpAddr;
 
@@ -42,7 +42,13 @@ pub async fn handle(
             let token = control.create_token(&order, request.by).await?;
             Ok(json_with_summary(StatusCode::CREATED, &token, token.summary()))
         }
-        ("DELETE", ["join-tokens", id]) => Ok(json(StatusCode::OK, &control.revoke_token(id, request.by).await?)),
+        ("DELETE", ["join-tokens", id]) => {
+            let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
+            let with_gateways =
+                with_gateways.map_err(|_| Problem::bad_request("the parameter gateways must be true or false"))?;
+            Ok(json(StatusCode::OK, &control.revoke_token(id, with_gateways, request.by).await?))
+        }
+        ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.unknown_keys())),
         _ => Err(no_handler(request)),
     }
 }

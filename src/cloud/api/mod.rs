@@ -360,7 +360,7 @@ async fn dispatch<B: Buf>(
         ["models", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
         ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
         ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
-        ["join" | "join-tokens", ..] => {
+        ["join" | "join-tokens" | "unknown-keys", ..] => {
             Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
         }
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {

@@ -14,10 +14,11 @@ use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
 use crate::alerts::AlertsView;
 use crate::fleet::commands::{ActionOrder, CommandRequest};
+use crate::fleet::joining::approval::UnknownKeyList;
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
 use crate::fleet::node_requests::{
-    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenView,
+    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
 };
 use crate::fleet::node_view::NodeView;
 use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
@@ -113,7 +114,13 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     ("GET /v1/join-tokens", "Lists the join tokens, newest first", "", "200 JoinTokenList"),
     ("POST /v1/join-tokens", "Creates a join token", "JoinTokenRequest", "201 JoinToken"),
-    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 JoinToken"),
+    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 TokenRevocation"),
+    (
+        "GET /v1/unknown-keys",
+        "Lists the keys that have asked this process, and are not registered",
+        "",
+        "200 UnknownKeyList",
+    ),
     (
         "POST /v1/nodes/{node}/devices/{device}/commands",
         "Sends a command to a device",
@@ -242,7 +249,8 @@ fn schemas() -> Map<String, Value> {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
+        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList,
+        Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
         ReceiverList, crate::export::Progress,
     };
     openapi::schemas(requests, responses)
@@ -276,6 +284,7 @@ fn parameters(route: &Route) -> Vec<Value> {
             "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
+        "gateways" => json!({ "type": "boolean" }),
         "partition" | "offset" | "bundle" => {
             json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } })
         }

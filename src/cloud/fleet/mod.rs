@@ -33,8 +33,7 @@ pub mod documents;
 mod gate_monitor;
 pub mod history;
 mod inbox_retries;
-pub(crate) mod joining;
-mod key_pinning;
+pub mod joining;
 pub mod keys;
 mod layers;
 mod log_snapshot;
@@ -101,9 +100,6 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
-/// Message property with the ID of a mark in the reports topic. See [`keys`].
-const RELEASE_MARK: &str = "tg_release";
-
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot use {key} {}: {why}", path.display())]
@@ -143,7 +139,6 @@ struct Inner {
     is_join_required: bool,
     lane_topics: Vec<String>,
     permissions: Permissions,
-    release_marks: Writer,
     /// Publishes to each gateway's own Pulsar topics: one for its desired state and one for device commands.
     inboxes: FanoutWriter,
     /// Locks that allow one command at a time per gateway. Several gateways share each lock.
@@ -238,12 +233,10 @@ impl Control {
         let (log, log_work) = writer(names::rollouts_topic(&tenant));
         let (documents, documents_work) = writer(names::documents_topic(&tenant));
         let (keys, keys_work) = writer(names::keys_topic(&tenant));
-        let (release_marks, marks_work) = writer(names::Shard::FIRST.reports_topic(&tenant));
         tasks.spawn_contained("control keys", keys_work);
-        tasks.spawn_contained("control release marks", marks_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = SharedState::new(&trust, config.join.required);
+        let shared = SharedState::new(&trust);
         let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),
@@ -265,7 +258,6 @@ impl Control {
             permissions: Permissions::new(config, joining.as_ref().is_some_and(Joining::has_broker_tokens)),
             joining,
             is_join_required: config.join.required,
-            release_marks,
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
@@ -327,7 +319,6 @@ impl Control {
         };
         tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
-        tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control device lists", device_lists::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control log snapshots", log_snapshot::run(self.clone(), tasks.clone()));
         tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
@@ -397,9 +388,8 @@ impl Control {
 }
 
 impl SharedState {
-    fn new(trust: &TrustStore, is_join_required: bool) -> Self {
-        let mut state = ControlState::new(trust.clone());
-        state.keys.is_join_required = is_join_required;
+    fn new(trust: &TrustStore) -> Self {
+        let state = ControlState::new(trust.clone());
         Self { state, topics: vec![TopicProgress::default(); REPORTS + 1], ..Self::default() }
     }
 

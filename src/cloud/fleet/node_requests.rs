@@ -7,12 +7,12 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::joining::{JoinError, Joining};
-use super::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec};
+use super::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec, token_id};
 use super::membership::{Gateway, Refused, Registration, Standing, Token, TokenState};
 use super::operator_requests::RequestError;
 use super::rollout::{EventKind, NodeId};
 use super::views::time;
-use super::{AppendError, Control, KEYS, RELEASE_MARK};
+use super::{AppendError, Control, KEYS};
 use crate::audit::AuditAction;
 use crate::store::lane_monitor::NodePattern;
 use crate::topics::{Cut, OutgoingMessage};
@@ -60,6 +60,8 @@ pub struct ApproveRequest {
     /// A new name for that machine, or for the whole gateway if it has only one.
     #[serde(rename = "as")]
     new_name: Option<String>,
+    /// The ID of a key from `/v1/unknown-keys`. It gets the name, whose former key is revoked.
+    key: Option<String>,
 }
 
 /// Request body of `POST /v1/nodes/{node}/replace`.
@@ -102,6 +104,15 @@ pub struct TokenView {
     by: String,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
+}
+
+/// Response to the revocation of a join token.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct TokenRevocation {
+    /// The gateways that came with the token, and were not revoked before this request.
+    gateways: Vec<String>,
+    warnings: Vec<String>,
 }
 
 /// Response to a change of a gateway.
@@ -186,10 +197,21 @@ impl Control {
         }))
     }
 
-    pub async fn revoke_token(&self, id: &str, by: &str) -> Result<TokenView, RequestError> {
+    /// Revokes a token, and `with_gateways` also every gateway that came with it.
+    pub async fn revoke_token(&self, id: &str, with_gateways: bool, by: &str) -> Result<TokenRevocation, RequestError> {
         self.catch_up_with_keys().await?;
-        self.change(by, Change::TokenRevoked(self.token(id)?.spec.digest)).await?;
-        Ok(TokenView::of(&self.token(id)?, self.now_ms()))
+        // A restored cloud knows a later token only from the receipts of its gateways.
+        let named = self.with(|state| {
+            state.members.after(None).filter_map(|(_, gateway)| gateway.token).find(|token| token_id(token) == id)
+        });
+        let token = named.map_or_else(|| self.token(id).map(|token| token.spec.digest), Ok)?;
+        let gateways = self.with(|state| state.members.of_token(&token)).iter().map(NodeId::to_string).collect();
+        if !with_gateways {
+            self.change(by, Change::TokenRevoked(token)).await?;
+            return Ok(TokenRevocation { gateways, warnings: Vec::new() });
+        }
+        self.change(by, Change::GatewaysRevoked { token, cut: self.cut().await? }).await?;
+        Ok(TokenRevocation { gateways, warnings: self.wait_for_cleanup().await })
     }
 
     pub async fn set_node(&self, node: &NodeId, request: SetRequest, by: &str) -> Result<NodeChange, RequestError> {
@@ -205,6 +227,15 @@ impl Control {
 
     pub async fn approve(&self, node: &NodeId, request: &ApproveRequest, by: &str) -> Result<NodeChange, RequestError> {
         self.catch_up_with_keys().await?;
+        if let Some(id) = &request.key {
+            if request.machine.is_some() || request.new_name.is_some() {
+                return Err(RequestError::Invalid("key excludes machine and as; send only one of them".to_owned()));
+            }
+            let mut warnings = self.unknown_name_warning(node);
+            self.change(by, self.approval_of_key(node, id).await?).await?;
+            warnings.extend(self.wait_for_cleanup().await);
+            return Ok(NodeChange::of(node, warnings));
+        }
         let claimant = self.with(|state| {
             let gateway = state.members.get(node).filter(|gateway| gateway.standing != Standing::Pending)?;
             Some(gateway.claim.as_ref()?.join.key.clone())
@@ -226,7 +257,7 @@ impl Control {
             return Err(RequestError::Conflict(text));
         }
         let Some(new_name) = &request.new_name else {
-            let cut = if gateway.pinned.is_some() { Some(self.cut().await?) } else { None };
+            let cut = if self.may_have_untagged_events(node) { Some(self.cut().await?) } else { None };
             self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
             return Ok(NodeChange::of(node, Vec::new()));
         };
@@ -240,9 +271,6 @@ impl Control {
             )
         });
         if let Some(spec) = self.move_token(node, &registration, hardware, &new_name)? {
-            if self.with(|state| state.keys.first(&new_name).is_some()) {
-                return Err(RequestError::Conflict(format!("the name {new_name} is taken; choose another one")));
-            }
             self.change(by, Change::Renamed(spec)).await?;
         }
         Ok(NodeChange::of(node, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
@@ -295,24 +323,7 @@ impl Control {
 
     async fn exclude(&self, node: &NodeId, kind: ExclusionKind, by: &str) -> Result<NodeChange, RequestError> {
         let mut warnings = self.unknown_name_warning(node);
-        let (first_key, is_manual) = self
-            .with(|state| (state.keys.first(node).cloned(), !state.members.get(node).is_some_and(Gateway::has_joined)));
-        let was_used =
-            self.with(|state| state.keys.of(&state.members, node).is_some() && state.fleet.get(node).is_some());
-        if is_manual && was_used {
-            warnings.push(format!(
-                "{node} was set up by hand, so the role {node} loses its permissions; if it has another role, run \
-                 \"tidegate access revoke {node} --role ROLE\""
-            ));
-        }
-        let mark = (is_manual && kind != ExclusionKind::Revoke && !self.0.is_join_required).then(random::hex16);
-        if let Some(mark) = mark.clone() {
-            // The mark comes first, because it has no effect without its record.
-            let properties = vec![(RELEASE_MARK, mark)];
-            let message = OutgoingMessage { key: node.to_string(), properties, payload: "{}".into() };
-            self.0.release_marks.write(message).await.map_err(AppendError::from)?;
-        }
-        let exclusion = Exclusion { node: node.clone(), kind, first_key, cut: self.cut().await?, mark };
+        let exclusion = Exclusion { node: node.clone(), kind, cut: self.cut().await? };
         self.change(by, Change::Excluded(Box::new(exclusion))).await?;
         warnings.extend(self.wait_for_cleanup().await);
         Ok(NodeChange::of(node, warnings))
@@ -411,7 +422,7 @@ impl Control {
 }
 
 /// Returns a token for one use under the name `node`, which never expires.
-fn name_token(secret: &SharedSecret, node: &NodeId) -> TokenSpec {
+pub(super) fn name_token(secret: &SharedSecret, node: &NodeId) -> TokenSpec {
     TokenSpec {
         digest: secret.digest(),
         profile: Profile::default(),

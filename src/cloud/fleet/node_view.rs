@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::Control;
+use super::membership::record::token_id;
 use super::membership::{Gateway, Machine, Standing};
 use super::number_conflicts::NumberConflict;
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
@@ -33,6 +34,8 @@ pub struct NodeView {
     standing: Standing,
     groups: Vec<String>,
     labels: BTreeMap<String, String>,
+    /// ID of the join token with which the gateway's machine came into the fleet.
+    join_token: Option<String>,
     /// The machines that have used the key of a joined gateway. All but the first are clones.
     machines: Vec<MachineView>,
     /// ID of another key that has shown a receipt for this name. Approval gives it the name.
@@ -229,6 +232,7 @@ impl NodeView {
             standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
             groups: state.members.groups(node).to_vec(),
             labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
+            join_token: gateway.and_then(|gateway| gateway.token.as_ref()).map(token_id),
             machines: MachineView::all(state, gateway, now_ms),
             claimed_by: gateway.and_then(|gateway| Some(gateway.claim.as_ref()?.join.key.id().to_string())),
             software: text(|seen| &seen.software),
@@ -267,7 +271,7 @@ impl NodeView {
             }),
             refused: current_rejection(state, node)
                 .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
-            key: state.keys.of(&state.members, node).map(|key| key.id().to_string()),
+            key: state.members.key(node).map(|key| key.id().to_string()),
             last_seen_at,
             stopped,
             duplicate_identity,

@@ -304,7 +304,7 @@ impl Control {
     }
 }
 
-/// A gateway that was set up by hand chooses its name, which may be that of a role with other duties.
+/// A gateway on its own chooses its name, which may be that of a role with other duties.
 fn withdraw(config: &CloudConfig, (shard, node): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
     if role != node {
         access::revoke(config, (shard, node), role)?;

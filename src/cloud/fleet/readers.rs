@@ -12,7 +12,7 @@ use super::documents::UploadInfo;
 use super::membership::record::{Record, RecordError};
 use super::reports::ReportRejection;
 use super::snapshot::{self, Snapshot};
-use super::{BY, Control, DOCUMENTS, KEYS, LOG, RELEASE_MARK, REPORTS, SharedState, TopicProgress};
+use super::{BY, Control, DOCUMENTS, KEYS, LOG, REPORTS, SharedState, TopicProgress};
 use crate::topics::{self, Bookmark, Entry, TopicEvent};
 use tidegate_common::sys::files;
 use tidegate_fleet::artifact::TrustStore;
@@ -136,7 +136,7 @@ impl Control {
             if stop.is_cancelled() {
                 return;
             }
-            let before = std::mem::replace(&mut *self.lock(), SharedState::new(&trust, self.0.is_join_required));
+            let before = std::mem::replace(&mut *self.lock(), SharedState::new(&trust));
             for partition in 0..before.topics.len() - REPORTS {
                 let _ = files::remove_if_exists(&snapshot::path(&self.0.snapshot_dir, partition));
             }
@@ -250,9 +250,6 @@ impl Control {
         let TopicProgress { is_read, is_current, .. } = shared.topics[REPORTS + partition];
         let unsaved = shared.unsaved_reports.get(&partition).map_or(0, |(reports, _)| *reports);
         shared.unsaved_reports.insert(partition, (unsaved + 1, entry.bookmark()));
-        if let Some(mark) = entry.property(RELEASE_MARK) {
-            return shared.state.apply_release_mark(mark);
-        }
         let now = self.now_ms();
         // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
         let received_ms = if is_current { now } else { entry.published_ms.min(now) };

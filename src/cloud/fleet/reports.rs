@@ -15,7 +15,7 @@ pub enum ReportRejection {
     #[error("the report's signature is invalid: it was forged or corrupted in transit")]
     Forged,
     #[error(
-        "the report is signed by key {key}, not by this gateway's pinned key; if the gateway's disk was replaced, \
+        "the report is signed by key {key}, with which this gateway has not joined; if the gateway's disk was replaced, \
          run \"tidegate nodes replace NODE\" (otherwise someone may be impersonating the gateway)"
     )]
     KeyConflict { key: KeyId },

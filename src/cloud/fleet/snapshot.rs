@@ -56,7 +56,7 @@ impl Snapshot {
     fn of(state: &ControlState, partition: usize, last_report: Bookmark) -> Self {
         let is_own = |name: &NodeId| state.members.shard(name).reports_partition() == partition;
         let node = |(name, reported): (&NodeId, &ReportedState)| {
-            let (key, conflict) = (state.keys.of(&state.members, name)?.clone(), state.keys.conflict(name).cloned());
+            let (key, conflict) = (state.members.key(name)?.clone(), state.keys.conflict(name).cloned());
             Some(Node { name: name.clone(), key, conflict, reported: reported.clone() })
         };
         Self {
@@ -81,7 +81,7 @@ impl Snapshot {
         let mut nodes = Vec::new();
         for Node { name, key, conflict, reported } in self.nodes {
             let is_same = state.excluded_at.get(&name).is_none_or(|record| *record <= self.records)
-                && state.keys.of(&state.members, &name).is_none_or(|known| *known == key);
+                && state.members.key(&name) == Some(&key);
             if is_same && state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
                 conflict.into_iter().for_each(|conflict| state.keys.restore_conflict(name.clone(), conflict));
                 state.progress.extend(reported.progress.iter().map(|lane| (name.to_string(), lane.clone())));

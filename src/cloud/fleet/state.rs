@@ -128,13 +128,10 @@ impl ControlState {
     /// under a key that does not have the name.
     pub fn apply_record(&mut self, record: Record) -> Result<Vec<NodeId>, Refused> {
         self.records += 1;
-        if let Change::Excluded(exclusion) = &record.change
-            && let Some(mark) = &exclusion.mark
-        {
-            self.keys.expect_mark(mark.clone(), exclusion.node.clone());
-        }
-        let is_admission =
-            matches!(record.change, Change::Joined(_) | Change::Approved { .. } | Change::ClaimApproved { .. });
+        let is_admission = matches!(
+            record.change,
+            Change::Joined(_) | Change::Approved { .. } | Change::ClaimApproved { .. } | Change::KeyApproved { .. }
+        );
         let effects = self.members.apply(record)?;
         // An earlier assignment is in the inbox of the first shard.
         let has_moved = |node: &&NodeId| {
@@ -142,31 +139,15 @@ impl ControlState {
         };
         self.to_send.extend(effects.changed.iter().filter(has_moved).cloned());
         for node in &effects.excluded {
-            self.forget_reports(node);
+            self.keys.forget(node);
+            self.fleet.forget(node);
             self.excluded_at.insert(node.clone(), self.records);
         }
         for node in &effects.changed {
-            if !self.members.is_unpinned(node)
-                && self.keys.take_first(node).is_some_and(|first| self.keys.of(&self.members, node) != Some(&first))
-            {
-                self.fleet.forget(node);
-            }
             // New groups may bring a rollout.
             self.fleet.mark_fresh(node);
         }
         Ok(effects.changed)
-    }
-
-    /// Discards what a gateway reported before an operator replaced or removed it.
-    pub fn apply_release_mark(&mut self, mark: &str) {
-        if let Some(node) = self.keys.take_mark(mark).filter(|node| self.members.shard(node) == Shard::FIRST) {
-            self.forget_reports(&node);
-        }
-    }
-
-    fn forget_reports(&mut self, node: &NodeId) {
-        self.keys.forget(node);
-        self.fleet.forget(node);
     }
 
     /// Returns whether the gateway has reported, has an assignment, or is listed in the keys topic.
@@ -200,7 +181,7 @@ impl ControlState {
         }
         let (claim, node) = (claim.ok_or(ReportRejection::Unsigned)?, NodeId::from(&*report.node));
         // Skip the signature check if the key is wrong anyway.
-        if self.keys.of(&self.members, &node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
+        if self.members.key(&node) == Some(&claim.key) && !claim.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
         self.keys.check(&self.members, &node, &claim.key, received_ms)?;
@@ -296,6 +277,7 @@ fn is_from_newer_version(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::membership::record::{Join, Permit};
     use crate::fleet::rollout::{NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
@@ -373,10 +355,35 @@ mod tests {
         report.message(key.map(|n| SecretKey::from_seed(&[n; 32]).unwrap()).as_ref())
     }
 
+    /// Returns a state in which each gateway has joined with the key of its last digit.
+    fn joined(nodes: &[&str]) -> ControlState {
+        let mut state = state();
+        for node in nodes {
+            let join = Join {
+                node: (*node).into(),
+                key: SecretKey::from_seed(&[seed_of(node); 32]).unwrap().public().clone(),
+                hardware: String::new(),
+                tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
+                permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+                cut: None,
+                is_assigned: false,
+                shard: Shard::FIRST,
+            };
+            state.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
+        }
+        state
+    }
+
+    fn seed_of(node: &str) -> u8 {
+        node.bytes().last().unwrap_or_default() & 0xf
+    }
+
     #[test]
     fn gateway_report_is_accepted_only_under_its_own_name() {
-        let mut state = state();
-        let mut take = |key: Option<&str>, node: &str| state.apply_report(key, Some(&report(node, Some(1))), 1).is_ok();
+        let mut state = joined(&["press-7", "press-8", "press-9"]);
+        let mut take = |key: Option<&str>, node: &str| {
+            state.apply_report(key, Some(&report(node, Some(seed_of(node)))), 1).is_ok()
+        };
         assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
         assert!(!take(Some("press-7"), "press-9") && !take(None, "press 7") && !take(None, "../x") && !take(None, ""));
         for payload in [Some(&b"[]"[..]), None] {
@@ -386,21 +393,17 @@ mod tests {
     }
 
     #[test]
-    fn gateway_report_requires_signature_by_its_pinned_key() {
-        let mut state = state();
+    fn gateway_report_requires_signature_by_its_registered_key() {
+        let mut state = joined(&["press-7"]);
         let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
         assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));
-        assert_eq!(take(&report("press-7", Some(1))), Ok(()));
+        assert_eq!(take(&report("press-7", Some(7))), Ok(()));
         assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
+        assert_eq!(take(&report("invented", Some(3))), Err(ReportRejection::NotJoined));
         // The proof of another report.
-        let own = String::from_utf8(report("press-7", Some(1))).unwrap();
+        let own = String::from_utf8(report("press-7", Some(7))).unwrap();
         let forged = own.replace("\"0\"", "\"1\"");
         assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
         assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
-        // Another process pinned a different key first, so the reported state is discarded.
-        let other = SecretKey::from_seed(&[2; 32]).unwrap().public().clone();
-        state.apply_record(Record::new(1, "", Change::Pinned(vec![(NodeId::from("press-7"), other)]))).unwrap();
-        assert!(state.fleet.is_empty());
-        assert_eq!(state.apply_report(None, Some(&report("press-7", Some(2))), 1), Ok(()));
     }
 }

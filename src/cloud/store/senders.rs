@@ -48,7 +48,7 @@ struct Inner {
 pub struct Sender {
     /// All keys that have had the name, oldest first.
     pub keys: Vec<SenderKey>,
-    /// The end of the untagged batches of a gateway that was set up by hand before it joined.
+    /// The end of the untagged batches of a gateway that delivered on its own before it joined.
     pub untagged_until: Option<Cut>,
 }
 

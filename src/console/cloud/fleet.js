@@ -35,7 +35,7 @@ export function configuration(n) {
     n.refused && h("div", {}, state("bad", "rejected"), `: ${n.refused.reason}`),
     n.ahead && h("div", {}, state("bad", "assignment number is ahead of the log")),
     n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
-    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another ${n.standing === "joined" ? "node.hardware_id" : "node.id"}`),
+    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another node.hardware_id`),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),
   ];
 }

@@ -225,7 +225,7 @@ function pushed(d) {
       ["Active", configuration(d.committed)],
       ["On trial", trial ?? "none"],
       ["Last result", last ?? "none yet"],
-      ["Control link", d.local_only ? "disabled: started with --ignore-pushed" : d.open ? [link(d.link), " for configuration, models and commands"] : "disabled: no keys are configured in [downlink]"],
+      ["Control link", d.local_only ? "disabled: started with --ignore-pushed" : d.open ? [link(d.link), " for configuration, models and commands"] : "disabled: this gateway has not joined a fleet"],
       d.models_wait_for && ["Models are waiting for", d.models_wait_for],
     ),
     d.models?.length ? [h("h3", {}, "Models"), table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], d.models.map(model), "")] : null,

@@ -18,12 +18,12 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::AppError;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, LocalConfig};
-use tidegate_downlink::agent::gateway_key::gateway_key;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::store::StoreError;
 use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
 use tidegate_downlink::link::{Link, LinkEvent};
 use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
+use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_membership::Membership;
 use tidegate_uplink::{AddressAllowlist, Uplink};
@@ -137,7 +137,9 @@ impl StartupPlan {
         let inbox = self.inbox(&source.local)?;
         let (local, tasks, ignore_pushed) = (&source.local, context.tasks.clone(), self.ignore_pushed);
         let config_metrics = ConfigMetrics::new(metrics);
-        if let Some(key) = gateway_key(local.config()) {
+        if let Some(joined) = &local.config().joined
+            && let Ok(key) = SecretKey::from_pem(joined.key.as_bytes())
+        {
             context.link.0.sign_with(key);
         }
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{Connection, ContactError, TrustedConnection};
-use super::state::{Outcome, State};
+use super::exchange::{Connection, ContactError, InProcessCloud, TrustedConnection};
+use super::state::{Outcome, PREDECESSORS_MAX, State};
 use super::store::{Store, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
@@ -15,10 +15,10 @@ use tidegate_config::EdgeConfig;
 use tidegate_downlink::agent::store::peek_keyring;
 use tidegate_fleet::join::{Credentials, JoinReply};
 
-/// Maximum number of requests in one contact: a revoked old key, a name that is taken, a rename, and its new key.
-const REQUESTS_MAX: usize = 4;
+/// Maximum number of requests in one contact: the gateway's key, each former one, and the new key of a rename.
+const REQUESTS_MAX: usize = PREDECESSORS_MAX + 3;
 
-/// How long a request waits for the lanes of a gateway that was set up by hand to stop. A trial delays that.
+/// How long a request waits for the lanes of a gateway that was on its own to stop. A trial delays that.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const PAUSE_POLL: Duration = Duration::from_millis(50);
 
@@ -29,6 +29,7 @@ pub struct Contact<'a> {
     pub traffic: &'a ByteCounter,
     /// Within a gateway: the signal that applies the saved settings, and the state of its lanes.
     pub gateway: Option<(&'a Notify, &'a Links)>,
+    pub own_cloud: Option<Arc<dyn InProcessCloud>>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,
 }
@@ -43,7 +44,7 @@ impl Contact<'_> {
                 state.ask();
                 self.save(state).await?;
             }
-            if state.is_manual() {
+            if state.was_on_its_own() {
                 self.pause_lanes().await?;
             }
             self.has_sent = true;
@@ -94,7 +95,11 @@ impl Contact<'_> {
 
     async fn connect_to(&self, address: &str, state: &mut State) -> Result<(TrustedConnection, String), ContactError> {
         self.traffic.available(1)?;
-        let mut connection = Connection::open(address, &self.config.uplink, self.traffic).await?;
+        let mut connection = match &self.own_cloud {
+            Some(cloud) => Connection::InProcess(cloud.clone()),
+            None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,
+            None => Connection::open_loopback(address, &self.config.uplink).await?,
+        };
         let greeting = connection.greet(state.bundle_version()).await?;
         let mut offered = state.clone();
         if let Some(bundle) = &greeting.bundle {

@@ -2,6 +2,8 @@
 //!
 //! The handshake proves only that the server has the key of its certificate. Whether that certificate is the cloud's
 //! is checked after the greeting, whose trust bundle may name a new CA. Only a [`TrustedConnection`] can send a request.
+//!
+//! A cloud on the same machine may do without TLS, and one in the same process needs no socket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +20,8 @@ use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -25,7 +29,7 @@ use tidegate_common::net::{ByteCounter, DialError};
 use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
 use tidegate_config::edge::Uplink;
 use tidegate_fleet::artifact::CaCertificate;
-use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::join::{Greeting, JoinReply, MESSAGE_BYTES_MAX, PATH};
 
 /// Time limit for one request with its response. The cloud may first have to create topics and permissions.
@@ -54,19 +58,42 @@ impl ContactError {
     }
 }
 
+/// The cloud of `tidegate standalone`. Its gateway reaches it even after its address or its certificate has changed.
+pub trait InProcessCloud: Send + Sync {
+    fn greet(&self, version: u64) -> Result<Greeting, ContactError>;
+
+    fn join(&self, request: String) -> BoxFuture<'_, Result<JoinReply, ContactError>>;
+}
+
 /// A connection to a server that may be anybody.
-pub struct Connection {
+pub enum Connection {
+    Tls { http: Http, name: ServerName<'static>, chain: Vec<CertificateDer<'static>> },
+    Loopback(Http),
+    InProcess(Arc<dyn InProcessCloud>),
+}
+
+pub struct Http {
     address: String,
-    name: ServerName<'static>,
-    chain: Vec<CertificateDer<'static>>,
     sender: SendRequest<Full<Bytes>>,
     driver: Fuse<BoxFuture<'static, ()>>,
 }
 
-/// A connection to a server whose certificate a CA of the trust bundle has signed.
+/// A connection to a server that the trust bundle vouches for.
 pub struct TrustedConnection(Connection);
 
 impl Connection {
+    /// Connects to a cloud on this machine, without TLS and without a proxy.
+    pub async fn open_loopback(address: &str, uplink: &Uplink) -> Result<Self, ContactError> {
+        if !is_loopback(address) {
+            let text = format!("{address} is on the network, but has no CA; set up TLS there, and create a new token");
+            return Err(ContactError::untrusted(text));
+        }
+        let unreachable = |reason| format!("cannot connect to {address}: {reason}; check that the cloud runs there");
+        let stream = timeout(uplink.connect_timeout, TcpStream::connect(address)).await;
+        let stream = stream.map_err(|e| unreachable(e.to_string()))?.map_err(|e| unreachable(e.to_string()))?;
+        Ok(Self::Loopback(Http::over(stream, address).await.map_err(|e| unreachable(e.to_string()))?))
+    }
+
     /// Connects to `address` (`host:port`) with the proxy and the time limit of `uplink`.
     pub async fn open(address: &str, uplink: &Uplink, traffic: &ByteCounter) -> Result<Self, ContactError> {
         let unreachable = |reason: String| {
@@ -86,38 +113,59 @@ impl Connection {
         let stream = timeout(limit, connect).await;
         let stream = stream.map_err(|_| unreachable(format!("no answer within {} ms", limit.as_millis())))??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let handshake = http1::Builder::new().max_buf_size(MESSAGE_BYTES_MAX).handshake(TokioIo::new(stream));
-        let (sender, driver) = handshake.await.map_err(|e| unreachable(e.to_string()))?;
-        Ok(Self { address: address.to_owned(), name, chain, sender, driver: driver.map(drop).boxed().fuse() })
+        let http = Http::over(stream, address).await.map_err(|e| unreachable(e.to_string()))?;
+        Ok(Self::Tls { http, name, chain })
     }
 
     /// Requests a challenge, and the trust bundle if it is newer than `version`.
     pub async fn greet(&mut self, version: u64) -> Result<Greeting, ContactError> {
-        self.call(Method::GET, &format!("{PATH}?bundle={version}"), String::new()).await
+        match self {
+            Self::Tls { http, .. } | Self::Loopback(http) => {
+                http.call(Method::GET, &format!("{PATH}?bundle={version}"), String::new()).await
+            }
+            Self::InProcess(cloud) => cloud.greet(version),
+        }
     }
 
     /// Checks the server's certificate and host name against `cas`.
     pub fn verify(self, cas: &[CaCertificate]) -> Result<TrustedConnection, ContactError> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())));
-        let verify = || {
-            let provider = Arc::new(crypto::ring::default_provider());
-            let verifier = SkewTolerantServerVerifier::new(roots, provider).map_err(|e| e.to_string())?;
-            let (own, others) = self.chain.split_first().ok_or("it has none")?;
-            verifier.verify_server_cert(own, others, &self.name, &[], UnixTime::now()).map_err(|e| e.to_string())
+        let (address, verified) = match &self {
+            Self::Tls { http, name, chain } => (&http.address, verify_certificate(chain, name, cas)),
+            Self::Loopback(http) if !cas.is_empty() => (&http.address, Err("it has none".to_owned())),
+            Self::Loopback(_) | Self::InProcess(_) => return Ok(TrustedConnection(self)),
         };
-        match verify() {
-            Ok(_) => Ok(TrustedConnection(self)),
+        match verified {
+            Ok(()) => Ok(TrustedConnection(self)),
             Err(reason) => Err(ContactError::untrusted(format!(
-                "the fleet's CA does not vouch for the certificate of {}: {reason}; check this machine's clock, the \
-                 server's certificate, and that no proxy inspects TLS",
-                self.address
+                "the fleet's CA does not vouch for the certificate of {address}: {reason}; check this machine's clock, \
+                 the server's certificate, and that no proxy inspects TLS"
             ))),
         }
     }
+}
+
+fn verify_certificate(
+    chain: &[CertificateDer<'_>],
+    name: &ServerName<'_>,
+    cas: &[CaCertificate],
+) -> Result<(), String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())));
+    let provider = Arc::new(crypto::ring::default_provider());
+    let verifier = SkewTolerantServerVerifier::new(roots, provider).map_err(|e| e.to_string())?;
+    let (own, others) = chain.split_first().ok_or("it has none")?;
+    verifier.verify_server_cert(own, others, name, &[], UnixTime::now()).map(drop).map_err(|e| e.to_string())
+}
+
+impl Http {
+    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, address: &str) -> hyper::Result<Self> {
+        let handshake = http1::Builder::new().max_buf_size(MESSAGE_BYTES_MAX).handshake(TokioIo::new(stream));
+        let (sender, driver) = handshake.await?;
+        Ok(Self { address: address.to_owned(), sender, driver: driver.map(drop).boxed().fuse() })
+    }
 
     async fn call<T: DeserializeOwned>(&mut self, method: Method, path: &str, body: String) -> Result<T, ContactError> {
-        let Self { address, sender, driver, .. } = self;
+        let Self { address, sender, driver } = self;
         let request = Request::builder().method(method).uri(path).header(header::HOST, address.as_str());
         let request = request.header(header::CONTENT_TYPE, "application/json").body(Full::from(body));
         let exchange = async {
@@ -147,8 +195,13 @@ impl Connection {
 }
 
 impl TrustedConnection {
-    pub async fn send(mut self, request: String) -> Result<JoinReply, ContactError> {
-        self.0.call(Method::POST, PATH, request).await
+    pub async fn send(self, request: String) -> Result<JoinReply, ContactError> {
+        match self.0 {
+            Connection::Tls { mut http, .. } | Connection::Loopback(mut http) => {
+                http.call(Method::POST, PATH, request).await
+            }
+            Connection::InProcess(cloud) => cloud.join(request).await,
+        }
     }
 }
 

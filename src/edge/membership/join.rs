@@ -72,8 +72,15 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     let (config, traffic) = (local.config(), ByteCounter::default());
     let (dir, hardware) = (&config.node.data_dir, hardware::id(&config.node));
     let store = Arc::new(Store::lock(dir, LOCK_PATIENCE)?);
-    let mut contact =
-        Contact { store: &store, config, hardware: &hardware, traffic: &traffic, gateway: None, has_sent: false };
+    let mut contact = Contact {
+        store: &store,
+        config,
+        hardware: &hardware,
+        traffic: &traffic,
+        gateway: None,
+        own_cloud: None,
+        has_sent: false,
+    };
     let mut before = store::load(dir, true)?;
     if let Some(state) = before.as_mut().filter(|state| state.has_joined() && !options.force) {
         // Only the cloud knows whether the gateway was revoked meanwhile.
@@ -96,8 +103,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     }
     let host = names.host.clone().filter(|_| !names.is_host_common);
     let name = choose_name(token, &names, delivered_as.clone().or(host));
-    let used_key = delivered_as.as_ref().and_then(|_| store.key());
-    let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
+    let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
     contact.has_sent = false;
     let result = run(&mut contact, &mut state).await;

@@ -10,7 +10,7 @@
 //!
 //! Architecture invariants:
 //! - A key is on disk before a request names it, and a repeated request changes nothing. No crash registers twice.
-//! - Nothing secret is sent before a root key has vouched for the server's CA.
+//! - Nothing secret is sent before a root key has vouched for the server's CA, or for a loopback address without one.
 //! - The command and the task hold the store's lock from loading the state until they have saved it.
 //! - A gateway without a token and without a membership file writes nothing and never wakes up.
 
@@ -26,5 +26,6 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+pub use exchange::{ContactError, InProcessCloud};
 pub use join::{JoinError, JoinOptions, JoinResult, join, store_token};
 pub use task::{Membership, prepare, status};

@@ -25,6 +25,9 @@ const FALLBACKS_MAX: usize = 3;
 /// Number of tokens that are remembered, so that a token file that cannot be deleted is used only once.
 const TOKENS_MAX: usize = 8;
 
+/// Number of former keys that are kept. Later ones are dropped, so that a stolen server cannot push the owner's out.
+pub const PREDECESSORS_MAX: usize = 4;
+
 /// Maximum length of the cloud's explanation of a refusal, in bytes.
 const DETAIL_BYTES_MAX: usize = 512;
 
@@ -40,6 +43,12 @@ pub struct State {
     application: Option<Application>,
     /// The identity that replaces this one after a rename, with its one-use secret, until the cloud has granted it.
     successor: Option<(Identity, SharedSecret)>,
+    /// The identities from before renames, oldest first.
+    #[serde(default)]
+    predecessors: Vec<Predecessor>,
+    /// The index of the predecessor that asks in this contact, because the cloud does not know the later keys.
+    #[serde(skip)]
+    fallback: Option<usize>,
     /// The tag secrets of earlier names whose events may still wait.
     former: BTreeMap<String, SharedSecret>,
     /// The digests of the latest tokens, oldest first.
@@ -53,6 +62,17 @@ pub struct Identity {
     /// The gateway key in PEM format.
     pub key: String,
     grant: Option<Grant>,
+}
+
+/// An identity that a rename has replaced.
+///
+/// A stolen server can rename a gateway, and grant the new key too. That key has therefore only proved to work once a
+/// server with another CA has granted it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Predecessor {
+    identity: Identity,
+    /// The CA at the time of the rename.
+    ca: Option<Fingerprint>,
 }
 
 /// The lasting part of [`Credentials`]. The broker token has a file of its own.
@@ -84,13 +104,11 @@ struct Application {
     hardware: String,
     name: NameChoice,
     host: String,
-    /// Whether the key is older than the token, and may have been revoked.
-    is_key_adopted: bool,
     /// Whether a request was sent and not refused, so that the cloud may have registered the key.
     #[serde(default)]
     has_asked: bool,
     /// The name under which the gateway has delivered without ever joining.
-    manual_name: Option<String>,
+    delivered_as: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,8 +136,6 @@ pub struct Applicant<'a> {
     pub names: &'a LocalNames,
     pub hardware: &'a str,
     pub delivered_as: Option<String>,
-    /// The key with which a gateway that was set up by hand has reported. The cloud has pinned it.
-    pub used_key: Option<String>,
     pub new_key: String,
 }
 
@@ -136,17 +152,13 @@ impl State {
     /// Starts to join with `token`. The key of `before` is kept if it is still waiting for its first credentials,
     /// because the cloud may have registered it.
     pub fn apply(before: Option<Self>, token: &JoinToken, applicant: Applicant<'_>) -> Self {
-        let Applicant { name, names, hardware, delivered_as, used_key, new_key } = applicant;
-        let (key, is_key_adopted, has_asked) = match &before {
-            None => used_key.map(|key| (key, true, false)),
-            Some(before) => before.reusable_key(hardware),
-        }
-        .unwrap_or((new_key, false, false));
-        let manual_name =
-            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.manual_name.clone());
+        let Applicant { name, names, hardware, delivered_as, new_key } = applicant;
+        let (key, has_asked) =
+            before.as_ref().and_then(|before| before.reusable_key(hardware)).unwrap_or((new_key, false));
+        let delivered_as =
+            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.delivered_as.clone());
         let (host, hardware) = (names.host.clone().unwrap_or_else(|| "edge".to_owned()), hardware.to_owned());
-        let application =
-            Application { token: token.reveal(), hardware, name, host, is_key_adopted, has_asked, manual_name };
+        let application = Application { token: token.reveal(), hardware, name, host, has_asked, delivered_as };
         // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new name.
         let (mut tokens, fleet) = before.map(|before| (before.tokens, before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
@@ -159,37 +171,39 @@ impl State {
             standing,
             application: Some(application),
             successor: None,
+            predecessors: Vec::new(),
+            fallback: None,
             former: BTreeMap::new(),
             tokens,
             fleet,
         }
     }
 
-    fn reusable_key(&self, hardware: &str) -> Option<(String, bool, bool)> {
+    fn reusable_key(&self, hardware: &str) -> Option<(String, bool)> {
         let application = self.application.as_ref().filter(|application| application.is_for(hardware))?;
         let is_revoked = matches!(self.standing, Standing::Refused { reason: JoinRefusal::Revoked, .. });
-        (!is_revoked).then(|| (self.identity.key.clone(), application.is_key_adopted, application.has_asked))
+        (!is_revoked).then(|| (self.identity.key.clone(), application.has_asked))
     }
 
     /// Replaces a key that has not joined yet if it was made on another machine.
     pub fn move_to(&mut self, hardware: &str, new_key: String) {
         let Some(application) = self.application.as_mut().filter(|_| !hardware.is_empty()) else { return };
         if !application.is_for(hardware) {
-            (application.is_key_adopted, application.has_asked) = (false, false);
+            application.has_asked = false;
             (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
         }
         hardware.clone_into(&mut application.hardware);
     }
 
-    /// Returns whether the gateway was set up by hand, still has that name, and has never joined.
-    pub fn is_manual(&self) -> bool {
-        self.application.as_ref().is_some_and(|own| own.manual_name.as_ref() == Some(&self.identity.node))
+    /// Returns whether the gateway has delivered on its own, still has that name, and has never joined.
+    pub fn was_on_its_own(&self) -> bool {
+        self.application.as_ref().is_some_and(|own| own.delivered_as.as_ref() == Some(&self.identity.node))
     }
 
     /// Returns whether the gateway delivers as it did before it got a token. That ends with a request, because the
     /// cloud may ask for tags from then on, and starts again with a refusal.
     pub fn delivers_untagged(&self) -> bool {
-        self.is_manual() && self.application.as_ref().is_some_and(|application| !application.has_asked)
+        self.was_on_its_own() && self.application.as_ref().is_some_and(|application| !application.has_asked)
     }
 
     /// Records that a request is about to be sent.
@@ -257,6 +271,15 @@ impl State {
         Ok(())
     }
 
+    /// Returns `false` if the token, or else the trust bundle, is from a cloud without TLS.
+    pub fn expects_tls(&self) -> bool {
+        self.token().map(|token| token.ca).or_else(|| self.ca()) != Some(Fingerprint::NO_CA)
+    }
+
+    fn ca(&self) -> Option<Fingerprint> {
+        self.fleet.as_ref().map(|fleet| fleet.bundle.ca())
+    }
+
     /// Returns the CAs that may vouch for the server at `address`.
     pub fn trusted_cas(&self, address: &str) -> Result<&[CaCertificate], String> {
         let fleet = self.fleet.as_ref().ok_or_else(|| format!("{address} sent no trust bundle; check the server"))?;
@@ -269,11 +292,21 @@ impl State {
         self.application.is_some() || self.successor.is_some()
     }
 
+    /// Returns the identity that signs the next request.
+    fn asker(&self) -> &Identity {
+        match (&self.successor, self.fallback) {
+            (Some((successor, _)), _) => successor,
+            (None, Some(index)) => &self.predecessors[index].identity,
+            (None, None) => &self.identity,
+        }
+    }
+
     /// Returns the signed body of the next request.
     pub fn request(&self, challenge: String, hardware: &str) -> Result<String, String> {
-        let (identity, secret) = match &self.successor {
-            Some((successor, secret)) => (successor, Some(secret.clone())),
-            None => (&self.identity, self.token().map(|token| token.secret)),
+        let identity = self.asker();
+        let secret = match &self.successor {
+            Some((_, secret)) => Some(secret.clone()),
+            None => self.token().map(|token| token.secret),
         };
         let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
         let (node, receipt) = (identity.node.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
@@ -291,26 +324,28 @@ impl State {
             }
             JoinReply::Granted(credentials) => Some(self.granted(credentials)),
             JoinReply::Pending { retry_in_s } => {
-                if self.successor.is_none() {
+                if self.successor.is_none() && self.fallback.is_none() {
                     self.standing = Standing::Pending;
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
             JoinReply::Renamed { node, secret, retires_key } => {
-                let asker = self.successor.as_ref().map_or(&self.identity, |(successor, _)| successor);
-                let key = if retires_key { successor_key(&asker.key, &secret) } else { new_key };
+                let key = if retires_key { successor_key(&self.asker().key, &secret) } else { new_key };
                 self.successor = Some((Identity { node, key, grant: None }, secret));
                 None
             }
-            JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX), new_key),
+            JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX)),
         }
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
         let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone, shard, retry_min_ms } = credentials;
-        self.former = self.tag_secrets();
+        // A cloud that did not know the key does not know its tags either. The outbox gives such events the new name.
+        let was_unknown = matches!(self.standing, Standing::Refused { reason: JoinRefusal::UnknownKey, .. });
+        self.former = if was_unknown { BTreeMap::new() } else { self.tag_secrets() };
         self.former.remove(&node);
-        let key = self.successor.take().map_or_else(|| self.identity.key.clone(), |(successor, _)| successor.key);
+        let key = self.asker().key.clone();
+        self.update_predecessors();
         // A value outside the key's range would make the configuration invalid.
         let (min, max) = (millis(Uplink::default().retry_min), millis(RETRY_MIN_MAX));
         let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
@@ -319,9 +354,35 @@ impl State {
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
-    fn refused(&mut self, reason: JoinRefusal, detail: &str, new_key: String) -> Option<Outcome> {
+    /// Records that the cloud has granted the identity that asked.
+    fn update_predecessors(&mut self) {
+        let (ca, was_renamed) = (self.ca(), self.successor.take().is_some());
+        let fallback = self.fallback.take();
+        self.predecessors.truncate(fallback.unwrap_or(PREDECESSORS_MAX));
+        self.predecessors.retain(|predecessor| predecessor.ca == ca);
+        if was_renamed && fallback.is_none() && self.predecessors.len() < PREDECESSORS_MAX {
+            self.predecessors.push(Predecessor { identity: self.identity.clone(), ca });
+        }
+    }
+
+    /// Lets the next older key ask. After the oldest, returns the refusal of the current key.
+    fn fall_back(&mut self, detail: &str) -> Option<Outcome> {
+        if self.fallback.is_none() {
+            self.standing = Standing::Refused { reason: JoinRefusal::UnknownKey, detail: detail.to_owned() };
+        }
+        self.fallback = self.fallback.unwrap_or(self.predecessors.len()).checked_sub(1);
+        match (&self.standing, self.fallback) {
+            (Standing::Refused { detail, .. }, None) => Some(Outcome::Refused(detail.clone())),
+            _ => None,
+        }
+    }
+
+    fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         // After a failed rename, the old key asks again.
         let was_renamed = self.successor.take().is_some();
+        if self.fallback.is_some() || reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed {
+            return self.fall_back(detail);
+        }
         self.application.iter_mut().for_each(|application| application.has_asked &= was_renamed);
         match (reason, self.application.as_mut().filter(|_| !was_renamed)) {
             // A reason of a later release does not stop delivery.
@@ -329,11 +390,6 @@ impl State {
             (JoinRefusal::NameTaken, Some(application)) if matches!(application.name, NameChoice::Preferred(_)) => {
                 application.name = NameChoice::Generated;
                 self.identity = application.identity(self.identity.key.clone());
-                None
-            }
-            (JoinRefusal::Revoked, Some(application)) if application.is_key_adopted => {
-                application.is_key_adopted = false;
-                self.identity = application.identity(new_key);
                 None
             }
             _ => {
@@ -392,8 +448,7 @@ impl Application {
     /// An empty ID matches, because a driver that loads late may hide the ID for one start. A key that was made
     /// without an ID stays if the cloud may know it.
     fn is_for(&self, hardware: &str) -> bool {
-        let may_be_known = self.has_asked || self.is_key_adopted;
-        hardware.is_empty() || self.hardware == hardware || (self.hardware.is_empty() && may_be_known)
+        hardware.is_empty() || self.hardware == hardware || (self.hardware.is_empty() && self.has_asked)
     }
 
     fn identity(&self, key: String) -> Identity {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! membership, membership.copy    the state, and the settings that the configuration reads
-//! gateway.key, broker-ca.pem     written from the state, and repaired from it
+//! broker-ca.pem                  written from the state, and repaired from it
 //! broker.token                   written at each renewal
 //! join-token                     written by an operator, and deleted after joining
 //! ```
@@ -18,7 +18,6 @@ use super::state::State;
 use tidegate_common::sys::{files, random};
 use tidegate_config::edge::Node;
 use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
-use tidegate_downlink::agent::gateway_key;
 use tidegate_fleet::artifact::{CaCertificate, SecretKey};
 use tidegate_fleet::join::{JoinToken, TokenKind};
 
@@ -29,7 +28,7 @@ const FORMAT: u32 = 1;
 
 const MODE: u32 = 0o600;
 
-/// Read limit for comparing a file with its new content, and for a token or key.
+/// Read limit for comparing a file with its new content, and for a token.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 const LOCK_POLL: Duration = Duration::from_millis(50);
@@ -85,8 +84,7 @@ impl Store {
     pub fn publish(&self, state: &State) -> Result<(), String> {
         let cas = state.fleet.iter().flat_map(|fleet| &fleet.bundle.broker.cas);
         let pem: String = cas.map(CaCertificate::to_pem).collect();
-        let key = self.write(gateway_key::FILE, &state.identity.key);
-        if pem.is_empty() { key } else { self.write(CA_FILE, &pem).and(key) }
+        if pem.is_empty() { Ok(()) } else { self.write(CA_FILE, &pem) }
     }
 
     pub fn save_broker_token(&self, token: &str) -> Result<(), String> {
@@ -95,12 +93,6 @@ impl Store {
 
     pub fn save_join_token(&self, token: &JoinToken) -> Result<(), String> {
         self.write(JOIN_TOKEN_FILE, &format!("{}\n", token.reveal()))
-    }
-
-    /// Returns the key in `gateway.key`, if it is valid.
-    pub fn key(&self) -> Option<String> {
-        let pem = files::read_regular(&self.dir.join(gateway_key::FILE), FILE_BYTES_MAX).ok()?;
-        String::from_utf8(pem).ok().filter(|pem| SecretKey::from_pem(pem.as_bytes()).is_ok())
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), String> {

@@ -9,7 +9,7 @@ use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 
 use super::contact::{Contact, blocking};
-use super::exchange::ContactError;
+use super::exchange::{ContactError, InProcessCloud};
 use super::hardware;
 use super::join::choose_name;
 use super::schedule::Schedule;
@@ -49,6 +49,7 @@ impl Membership {
         local: &LocalConfig,
         outbox: Outbox,
         (links, traffic): (Links, ByteCounter),
+        own_cloud: Option<Arc<dyn InProcessCloud>>,
         metrics: &Metrics,
     ) -> Self {
         let (handle, stopping) = (Self::default(), tasks.stopping().clone());
@@ -62,6 +63,7 @@ impl Membership {
             outbox,
             links,
             traffic,
+            own_cloud,
             metrics: RenewalMetrics::new(metrics),
             log_throttle: LogThrottle::default(),
         };
@@ -116,9 +118,7 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
         (Some(token), before) => {
             let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
             let name = choose_name(token, &names, delivered_as.clone());
-            let used_key = delivered_as.as_ref().and_then(|_| store.key());
-            let applicant =
-                Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
+            let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
             State::apply(before, token, applicant)
         }
         (None, Some(state)) => state,
@@ -148,6 +148,7 @@ struct Task {
     outbox: Outbox,
     links: Links,
     traffic: ByteCounter,
+    own_cloud: Option<Arc<dyn InProcessCloud>>,
     metrics: RenewalMetrics,
     log_throttle: LogThrottle,
 }
@@ -204,8 +205,15 @@ impl Task {
         let readers = self.outbox.readers();
         state.forget_former(|node| readers.iter().any(|lane| lane.has_events_of(node)));
         let gateway = Some((&*self.changed, &self.links));
-        let mut contact =
-            Contact { store: &store, config, hardware: &hardware, traffic: &self.traffic, gateway, has_sent: false };
+        let mut contact = Contact {
+            store: &store,
+            config,
+            hardware: &hardware,
+            traffic: &self.traffic,
+            gateway,
+            own_cloud: self.own_cloud.clone(),
+            has_sent: false,
+        };
         let result = contact.run(&mut state).await;
         let (node, saved) = (config.node.clone(), state.clone());
         let has_token = blocking(move || {
@@ -252,8 +260,7 @@ impl Task {
         let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
         self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
         let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
-        let is_admitted =
-            config.joined.as_ref().is_some_and(|joined| joined.is_admitted && !joined.tag_secrets.is_empty());
+        let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted && joined.is_managed());
         let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
         let known = self.links.membership().unwrap_or(unread);
         self.export(match state {

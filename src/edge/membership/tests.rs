@@ -56,8 +56,7 @@ fn signed(bundle: &TrustBundle, signer: u8) -> String {
 
 fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
     let names = LocalNames { host: Some("pi".to_owned()), ..LocalNames::default() };
-    let applicant =
-        Applicant { name, names: &names, hardware: "a", delivered_as: None, used_key: None, new_key: new_key() };
+    let applicant = Applicant { name, names: &names, hardware: "a", delivered_as: None, new_key: new_key() };
     State::apply(before, token, applicant)
 }
 
@@ -144,6 +143,58 @@ fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["b"]);
 }
 
+fn rename(state: &mut State, node: &str) {
+    let secret = SharedSecret::new([5; 32]);
+    state.handle(JoinReply::Renamed { node: node.to_owned(), secret, retires_key: true }, new_key());
+    state.handle(granted(node, 2), new_key());
+}
+
+/// Returns the names that ask in one contact with a cloud that knows no key.
+fn askers(state: &mut State) -> Vec<String> {
+    let mut names = vec![request(state).node];
+    while state.handle(refused(JoinRefusal::UnknownKey), new_key()).is_none() {
+        names.push(request(state).node);
+    }
+    names
+}
+
+#[test]
+fn no_number_of_renames_makes_a_gateway_forget_its_first_key() {
+    let mut state = joined();
+    let first = request(&state);
+    for number in 1..=9 {
+        rename(&mut state, &format!("thief-{number}"));
+    }
+    assert_eq!(askers(&mut state), ["thief-9", "thief-3", "thief-2", "thief-1", "a"]);
+    while request(&state) != first {
+        assert_eq!(state.handle(refused(JoinRefusal::UnknownKey), new_key()), None);
+    }
+    state.handle(granted("a", 1), new_key());
+    assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["a"], "the owner knows no other name");
+    assert_eq!((request(&state), askers(&mut state)), (first, vec!["a".to_owned()]));
+}
+
+#[test]
+fn former_key_neither_undoes_a_revocation_nor_outlasts_a_new_ca() {
+    let mut state = joined();
+    rename(&mut state, "b");
+    assert!(state.handle(refused(JoinRefusal::Revoked), new_key()).is_some());
+    assert_eq!(askers(&mut state), ["b", "a"]);
+    state.fleet.as_mut().unwrap().bundle.cas = vec![CaCertificate(b"new".to_vec())];
+    state.handle(granted("b", 2), new_key());
+    assert_eq!(askers(&mut state), ["b"]);
+}
+
+#[tokio::test]
+async fn token_without_a_ca_is_never_sent_over_the_network() {
+    let dir = tempfile::tempdir().unwrap();
+    for address in ["192.0.2.1:80", "localhost:80"] {
+        let token = JoinToken { address: address.to_owned(), ca: Fingerprint::NO_CA, ..token(1) };
+        let result = join(&local(dir.path(), "a"), &token, JoinOptions::default()).await;
+        assert!(matches!(&result, Err(JoinError::Refused(text)) if text.contains("has no CA")), "{result:?}");
+    }
+}
+
 #[test]
 fn backup_finds_the_same_new_key_only_if_no_other_machine_keeps_the_old_one() {
     let key = |mut state: State, secret, retires_key| {
@@ -182,7 +233,7 @@ fn known_bundle_without_the_ca_of_a_new_token_vouches_for_nobody() {
 fn key_made_without_a_hardware_id_stays_once_the_cloud_may_know_it() {
     let names = LocalNames { host: Some("a-partition".to_owned()), ..LocalNames::default() };
     let (name, new) = (NameChoice::Generated, new_key());
-    let applicant = Applicant { name, names: &names, hardware: "", delivered_as: None, used_key: None, new_key: new };
+    let applicant = Applicant { name, names: &names, hardware: "", delivered_as: None, new_key: new };
     let mut state = State::apply(None, &token(1), applicant);
     let (key, mut image) = (request(&state).key, state.clone());
     state.ask();
@@ -222,7 +273,7 @@ fn start_repairs_one_damaged_file_and_otherwise_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let state = joined();
     Store::lock(dir.path(), Duration::ZERO).unwrap().save(&state).unwrap();
-    let (names, config) = ([FILES[0], FILES[1], "gateway.key"], local(dir.path(), "b"));
+    let (names, config) = ([FILES[0], FILES[1]], local(dir.path(), "b"));
     prepare(&config);
     let inodes =
         || names.map(|name| std::os::unix::fs::MetadataExt::ino(&fs::metadata(dir.path().join(name)).unwrap()));
@@ -283,7 +334,8 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
 
     let store = Arc::new(Store::lock(dir.path(), Duration::ZERO).unwrap());
     let (config, traffic) = (local.config(), &Default::default());
-    let mut contact = Contact { store: &store, config, hardware: "a", traffic, gateway: None, has_sent: false };
+    let mut contact =
+        Contact { store: &store, config, hardware: "a", traffic, gateway: None, own_cloud: None, has_sent: false };
     let mut state = apply(None, &token, NameChoice::Generated);
     assert!(tokio::join!(contact.run(&mut state), impostor()).0.unwrap_err().is_untrusted);
     assert!(state.fleet.is_none(), "the task saves the state also after an error");

@@ -28,7 +28,8 @@ pub struct TrustBundle {
     pub version: u64,
     /// Where gateways renew their credentials, as `host:port`. They are tried in turn.
     pub addresses: Vec<String>,
-    /// The CAs of the servers at `addresses`. The first one signs new certificates.
+    /// The CAs of the servers at `addresses`. The first one signs new certificates. Without a CA, the servers speak
+    /// plain HTTP, and every address must be a loopback address.
     pub cas: Vec<CaCertificate>,
     /// Replaced CAs. Nothing trusts them, but the join tokens that name them stay valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -76,13 +77,17 @@ impl TrustBundle {
             .map_err(|e| Rejection::Malformed { what: PayloadKind::TrustBundle, why: e.to_string() })
     }
 
+    /// Returns the fingerprint by which new tokens name the CA.
+    pub fn ca(&self) -> Fingerprint {
+        self.cas.first().map_or(Fingerprint::NO_CA, CaCertificate::fingerprint)
+    }
+
     fn validate(&self) -> Result<(), String> {
         if !(1..=VERSION_MAX).contains(&self.version) {
             return Err(format!("its version is {}, expected 1 to {VERSION_MAX}", self.version));
         }
         for (what, found) in [
             ("addresses", self.addresses.len()),
-            ("cas", self.cas.len()),
             ("broker.pulsar", self.broker.pulsar.len()),
             ("root_keys", self.root_keys.len()),
             ("artifact_keys", self.artifact_keys.len()),
@@ -91,6 +96,10 @@ impl TrustBundle {
             if !(1..=ITEMS_MAX).contains(&found) {
                 return Err(format!("its {what} list has {found} entries, expected 1 to {ITEMS_MAX}"));
             }
+        }
+        let cas_min = usize::from(!self.addresses.iter().all(|address| is_loopback(address)));
+        if !(cas_min..=ITEMS_MAX).contains(&self.cas.len()) {
+            return Err(format!("its cas list has {} entries, expected {cas_min} to {ITEMS_MAX}", self.cas.len()));
         }
         match self.addresses.iter().all(|address| split_address(address).is_some()) {
             true => Ok(()),
@@ -120,4 +129,9 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
         None => !host.is_empty() && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c)),
     };
     Some((ipv6.unwrap_or(host), port.parse().ok().filter(|port| is_valid && *port != 0)?))
+}
+
+/// Returns whether `host:port` has a loopback IP address. A name does not count, because it could resolve to any.
+pub fn is_loopback(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }

@@ -16,6 +16,9 @@ const FINGERPRINT_BYTES: usize = 16;
 pub struct Fingerprint(pub(crate) [u8; FINGERPRINT_BYTES]);
 
 impl Fingerprint {
+    /// Stands for the CA of a cloud without TLS.
+    pub const NO_CA: Self = Self([0; FINGERPRINT_BYTES]);
+
     pub fn of(bytes: &[u8]) -> Self {
         let digest = sha256(bytes);
         Self(std::array::from_fn(|index| digest[index]))

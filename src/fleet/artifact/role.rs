@@ -27,13 +27,13 @@ impl Role {
         }
     }
 
-    /// Returns the name of the configuration setting that lists the keys of this role.
+    /// Returns the key of `cloud.toml` from which the trust bundle takes the keys of this role.
     pub fn key(self) -> &'static str {
         match self {
-            Self::Root => "downlink.root_keys",
-            Self::Artifact => "downlink.artifact_keys",
-            Self::Controller => "downlink.controller_keys",
-            Self::Release => "downlink.release_keys",
+            Self::Root => "control.root_keys",
+            Self::Artifact => "control.artifact_keys",
+            Self::Controller => "control.controller_key",
+            Self::Release => "control.release_keys",
         }
     }
 

@@ -86,7 +86,8 @@ pub enum JoinRefusal {
     NameTaken,
     /// The key was revoked, replaced or removed.
     Revoked,
-    /// The key is not registered, and the request has neither a token nor a valid receipt.
+    /// The key is not registered, and the request has neither a token nor a valid receipt. An operator can approve
+    /// the key.
     UnknownKey,
     /// A reason of a later release.
     #[serde(other)]

@@ -21,7 +21,7 @@ pub enum TokenKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub kind: TokenKind,
-    /// The cloud's `host:port`, which speaks HTTPS.
+    /// The cloud's `host:port`, which speaks HTTPS unless `ca` is [`Fingerprint::NO_CA`].
     pub address: String,
     /// The CA that was in use when the token was made. An older trust bundle does not list it.
     pub ca: Fingerprint,
@@ -106,7 +106,11 @@ impl JoinToken {
     /// Fails if `bundle` does not list the token's CA. It is then older than the token, and its CAs may be stolen.
     pub fn check_ca(&self, bundle: &TrustBundle) -> Result<(), TokenError> {
         let mut listed = bundle.cas.iter().map(|ca| ca.fingerprint()).chain(bundle.former_cas.iter().copied());
-        if listed.any(|ca| ca == self.ca) { Ok(()) } else { Err(TokenError::WrongCa(self.address.clone())) }
+        if bundle.ca() == self.ca || listed.any(|ca| ca == self.ca) {
+            Ok(())
+        } else {
+            Err(TokenError::WrongCa(self.address.clone()))
+        }
     }
 }
 

@@ -18,7 +18,7 @@ const RETENTION_MAX: i64 = i32::MAX as i64;
 /// the topic was reloaded). The limit must therefore exceed the size of one ledger, which by default spans 4 hours,
 /// with at most one 1 MiB message per minute. At one 10 KB push per day, reaching the limit takes 280 years.
 const CONTROL_MB: i64 = 1024;
-/// Initial number of bundles in the `control` namespace, which also has all gateways that were set up by hand.
+/// Initial number of bundles in the `control` namespace.
 ///
 /// Pulsar moves topics between brokers in bundles, starts with 4, and splits a bundle at 1,000 topics. Each gateway has
 /// two topics.

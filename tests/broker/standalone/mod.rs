@@ -172,9 +172,14 @@ fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     let files =
         |workspace: &Workspace| ["edge", "cloud"].map(|side| workspace.read(&format!("tidegate-data/{side}.toml")));
     let before = files(&workspace);
+    // The trust bundle has the old ports.
+    workspace.ports = free_ports();
+    workspace.env.extend(LISTEN.into_iter().zip(workspace.ports.map(|port| format!("127.0.0.1:{port}"))));
     workspace.start("standalone");
     assert_eq!(files(&workspace), before);
     workspace.wait("the fleet's state", |workspace| workspace.run("nodes").1.contains("version 1"));
+    let status = format!("http://127.0.0.1:{}/v1/status", workspace.ports[0]);
+    workspace.wait("the renewal", |_| get(&status)["membership"]["state"] == "joined");
     workspace.succeed("model publish anomaly push.toml");
     workspace.succeed("command send sensor-1 reboot --node press-7");
     workspace.wait("the command", |workspace| workspace.succeed("command list sensor-1").contains("reboot"));

@@ -1,5 +1,5 @@
-//! A server with the embedded broker, TLS and tokens, and gateways that connect to it. Follows "Set it up by
-//! hand" in docs/how-to/cloud.md.
+//! A server with the embedded broker, TLS and tokens, and gateways on their own that deliver to it. Follows "Set it up
+//! by hand" in docs/how-to/cloud.md.
 
 use std::fs;
 use std::path::Path;
@@ -22,16 +22,11 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     let temporary = temporary_dir();
     let (dir, [plain, tls]) = (temporary.path().display(), free_ports());
     tidegate(&format!("keys server --name localhost --dir {dir}/tls"));
-    let [artifact, controller] = ["artifact", "controller"].map(|role| {
-        let output = tidegate(&format!("keys signing {dir}/{role}.key --role {role}"));
-        output.split_whitespace().find(|word| word.starts_with("tidegate-pub-")).unwrap().to_owned()
-    });
     fs::write(format!("{dir}/secret"), [7; 32]).unwrap();
     let cloud = format!(
         "[pulsar]\nservice = \"embedded\"\n[[sink]]\nkind = \"files\"\ndir = \"{dir}/events\"\n\
          [broker]\nlisten = \"127.0.0.1:{plain}\"\ntls_listen = \"0.0.0.0:{tls}\"\ndir = \"{dir}/broker\"\n\
-         certificate_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n\
-         [control]\ncontroller_key = \"{dir}/controller.key\"\nartifact_keys = [\"{artifact}\"]\n"
+         certificate_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n"
     );
     let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", temporary.path(), &cloud);
     cloud.wait_ready(PATIENCE);
@@ -39,8 +34,7 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     let start_gateway = |name: &str, token: &str| {
         let edge = format!(
             "[node]\nid = \"{name}\"\ndata_dir = \"{dir}/{name}/data\"\n\
-             [uplink]\npulsar = [\"pulsar+ssl://localhost:{tls}\"]\nca_file = \"{dir}/tls/ca.pem\"\ntoken = \"{token}\"\n\
-             [downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n"
+             [uplink]\npulsar = [\"pulsar+ssl://localhost:{tls}\"]\nca_file = \"{dir}/tls/ca.pem\"\ntoken = \"{token}\"\n"
         );
         let mut edge = Tidegate::start(Path::new(BINARY), "edge", &temporary.path().join(name), &edge);
         edge.wait_ready(PATIENCE);
@@ -49,18 +43,13 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     let send = |edge: &Tidegate| post(&format!("{}/v1/devices/sensor-1/events", edge.url()), json!({ "level": 3 }));
 
     tidegate(&format!("access grant press-7 {config}"));
-    let mut edge = start_gateway("press-7", &tidegate(&format!("access token press-7 --expires 1h {config}")));
-    cloud.wait_for("to know the gateway", PATIENCE, |cloud| cloud.get("/v1/nodes/press-7").is_some());
-
-    // Push before the first event, because a trial waits for devices that were active before it.
-    fs::write(format!("{dir}/push.toml"), "[log]\nlevel = \"warn\"\n").unwrap();
-    tidegate(&format!("config push {dir}/push.toml --sign {dir}/artifact.key --node press-7 --wait {config}"));
+    let edge = start_gateway("press-7", &tidegate(&format!("access token press-7 --expires 1h {config}")));
     let last = send(&edge)["last"].as_u64().unwrap();
     let is_stored = |cloud: &Tidegate| cloud.get("/v1/audit").is_some_and(|a| a["streams"][0]["delivered"] == last);
     cloud.wait_for("to store the event", PATIENCE, is_stored);
-    tidegate(&format!("command send sensor-1 reboot --node press-7 {config}"));
-    let commands = format!("{}/v1/devices/sensor-1/commands?wait=1s", edge.url());
-    edge.wait_for("to get the command", PATIENCE, |_| get(&commands)["commands"][0]["name"] == "reboot");
+    let downlink = get(&format!("{}/v1/status", edge.url()))["downlink"].take();
+    assert!(downlink["open"] == false && downlink["link"]["state"] == "off", "it takes instructions: {downlink}");
+    assert_eq!(cloud.get("/v1/nodes/press-7"), None);
 
     // One token has a role without permissions, and the other is signed with another secret.
     let ungranted = tidegate(&format!("access token press-8 {config}"));

@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
+use tidegate_config::joined;
 
 use super::oracle::{self, Identity, Snapshot};
 use super::{BINARY, require, wait_until};
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::files_in;
 use crate::support::gateway::Gateway;
+use crate::support::joining::{join, start_cloud};
 use crate::support::ports::free_port;
-use crate::support::process::{Tidegate, run};
+use crate::support::process::run;
 use crate::support::proxy::Proxy;
 use crate::support::setup;
 use crate::support::site::Site;
@@ -50,7 +52,7 @@ impl AuditedSite {
         let mut site = Site::new(Broker::start_with(Options { proxied: true, ..Options::default() }), "tidegate");
         setup::provision(Path::new(BINARY), site.dir.path(), &site.broker, 2);
         let config = setup::cloud_toml(&site.broker, &["telemetry"], 2) + &files_in(&site.path("events"));
-        site.clouds.push(Tidegate::start(Path::new(BINARY), "cloud", &site.path("cloud"), &config));
+        site.clouds.push(start_cloud(&site.path("cloud"), &config));
         Self { acknowledged: Vec::new(), copies: 0, site, links: Vec::new() }
     }
 
@@ -61,8 +63,18 @@ impl AuditedSite {
     /// Starts another machine, with an empty disk or a copy of `image`. Returns its index.
     pub fn add_machine(&mut self, node: &str, image: Option<&Path>) -> usize {
         let dir = self.dir().join(format!("gateway-{}", self.gateways.len()));
+        let data = dir.join("data");
+        let own = match image.map(membership).filter(|own| own["settings"]["node"] == node) {
+            Some(own) => own,
+            None => {
+                let file = self.file("joining.toml", format!("[node]\nid = {node:?}\ndata_dir = {data:?}\n"));
+                join(&file, &self.admission().token(&[]));
+                membership(&data)
+            }
+        };
         if let Some(image) = image {
-            copy_over(image, &dir.join("data"));
+            copy_over(image, &data);
+            keep_name(own, &data);
         }
         let link = Proxy::start(free_port(), self.broker.proxy().port());
         let gateway =
@@ -193,15 +205,37 @@ impl Gateway {
     /// Kills the gateway, replaces its directory with `copy`, and starts it again.
     pub fn restore(&mut self, copy: &Path) {
         self.process.kill9();
+        let own = membership(&self.data_dir());
         replace(copy, &self.data_dir());
+        keep_name(own, &self.data_dir());
         self.start_again();
     }
 
     /// Like [`Gateway::restore`], but keeps the files that `copy` lacks, as unpacking an archive does.
     pub fn restore_over(&mut self, copy: &Path) {
         self.process.kill9();
+        let own = membership(&self.data_dir());
         copy_over(copy, &self.data_dir());
+        keep_name(own, &self.data_dir());
         self.start_again();
+    }
+}
+
+fn membership(data_dir: &Path) -> Value {
+    serde_json::from_str(&joined::read_file(data_dir).unwrap().unwrap()).unwrap()
+}
+
+/// Gives the copy in `data_dir` the membership `own`. As after a rename, it keeps the tag secrets of its former names.
+fn keep_name(mut own: Value, data_dir: &Path) {
+    let copy = membership(data_dir);
+    for (node, secret) in copy["settings"]["tag_secrets"].as_object().unwrap() {
+        if own["settings"]["node"] != *node {
+            own["settings"]["tag_secrets"][node] = secret.clone();
+            own["state"]["former"][node] = secret.clone();
+        }
+    }
+    for name in joined::FILES {
+        fs::write(data_dir.join(name), joined::file_text(&own.to_string())).unwrap();
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
+use crate::support::joining::Admission;
 use crate::support::keys::Keys;
 use crate::support::site::Site;
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
@@ -55,10 +56,8 @@ pub struct FakeGateways {
     /// Gateways whose disk was replaced, and which therefore sign with a new key.
     replaced: Arc<Mutex<BTreeSet<String>>>,
     cluster: Cluster,
-    set_group: Box<GroupSetter>,
+    admission: Admission,
 }
-
-type GroupSetter = dyn Fn(&str, &str) + Send + Sync;
 
 /// Returns a gateway's signing key, before or after a disk replacement.
 pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
@@ -87,22 +86,14 @@ impl FakeGateways {
             }
         });
         let gateways = Arc::new(Mutex::new(BTreeMap::new()));
-        Self {
-            tasks,
-            trust,
-            tenant: tenant.clone(),
-            gateways,
-            reports,
-            replaced,
-            cluster,
-            set_group: Box::new(site.group_setter()),
-        }
+        Self { tasks, trust, tenant: tenant.clone(), gateways, reports, replaced, cluster, admission: site.admission() }
     }
 
     /// Adds gateways in `group`.
     pub fn install(&self, names: impl IntoIterator<Item = String>, group: &str) {
+        let token = self.admission.token(&[group]);
         for name in names {
-            (self.set_group)(&name, group);
+            self.admission.register(&name, &key_of(&name, false), &token);
             let gateway = FakeGateway { online: true, ..FakeGateway::default() };
             self.gateways.lock().unwrap().insert(name.clone(), gateway);
             self.run(name);

@@ -7,9 +7,11 @@ use serde_json::json;
 use super::fake_gateways::{BAD, FakeGateways, key_of};
 use super::site::{document, plan, start_site};
 use crate::support::provision::config_for;
+use tidegate_cloud::fleet::membership::record::{Change, Join, Permit, Record};
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_fleet::join::SharedSecret;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
 
@@ -93,7 +95,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     assert_eq!(done["failed"], 1, "what the gateway itself says counts: {done:#}");
     assert_eq!(dropped("ahead"), 1.0);
 
-    // After a disk replacement the old key stays pinned, also across cloud restarts.
+    // After a disk replacement the old key stays registered, also across cloud restarts.
     site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == false);
     fleet.replace_disk("press-7");
     site.clouds[0].kill9();
@@ -101,10 +103,11 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     site.wait_ready(0);
     let node = site.wait(0, "/v1/nodes/press-7", |node| node["key_conflict"]["reports"].as_u64() > Some(0));
     assert_eq!(node["key"], heard["key"], "{node:#}");
-    let (code, out, err) = site.cli(0, &["nodes", "replace", "press-7"]);
-    assert_eq!(code, 0, "{out}{err}");
+    site.replace_key(0, "press-7");
     let new = json!(key_of("press-7", true).public().id().to_string());
-    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == new && node["key_conflict"].is_null());
+    site.wait(0, "/v1/nodes/press-7", |node| {
+        node["key"] == new && node["present"] == true && node["key_conflict"].is_null()
+    });
     tasks.stop(Duration::from_secs(5)).await;
 }
 
@@ -118,6 +121,25 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     site.wait_ready(0);
     let config = config_for(&site.broker, tenant);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());
+    // The cloud admits only 20 gateways per second from one address.
+    let (keys, work) =
+        Writer::new(cluster.clone(), names::keys_topic(tenant), Clock::system(), tasks.stopping().clone());
+    tasks.spawn_contained("keys", work);
+    for node in (0..TALKERS).map(|n| format!("talker-{n}")) {
+        let join = Join {
+            node: node.as_str().into(),
+            key: key_of(&node, false).public().clone(),
+            hardware: String::new(),
+            tag_secret: SharedSecret::new([0; 32]),
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+            cut: None,
+            is_assigned: false,
+            shard: names::Shard::FIRST,
+        };
+        let payload = Record::new(1, "", Change::Joined(join)).encode().into();
+        keys.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();
+    }
+    site.admission().catch_up();
     let (writer, work) =
         Writer::new(cluster, names::Shard::FIRST.reports_topic(tenant), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("talkers", work);

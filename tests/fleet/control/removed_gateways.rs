@@ -1,13 +1,12 @@
-//! Tests that the replacement and the removal of a gateway that was set up by hand
-//! outlast a cloud restart, which reads the old reports again.
+//! Tests that the replacement and the removal of a gateway outlast a cloud restart, which reads the old reports again.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::fake_gateways::key_of;
 use super::forged_reports::decided;
 use super::site::{document, plan, start_site};
-use crate::support::keys::key;
 use crate::support::site::Site;
 use tidegate_cloud::topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
@@ -15,13 +14,8 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Outcome, ReportBody};
 use tidegate_pulsar::names;
 
-/// Seeds of the gateways' keys.
-const OLD: u8 = 11;
-const NEW: u8 = 12;
-const IMPOSTOR: u8 = 13;
-
-/// Sends one heartbeat that is signed with the key of `seed`.
-async fn report(site: &Site, node: &str, seed: u8) {
+/// Sends one heartbeat, signed with the key from before or after a disk replacement.
+async fn report(site: &Site, node: &str, is_replaced: bool) {
     let (tasks, cluster) = (Tasks::new(), site.cluster());
     let topic = names::Shard::FIRST.reports_topic(&site.tenant);
     let (writer, work) = Writer::new(cluster, topic, Clock::system(), tasks.stopping().clone());
@@ -29,13 +23,13 @@ async fn report(site: &Site, node: &str, seed: u8) {
     let mut report = decided(node, 0, Outcome::Committed);
     report.what =
         ReportBody::Present { uptime_s: 1, next_s: 3600, lanes: Vec::new(), models: Vec::new(), health: None };
-    let payload = report.message(Some(&key(seed))).into();
+    let payload = report.message(Some(&key_of(node, is_replaced))).into();
     writer.write(OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload }).await.unwrap();
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-fn id(seed: u8) -> Value {
-    json!(key(seed).public().id().to_string())
+fn id(is_replaced: bool) -> Value {
+    json!(key_of("press-7", is_replaced).public().id().to_string())
 }
 
 /// Restarts the cloud, and returns what it knows of press-7 once it has read all reports.
@@ -47,45 +41,40 @@ fn restart(site: &mut Site) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python"]
-async fn gateway_key_reset_survives_cloud_restart() {
+async fn replaced_key_stays_out_after_a_cloud_restart() {
     let mut site = start_site("key-reset", 1, "");
-    site.wait_ready(0);
-    report(&site, "press-7", OLD).await;
-    report(&site, "press-7", IMPOSTOR).await;
-    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == id(OLD) && node["key_conflict"]["reports"] == 1);
-    // A pin that is written later could cross the reset.
-    let (url, keys) = (site.broker.service_url(), names::keys_topic(&site.tenant));
-    crate::support::topic::read(&url, &keys, 1);
-    assert_eq!(site.cli(0, &["nodes", "replace", "press-7"]).0, 0);
+    site.register(&["press-7"]);
+    report(&site, "press-7", false).await;
+    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == id(false) && node["present"] == true);
+    site.replace_key(0, "press-7");
 
     let node = restart(&mut site);
-    assert!(node["key"].is_null() && node["key_conflict"].is_null(), "{node:#}");
-    report(&site, "press-7", NEW).await;
-    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == id(NEW));
+    assert!(node["key"] == id(true) && node["last_seen_at"].is_null() && node["key_conflict"].is_null(), "{node:#}");
+    report(&site, "press-7", true).await;
+    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
     let node = restart(&mut site);
-    assert!(node["key"] == id(NEW) && node["key_conflict"].is_null(), "{node:#}");
+    assert!(node["key"] == id(true) && node["present"] == true && node["key_conflict"].is_null(), "{node:#}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_gateway_stays_removed_until_it_reports_again() {
+async fn gateway_that_was_removed_or_never_joined_is_not_listed() {
     let mut site = start_site("removal", 1, "");
-    site.wait_ready(0);
+    site.register(&["press-7", "press-8", "press-9"]);
     for node in ["press-7", "press-8"] {
-        report(&site, node, OLD).await;
+        report(&site, node, false).await;
     }
-    site.wait(0, "/v1/nodes/press-8", |node| node["key"] == id(OLD));
+    site.wait(0, "/v1/nodes/press-8", |node| node["present"] == true);
     let stored = site.store(0, &document(1, "max_batch = 7"));
     site.push(0, "all", Some(&stored), &json!({ "all": true }), &plan(&[100], 0));
     assert_eq!(site.request(0, "DELETE", "/v1/nodes/press-7", "").0, 200);
 
     restart(&mut site);
     // Once the leader has enrolled a later gateway, it has handled all earlier reports.
-    report(&site, "press-9", OLD).await;
+    for (node, is_replaced) in [("press-7", false), ("press-7", true), ("stranger", false), ("press-9", false)] {
+        report(&site, node, is_replaced).await;
+    }
     site.wait(0, "/v1/nodes/press-9", |node| node["assignment"].is_object());
-    assert_eq!(site.request(0, "GET", "/v1/nodes/press-7", "").0, 404);
-
-    report(&site, "press-7", OLD).await;
-    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
-    assert_eq!(restart(&mut site)["present"], true);
+    for node in ["press-7", "stranger"] {
+        assert_eq!(site.request(0, "GET", &format!("/v1/nodes/{node}"), "").0, 404, "{node}");
+    }
 }

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tidegate_fleet::artifact::Sha256Digest;
 
+use super::fake_gateways::key_of;
 use crate::support::broker::Broker;
+use crate::support::joining::Admission;
 use crate::support::site::CloudOptions;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
@@ -30,6 +32,21 @@ impl Site {
             assert!(begun.elapsed() < PATIENCE, "nobody has the lead\n{}", self.clouds[0].log_tail());
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// Lets gateways join with the keys of [`key_of`], and waits until every cloud process knows them.
+    pub fn register(&self, nodes: &[&str]) {
+        let admission = self.admission();
+        let token = admission.token(&[]);
+        nodes.iter().for_each(|node| admission.register(node, &key_of(node, false), &token));
+        self.clouds.iter().for_each(|cloud| Admission::of(cloud).catch_up());
+    }
+
+    /// Gives the name to the key that the gateway has after a disk replacement, through cloud process `n`.
+    pub fn replace_key(&self, n: usize, node: &str) {
+        let (code, token, err) = self.cli(n, &["nodes", "replace", node]);
+        assert_eq!(code, 0, "{err}");
+        Admission::of(&self.clouds[n]).register(node, &key_of(node, true), &token);
     }
 
     /// Creates and starts a rollout.

@@ -79,6 +79,7 @@ async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     let mut site = start_site("snapshot", 2, "");
+    site.register(&["quiet", "replaced", "unset", "busy", "new"]);
     for node in ["quiet", "replaced"] {
         send_reports(&site, node, false, 3).await;
     }
@@ -98,7 +99,7 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
 
     site.clouds[0].kill9();
     site.wait_ready(1);
-    assert_eq!(site.cli(1, &["nodes", "replace", "replaced"]).0, 0);
+    site.replace_key(1, "replaced");
     send_reports(&site, "replaced", true, 1).await;
     send_reports(&site, "new", false, 5).await;
     std::fs::remove_dir_all(site.path("cloud-0/events")).unwrap();
@@ -122,6 +123,7 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expiry_of_all_reports_keeps_the_state() {
     let site = start_site("expired", 1, "");
+    site.register(&["old", "new"]);
     send_reports(&site, "old", false, 3).await;
     site.wait(0, "/v1/nodes/old", |node| node["uptime_s"] == 3);
     site.broker.truncate("expired/reports/nodes");

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use tidegate_fleet::report::{GatewayReport, ReportBody};
 use tokio::sync::Semaphore;
 
-use super::devices::{self, AcknowledgedEvents, Counts, Devices, Steps};
+use super::devices::{AcknowledgedEvents, Counts, Devices, Steps};
 use super::endpoints::Endpoints;
 use super::library::{Becomes, Entry, Maker, Push, retired};
 use crate::support::fake_cloud::{FakeCloud, PATIENCE, versioned};
 use crate::support::gateway::Gateway;
+use crate::support::joining::fake_token_with;
 use crate::support::random::Random;
 use crate::support::witness::{self, Witness};
 
@@ -120,15 +121,15 @@ impl Campaign {
         swallows: bool,
     ) -> (String, AcknowledgedEvents, bool) {
         let name = name_of(n);
-        let trusted = self.fake_cloud.keys.trusted(&format!("{}ms", self.confirm.as_millis()));
-        let trusted = trusted + &self.endpoints.allowed_files();
-        let own = devices::own_file(&trusted, &retired(), &self.endpoints.broker.service_url(), &self.tenant);
-        let (started, called) = (own, name.clone());
+        // The retired key is both trusted and revoked.
+        let token = fake_token_with(&self.fake_cloud.keys, &[retired().public().clone()]);
+        let builder = Gateway::builder().name(&name).mqtt("").join(&token);
+        let builder = builder
+            .trial_timeout(&format!("{}ms", self.confirm.as_millis()))
+            .sections(&format!("{}revoked = [\"{}\"]", self.endpoints.allowed_files(), retired().public().id()))
+            .uplink(&self.endpoints.broker.service_url(), &self.tenant);
         let turn = self.starting.acquire().await.unwrap();
-        let node =
-            tokio::task::spawn_blocking(move || Gateway::builder().name(&called).mqtt("").sections(&started).start())
-                .await
-                .unwrap();
+        let node = tokio::task::spawn_blocking(move || builder.start()).await.unwrap();
         let devices = Devices::start(&node, seed);
         let last = (0, String::new());
         let mut worker = Worker { campaign: self.clone(), node, number: 0, last, random: Random::seeded(seed) };

@@ -200,11 +200,3 @@ impl Poster {
         std::mem::take(&mut *self.accepted.lock().unwrap())
     }
 }
-
-/// Returns a local configuration that lists `retired` as both trusted and revoked.
-pub fn own_file(trusted: &str, retired: &tidegate_fleet::artifact::SecretKey, url: &str, tenant: &str) -> String {
-    let key = retired.public();
-    let artifact = format!("artifact_keys = [\"{key}\", ");
-    let trusted = trusted.replace("artifact_keys = [", &artifact);
-    format!("{trusted}revoked = [\"{}\"]\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n", key.id())
-}

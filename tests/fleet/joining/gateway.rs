@@ -59,9 +59,10 @@ fn gateway_with_a_token_in_its_image_buffers_then_joins_and_shows_no_secret() {
         assert_eq!(fs::metadata(gateway.data_dir().join(name)).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
         fs::read_to_string(gateway.data_dir().join(name)).unwrap()
     };
-    let (state, key, token_data) = (read("membership"), read("gateway.key"), token.split(['.', '@']).nth(1).unwrap());
+    let (state, token_data) = (read("membership"), token.split(['.', '@']).nth(1).unwrap());
     assert!(!state.contains(token_data));
     let state: Value = serde_json::from_str(state.lines().nth(1).unwrap()).unwrap();
+    let key = state["settings"]["key"].as_str().unwrap();
     let tag_secret = state["settings"]["tag_secrets"][&gateway.name].as_str().unwrap();
     let bundle = gateway.path("bundle.tar.gz");
     assert_eq!(gateway.cli(&["support-bundle", "--out", bundle.to_str().unwrap()]).0, 0);
@@ -88,7 +89,7 @@ fn running_gateway_joins_and_delivers_its_earlier_events_under_the_new_name() {
 
     let second = Gateway::builder().name("press-7").start();
     let files =
-        |gateway: &Gateway| ["membership", "gateway.key"].map(|name| fs::read(gateway.data_dir().join(name)).ok());
+        |gateway: &Gateway| ["membership", "membership.copy"].map(|name| fs::read(gateway.data_dir().join(name)).ok());
     for (gateway, args, words) in [
         (&second, [&token, "--id=free"], "used"),
         (&second, [&other_token, "--id=press-7"], "taken"),
@@ -202,7 +203,7 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
     let key = gateway.status()["membership"]["key"].clone();
     for (round, copy) in (1..).zip(["membership", "membership.copy"]) {
         gateway.kill9();
-        for name in [copy, "gateway.key", "broker.token", "broker-ca.pem"] {
+        for name in [copy, "broker.token", "broker-ca.pem"] {
             fs::write(gateway.data_dir().join(name), [0; 4096]).unwrap();
         }
         gateway.start_again();
@@ -216,7 +217,7 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
 }
 
 #[test]
-fn gateway_set_up_by_hand_delivers_beside_a_useless_token_and_joins_without_a_loss() {
+fn gateway_on_its_own_delivers_beside_a_useless_token_and_joins_without_a_loss() {
     let mut server = Server::init_with(&[("join.required", "false")]);
     let (expired, valid, file) = (server.join_token(&["--expires", "1ms"]), server.join_token(&[]), server.path("own"));
     server.succeed(&["access", "grant", "press-7"]);
@@ -241,4 +242,7 @@ fn gateway_set_up_by_hand_delivers_beside_a_useless_token_and_joins_without_a_lo
     }
     gateway.wait_joined();
     assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
+    // A replay checks the tags again, and the first events have none.
+    let replayed = server.succeed(&["replay", "count", "--lane", "telemetry", "--node", "press-7"]);
+    assert!(replayed.starts_with(&format!("{posted} of")), "{replayed}");
 }

@@ -7,6 +7,7 @@ mod kill_nine;
 mod nodes;
 mod pulsar;
 mod server;
+mod theft;
 
 use crate::support::gateway::Gateway;
 

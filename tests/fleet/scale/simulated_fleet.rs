@@ -11,7 +11,6 @@ use tidegate_common::sys::limits::raise_open_files;
 use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
-use crate::support::keys::Keys;
 use crate::support::resource_usage::{self, Usage};
 use crate::support::simulated_gateway::{FleetSettings, SimulatedGateway};
 use crate::support::site::CloudOptions;
@@ -64,10 +63,12 @@ impl SimulatedFleet {
         let mut disks = tempfile::Builder::new();
         let disks = disks.prefix("tidegate-fleet-");
         let disks = if memory.is_dir() { disks.tempdir_in(memory) } else { disks.tempdir() }.unwrap();
-        let downlink = Keys::usual().trusted(&format!("{confirm}s"))
-            + "health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n";
+        let downlink = format!(
+            "[downlink]\ntrial_timeout = \"{confirm}s\"\nhealth_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
+        );
+        let token = site.admission().token(&[]);
         let settings = FleetSettings::new(site.broker.service_url(), TENANT, downlink, disks.path());
-        let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &settings)).collect();
+        let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &settings, &token)).collect();
         println!("{fleet} gateways, their disks in {}", disks.path().display());
         Self { gateways, site, _disks: disks }
     }

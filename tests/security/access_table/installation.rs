@@ -16,6 +16,7 @@ use super::actor::{Actor, Answer};
 use super::section;
 use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
 use crate::support::broker::Broker;
+use crate::support::joining::{Admission, join, join_section};
 use crate::support::keys::Keys;
 use crate::support::ports::free_ports;
 use crate::support::process::Tidegate;
@@ -89,8 +90,9 @@ impl Installation {
         let [http, mqtt, api] = free_ports();
         let (gateway, cloud) = install(dir.path(), broker, [http, mqtt, api]);
         tidegate(&["provision", "--config", text(&cloud.join("cloud.toml"))]);
-        let gateway = Machine::start("edge", gateway, vec![(http, false)], vec![(mqtt, false)]);
         let cloud = Machine::start("cloud", cloud, vec![(api, false)], Vec::new());
+        join(&gateway.join("edge.toml"), &Admission::of(&cloud.process).token(&[]));
+        let gateway = Machine::start("edge", gateway, vec![(http, false)], vec![(mqtt, false)]);
         let installation =
             Self { setup: Setup::Default, gateway, cloud, pulsar: broker.service_url(), pulsar_ca: None, _dir: dir };
         installation.prepare().await;
@@ -161,7 +163,7 @@ impl Installation {
         let json = |body: &str| serde_json::from_str::<Value>(body).unwrap_or_default();
         self.wait(Side::Gateway, "/v1/status", |body| json(body)["downlink"]["link"]["state"] == "up").await;
         self.wait(Side::Cloud, "/readyz", |_| true).await;
-        self.wait(Side::Cloud, "/v1/nodes/press-7", |body| json(body)["key"].is_string()).await;
+        self.wait(Side::Cloud, "/v1/nodes/press-7", |body| json(body)["present"] == true).await;
         self.must("Operator", Side::Gateway, "PUT /v1/devices/sensor-1/config", "{}").await;
         self.must("Device", Side::Gateway, "POST /v1.0/state/store", r#"[{"key":"k","value":"private"}]"#).await;
         self.queue_command().await;
@@ -216,10 +218,9 @@ fn listeners(http: u16, mqtt: u16) -> String {
 fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf, PathBuf) {
     let ((gateway, cloud), keys) = (directories(dir), Keys::usual());
     let edge = format!(
-        "{}tenant = \"{TENANT}\"\n{}{}",
+        "{}tenant = \"{TENANT}\"\n{}",
         setup::edge_toml_in(&gateway.join("data"), "press-7", broker),
         listeners(http, mqtt),
-        keys.trusted("85s"),
     );
     fs::write(gateway.join("edge.toml"), edge).unwrap();
 
@@ -235,7 +236,7 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
         cloud.join("data"),
         keys.artifact.public(),
     );
-    fs::write(cloud.join("cloud.toml"), config).unwrap();
+    fs::write(cloud.join("cloud.toml"), config + &join_section(&cloud, ([127, 0, 0, 1], api).into())).unwrap();
     (gateway, cloud)
 }
 

@@ -69,10 +69,10 @@ fn read(path: &Path) -> Result<SignedBundle, String> {
         Some((root, TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle).ok()?))
     });
     let (root, verified) = signed.ok_or("none of its root keys has signed it")?;
-    // A valid bundle has an address and a CA.
-    let TrustBundle { version, addresses, cas, .. } = TrustBundle::of(&verified).map_err(|e| e.to_string())?;
-    let (address, ca, root) = (addresses[0].clone(), cas[0].fingerprint(), Fingerprint::of_key(root));
-    Ok(SignedBundle { text: envelope.encode(), version, address, ca, root })
+    // A valid bundle has an address.
+    let bundle = TrustBundle::of(&verified).map_err(|e| e.to_string())?;
+    let (address, ca, root) = (bundle.addresses[0].clone(), bundle.ca(), Fingerprint::of_key(root));
+    Ok(SignedBundle { text: envelope.encode(), version: bundle.version, address, ca, root })
 }
 
 #[cfg(test)]

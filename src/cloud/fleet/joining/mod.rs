@@ -3,13 +3,15 @@
 //! A request goes through three steps: register the key, grant the permissions, create the token. Each step first
 //! looks whether it is done, so the gateway's next request completes one that a crash has interrupted.
 
+pub(crate) mod approval;
 mod broker_tokens;
 mod bundle_file;
 mod rate_limits;
 mod seal;
+mod unknown_keys;
 
 use std::hash::RandomState;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,8 +20,11 @@ use self::broker_tokens::BrokerTokens;
 use self::bundle_file::BundleFile;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
+use self::unknown_keys::{UnknownKey, UnknownKeys};
 use super::membership::record::{Change, Join, Permit};
 use super::membership::{Refused, Standing};
+use super::node_requests::name_token;
+use super::operator_requests::RequestError;
 use super::permissions::GrantFailure;
 use super::rollout::NodeId;
 use super::state::ControlState;
@@ -28,6 +33,7 @@ use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret};
+use tidegate_pulsar::names::Shard;
 use tidegate_pulsar::token;
 
 /// Time after which a gateway renews again if its permissions could not be checked. It renews earlier by itself if a
@@ -38,6 +44,10 @@ const GRANT_RETRY: Duration = Duration::from_secs(6 * 3600);
 const ASK_MIN: Duration = Duration::from_secs(2);
 const ASK_MAX: Duration = Duration::from_secs(3600);
 
+/// Time for which the gateway of a standalone waits while its cloud reads the topics, and the interval of its checks.
+const START_WAIT_MAX: Duration = Duration::from_secs(60);
+const START_POLL: Duration = Duration::from_millis(20);
+
 /// The settings and secrets of `[join]`.
 pub struct Joining {
     bundle: BundleFile,
@@ -45,6 +55,7 @@ pub struct Joining {
     tokens: Option<BrokerTokens>,
     token_lifetime: Duration,
     limits: Mutex<RateLimits>,
+    unknown_keys: Mutex<UnknownKeys>,
     started: Instant,
     log: LogThrottle,
 }
@@ -89,6 +100,7 @@ impl Joining {
             tokens: BrokerTokens::of(config)?,
             token_lifetime: config.join.token_lifetime,
             limits: Mutex::new(RateLimits::new(RandomState::new())),
+            unknown_keys: Mutex::default(),
             started: Instant::now(),
             log: LogThrottle::default(),
         }))
@@ -142,6 +154,7 @@ impl Joining {
             tag_secret: registration.tag_secret.clone(),
             hardware: registration.machines.first().map(|first| first.hardware.clone()).unwrap_or_default(),
             joined_ms: registration.joined_ms,
+            token: gateway.token,
         };
         Verdict::Credentials { receipt, role, is_clone, renew_in }
     }
@@ -168,6 +181,21 @@ impl Control {
             _ => {}
         }
         answer
+    }
+
+    /// Like [`Self::join`], for the gateway in this process. It needs no operator, so any token is valid for its name.
+    pub async fn join_in_process(&self, body: &[u8]) -> Result<JoinReply, JoinError> {
+        let started = Instant::now();
+        while self.is_starting() && started.elapsed() < START_WAIT_MAX {
+            tokio::time::sleep(START_POLL).await;
+        }
+        let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
+        if let Some(secret) = &request.secret {
+            self.require_keys().map_err(unavailable)?;
+            let token = name_token(secret, &request.node.as_str().into());
+            drop(self.record("standalone", Change::TokenCreated(token)).await.map_err(unavailable)?);
+        }
+        self.join(body, Ipv4Addr::LOCALHOST.into()).await
     }
 
     async fn answer(&self, joining: &Joining, body: &[u8], from: IpAddr) -> Result<JoinReply, JoinError> {
@@ -199,6 +227,10 @@ impl Control {
             Ok(is_new) => self.reply(joining, &request, receipt.as_ref(), is_new).await?,
             Err(refused) => refused.into(),
         };
+        if let JoinReply::Refused { reason: JoinRefusal::UnknownKey, .. } = &reply {
+            let JoinRequest { key, node, hardware, .. } = request.clone();
+            joining.unknown_keys().add(UnknownKey { key, node, hardware, from, last_seen_ms: self.now_ms() });
+        }
         if let JoinReply::Refused { detail: reason, .. } = &reply
             && joining.log.should_log(&format!("{} {reason}", request.node))
         {
@@ -208,11 +240,10 @@ impl Control {
     }
 
     async fn register(&self, mut join: Join, from: IpAddr) -> Result<Result<(), Refused>, JoinError> {
-        if join.cut.is_some() {
+        if self.may_have_untagged_events(&join.node) {
             join.cut = Some(self.cut().await.map_err(unavailable)?);
         }
-        let last = self.0.permissions.last_shard().await.map_err(unavailable)?;
-        join.shard = self.with(|state| state.members.choose_shard(last, random::bits()));
+        join.shard = self.choose_shard().await.map_err(unavailable)?;
         let (node, key, by_receipt) =
             (join.node.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
         let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
@@ -222,6 +253,16 @@ impl Control {
             tracing::info!(%node, key = %key.id(), %from, by_receipt, "registered a gateway");
         }
         Ok(result)
+    }
+
+    /// Returns whether a gateway on its own may have delivered under the name. Joining must not make those events forged.
+    pub(super) fn may_have_untagged_events(&self, node: &NodeId) -> bool {
+        !self.0.is_join_required && self.with(|state| state.members.get(node).is_none_or(|known| !known.has_joined()))
+    }
+
+    async fn choose_shard(&self) -> Result<Shard, RequestError> {
+        let last = self.0.permissions.last_shard().await.map_err(|e| RequestError::Unavailable(e.to_string()))?;
+        Ok(self.with(|state| state.members.choose_shard(last, random::bits())))
     }
 
     async fn reply(
@@ -294,29 +335,22 @@ fn admit(
     }
     let join = |node: NodeId, hardware: &str, permit| {
         let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
-        let cut = state.keys.of(members, &node).map(|_| Default::default());
         let is_assigned = state.rollouts.assignment(&node).is_some() || state.rollouts.rollout_of(&node).is_some();
         let (key, hardware, shard) = (key.clone(), hardware.to_owned(), Default::default());
-        let join = Join { node, key, hardware, tag_secret, permit, cut, is_assigned, shard };
+        let join = Join { node, key, hardware, tag_secret, permit, cut: None, is_assigned, shard };
         members.check_join(&join, now_ms).map(|()| join)
     };
     match (receipt, &request.secret) {
         // A token does not help a refused receipt. A gateway that gets a new token sends none.
-        (Some(Receipt { node, hardware, profile, joined_ms, .. }), _) => {
-            let permit = Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms };
+        (Some(Receipt { node, hardware, profile, joined_ms, token, .. }), _) => {
+            let permit = Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms, token: *token };
             Ok(Some(join(node.clone(), hardware, permit)?).filter(|_| members.claim(node, key).is_none()))
         }
         (None, Some(secret)) => {
-            let join = join(request.node.as_str().into(), &request.hardware, Permit::Token(secret.digest()))?;
-            // The fold knows only the keys that have been pinned.
-            let is_reserved = members.get(&join.node).is_some_and(|gateway| gateway.standing == Standing::Reserved);
-            match state.keys.first(&join.node).is_some_and(|first| first != key) && !is_reserved {
-                true => Err(Refused::name_taken(&join.node)),
-                false => Ok(Some(join)),
-            }
+            join(request.node.as_str().into(), &request.hardware, Permit::Token(secret.digest())).map(Some)
         }
         (None, None) => {
-            let text = "this cloud does not know the gateway's key; run \"tidegate join\" with a new token";
+            let text = "this cloud does not know the gateway's key; approve the key that \"tidegate nodes\" lists";
             Err(Refused::new(JoinRefusal::UnknownKey, text))
         }
     }

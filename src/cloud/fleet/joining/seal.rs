@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::membership::record::Profile;
 use crate::fleet::rollout::NodeId;
-use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
 
 /// Time for which a challenge is valid, in milliseconds. It also covers the difference between two servers' clocks.
@@ -32,6 +32,9 @@ pub struct Receipt {
     pub hardware: String,
     /// Unix milliseconds.
     pub joined_ms: u64,
+    /// The join token with which the gateway came.
+    #[serde(default)]
+    pub token: Option<Sha256Digest>,
 }
 
 impl Seal {
@@ -99,6 +102,7 @@ mod tests {
             tag_secret: SharedSecret::new([7; 32]),
             hardware: "a".into(),
             joined_ms: 5,
+            token: None,
         };
         let seal = Seal::new(b"ours");
         let text = seal.seal_receipt(&receipt);

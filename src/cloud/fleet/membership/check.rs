@@ -42,7 +42,10 @@ impl Members {
     /// Returns whether `change` would take effect at `at_ms`, in Unix milliseconds.
     pub fn check(&self, change: &Change, at_ms: u64) -> Result<(), Refused> {
         match change {
-            Change::Pinned(_) | Change::TokenRevoked(_) | Change::MachineSeen { .. } | Change::CleanedUp(_) => Ok(()),
+            Change::TokenRevoked(_)
+            | Change::GatewaysRevoked { .. }
+            | Change::MachineSeen { .. }
+            | Change::CleanedUp(_) => Ok(()),
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),
             Change::Joined(join) => self.check_join(join, at_ms),
             Change::Approved { key, machine, .. } => self.check_machine(key, machine.as_deref()).map(drop),
@@ -52,8 +55,9 @@ impl Members {
                     false => Err(Refused::other(format!("that key no longer claims {node}; see \"tidegate nodes\""))),
                 }
             }
+            Change::KeyApproved { join, .. } => self.check_approved_key(join),
             Change::Renamed(spec) => match &spec.node {
-                Some(node) if !self.is_free(node, None) => {
+                Some(node) if !self.is_free(node) => {
                     Err(Refused::other(format!("the name {node} is taken; choose another one")))
                 }
                 _ => self.check_token(spec, at_ms),
@@ -89,8 +93,11 @@ impl Members {
         let is_available = match permit {
             Permit::Token(digest) => match self.valid_token(digest, node, at_ms)?.node {
                 Some(_) => !is_registered && !self.is_being_removed(node),
-                None => self.is_free(node, Some(key)),
+                None => self.is_free(node),
             },
+            Permit::Receipt { token: Some(token), .. } if self.leaked_tokens.contains(token) => {
+                return Err(Refused::revoked());
+            }
             Permit::Receipt { joined_ms, .. } => {
                 let is_outdated = known.is_some_and(|gateway| *joined_ms <= gateway.since_ms);
                 if is_outdated && known.is_some_and(|own| !matches!(own.standing, Standing::Joined | Standing::Retired))
@@ -122,13 +129,19 @@ impl Members {
         }
     }
 
-    /// Returns whether a gateway with `key` may take the name without a token for it.
-    fn is_free(&self, node: &NodeId, key: Option<&PublicKey>) -> bool {
-        self.get(node).is_none_or(|gateway| match gateway.standing {
-            Standing::Manual => gateway.pinned.as_ref().is_none_or(|pinned| Some(pinned) == key),
-            Standing::Removed => !self.is_being_removed(node),
-            _ => false,
-        })
+    fn check_approved_key(&self, Join { node, key, .. }: &Join) -> Result<(), Refused> {
+        if self.is_revoked(key) || self.names.contains_key(key) {
+            return Err(Refused::other("that key has joined or was revoked meanwhile; see \"tidegate nodes\""));
+        }
+        if self.is_being_removed(node) {
+            return Err(Refused::other(format!("the topics of {node} are being deleted; try again in a minute")));
+        }
+        self.check_capacity(node)
+    }
+
+    /// Returns whether a gateway may take the name without a token for it.
+    fn is_free(&self, node: &NodeId) -> bool {
+        self.get(node).is_none_or(|gateway| gateway.standing == Standing::Free) && !self.is_being_removed(node)
     }
 
     fn is_being_removed(&self, node: &NodeId) -> bool {
@@ -147,13 +160,11 @@ impl Members {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
         }
         let Some(mover) = &spec.mover else { return Ok(()) };
-        let (gateway, registration) = self.check_machine(&mover.key, mover.hardware.as_deref())?;
+        let (_, registration) = self.check_machine(&mover.key, mover.hardware.as_deref())?;
         let from = &mover.node;
         let mut renames = self.renames(registration, at_ms);
         let text = if spec.node.as_ref() == Some(from) {
             format!("{from} cannot take its own name; name another gateway")
-        } else if gateway.pinned.is_some() {
-            format!("{from} waits for approval; approve it first")
         } else if mover.hardware.is_none() && registration.machines.len() > 1 {
             format!("{from} has several machines; give each its own name first (\"tidegate nodes {from}\")")
         } else if let Some((to, _)) =

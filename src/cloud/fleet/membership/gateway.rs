@@ -16,9 +16,9 @@ use tidegate_pulsar::names::{self, Shard};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Standing {
-    /// Set up by hand, or only given groups so far.
+    /// No gateway has joined under the name, or it was removed. The name may have groups already.
     #[default]
-    Manual,
+    Free,
     /// Waits for an operator's approval.
     Pending,
     Joined,
@@ -27,15 +27,14 @@ pub enum Standing {
     Reserved,
     /// The machine has taken another name. Its backlog may still arrive under this one.
     Retired,
-    Removed,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub standing: Standing,
     pub profile: Profile,
-    /// The key of a gateway that was set up by hand, until it has joined.
-    pub pinned: Option<PublicKey>,
+    /// The join token with which the name's last machine came into the fleet. A rename passes it on.
+    pub token: Option<Sha256Digest>,
     /// Set while the gateway is pending, joined or retired.
     pub registration: Option<Registration>,
     pub claim: Option<Box<Claim>>,
@@ -45,7 +44,6 @@ pub struct Gateway {
     /// The operator who last took the name from its key.
     pub excluded_by: String,
     pub(super) shard: Shard,
-    pub(super) was_pinned: bool,
     pub(super) former_keys: Vec<SenderKey>,
     pub(super) untagged_until: Option<Cut>,
 }
@@ -104,10 +102,10 @@ pub enum TokenState {
 
 impl Gateway {
     pub fn key(&self) -> Option<&PublicKey> {
-        self.registration.as_ref().map(|registration| &registration.key).or(self.pinned.as_ref())
+        self.registration.as_ref().map(|registration| &registration.key)
     }
 
-    /// Returns whether any key of this name has received a tag secret. Such a name cannot be used by hand again.
+    /// Returns whether any key of this name has received a tag secret. Its events need a tag from then on.
     pub fn has_joined(&self) -> bool {
         !self.former_keys.is_empty() || matches!(self.standing, Standing::Joined | Standing::Retired)
     }
@@ -116,8 +114,8 @@ impl Gateway {
     pub fn is_listed(&self) -> bool {
         match self.standing {
             _ if self.claim.is_some() => true,
-            Standing::Manual => !self.profile.is_empty(),
-            Standing::Retired | Standing::Removed => false,
+            Standing::Free => !self.profile.is_empty(),
+            Standing::Retired => false,
             _ => true,
         }
     }
@@ -126,10 +124,9 @@ impl Gateway {
         self.standing == Standing::Pending || self.claim.is_some()
     }
 
-    /// Returns whether a receipt for `key` is only a [`Claim`] to this name.
-    pub(super) fn is_held_against(&self, key: &PublicKey) -> bool {
-        !matches!(self.standing, Standing::Manual | Standing::Pending | Standing::Removed)
-            || self.pinned.as_ref().is_some_and(|pinned| pinned != key)
+    /// Returns whether a receipt is only a [`Claim`] to this name.
+    pub(super) fn is_held(&self) -> bool {
+        !matches!(self.standing, Standing::Free | Standing::Pending)
     }
 
     pub fn clones(&self) -> usize {
@@ -151,7 +148,7 @@ impl Gateway {
         let current = current.map(|registration| SenderKey { secret: registration.tag_secret.clone(), until: None });
         Some(Sender {
             keys: self.former_keys.iter().cloned().chain(current).collect(),
-            untagged_until: self.untagged_until.clone().filter(|_| self.was_pinned || !is_join_required),
+            untagged_until: self.untagged_until.clone(),
         })
     }
 }

@@ -1,12 +1,12 @@
 //! Tracks which key has which name, as a fold over the topic `rollouts/keys`. [pure]
 //!
 //! ```text
-//!  Manual ─ token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another name ─► Retired
+//!  Free ─── token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another name ─► Retired
 //!  (or unknown)    └──────────────────────►  ▲
 //!                                            │ the token for that name
 //!  any ─┬─ replace ─► Reserved ──────────────┘
 //!       ├─ revoke ──► Revoked
-//!       └─ remove ──► Removed, which is free again
+//!       └─ remove ──► Free
 //! ```
 //! Only cloud processes write the topic, and its order decides. A writer calls [`Members::check`] first, and the fold
 //! checks each record again. Two processes can therefore neither register a name twice nor overuse a token, and a
@@ -59,6 +59,8 @@ pub struct Members {
     pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
+    /// The tokens that were revoked with their gateways. A receipt that names one is refused.
+    leaked_tokens: BTreeSet<Sha256Digest>,
     cleanups: BTreeSet<Cleanup>,
     /// The number of names that have joined each shard.
     shards: BTreeMap<Shard, usize>,
@@ -77,17 +79,21 @@ impl Members {
     pub fn apply(&mut self, Record { at_ms, by, change, .. }: Record) -> Result<Effects, Refused> {
         self.check(&change, at_ms)?;
         match change {
-            Change::Pinned(nodes) => nodes.into_iter().for_each(|(node, key)| self.pin(&node, key)),
             Change::TokenCreated(spec) | Change::Renamed(spec) => self.add_token(spec, by, at_ms),
             Change::TokenRevoked(digest) => self.revoke_tokens(|spec| spec.digest == digest),
+            Change::GatewaysRevoked { token, cut } => self.revoke_gateways(token, &cut, &by, at_ms),
             Change::Joined(join) => self.join(join, at_ms),
             Change::MachineSeen { key, hardware } => self.add_machine(&key, hardware, at_ms),
             Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
             Change::ClaimApproved { node, cut, .. } => {
                 if let Some(claim) = self.edit(&node).claim.take() {
-                    self.take_key(&node, &cut, true);
+                    self.take_key(&node, &cut);
                     self.register(Join { cut: None, ..claim.join }, at_ms);
                 }
+            }
+            Change::KeyApproved { join, cut } => {
+                self.take_key(&join.node, &cut);
+                self.register(*join, at_ms);
             }
             Change::Described { node, groups, labels } => {
                 let gateway = self.edit(&node);
@@ -101,6 +107,22 @@ impl Members {
 
     pub fn get(&self, node: &NodeId) -> Option<&Gateway> {
         self.gateways.get(node)
+    }
+
+    /// Returns the key that is registered under the name.
+    pub fn key(&self, node: &NodeId) -> Option<&PublicKey> {
+        self.get(node)?.key()
+    }
+
+    /// Returns the name under which the machine has last joined.
+    pub fn of_machine(&self, hardware: &str) -> Option<&NodeId> {
+        self.machines.get(hardware)
+    }
+
+    /// Returns the gateways whose keys came with `token`, and are not revoked.
+    pub fn of_token(&self, token: &Sha256Digest) -> Vec<NodeId> {
+        let has_token = |gateway: &Gateway| gateway.registration.is_some() && gateway.token.as_ref() == Some(token);
+        self.gateways.iter().filter(|(_, gateway)| has_token(gateway)).map(|(node, _)| node.clone()).collect()
     }
 
     /// Returns the gateways in name order, starting after `after`.
@@ -157,14 +179,6 @@ impl Members {
         self.revoked_keys.contains(key)
     }
 
-    /// Returns whether the first key that reports under this name is trusted.
-    pub fn is_unpinned(&self, node: &NodeId) -> bool {
-        let is_unpinned = |gateway: &Gateway| {
-            gateway.key().is_none() && !gateway.has_joined() && gateway.standing != Standing::Revoked
-        };
-        self.get(node).is_none_or(is_unpinned)
-    }
-
     /// Returns whether several machines report under this name, or did until a recent rename.
     pub fn is_shared(&self, node: &NodeId, now_ms: u64) -> bool {
         let registration = self.get(node).and_then(|gateway| gateway.registration.as_ref());
@@ -210,17 +224,6 @@ impl Members {
         self.gateways.get_mut(self.names.get(key)?)?.registration.as_mut()
     }
 
-    fn pin(&mut self, node: &NodeId, key: PublicKey) {
-        if !self.is_unpinned(node) || self.is_revoked(&key) || self.is_full() {
-            return;
-        }
-        let gateway = self.edit(node);
-        (gateway.standing, gateway.pinned, gateway.was_pinned) = (Standing::Manual, Some(key), true);
-        // The name was removed and is in use again.
-        self.cleanups.remove(&Cleanup::LeaveRollouts(node.clone()));
-        self.cleanups.remove(&Cleanup::DeleteTopics(node.clone()));
-    }
-
     fn add_token(&mut self, spec: TokenSpec, by: String, at_ms: u64) {
         // A write with an unknown outcome may be stored twice.
         if self.tokens.contains_key(&spec.digest) {
@@ -252,7 +255,7 @@ impl Members {
             registration.renames.push(token);
         }
         let to = self.edit(node);
-        if to.profile.is_empty() && !to.has_joined() && !to.was_pinned {
+        if to.profile.is_empty() && !to.has_joined() {
             to.profile = profile;
         }
         to.standing = Standing::Reserved;
@@ -276,9 +279,7 @@ impl Members {
             return;
         }
         match join.permit {
-            Permit::Receipt { joined_ms, .. }
-                if self.get(&join.node).is_some_and(|own| own.is_held_against(&join.key)) =>
-            {
+            Permit::Receipt { joined_ms, .. } if self.get(&join.node).is_some_and(Gateway::is_held) => {
                 let node = join.node.clone();
                 self.edit(&node).claim = Some(Box::new(Claim { join, first_seen_ms: at_ms, joined_ms }));
             }
@@ -290,14 +291,26 @@ impl Members {
     fn needs_approval(&self, join: &Join) -> bool {
         let Permit::Token(digest) = &join.permit else { return false };
         let is_prepared = join.is_assigned || self.get(&join.node).is_some_and(|own| !own.profile.is_empty());
-        self.tokens.get(digest).is_some_and(|Token { spec, .. }| {
-            spec.needs_approval || is_prepared && spec.node.is_none() && join.cut.is_none()
-        })
+        self.tokens
+            .get(digest)
+            .is_some_and(|Token { spec, .. }| spec.needs_approval || is_prepared && spec.node.is_none())
+    }
+
+    /// Returns the token with which the machine came into the fleet. A rename does not hide it.
+    fn origin(&self, permit: &Permit) -> Option<Sha256Digest> {
+        match permit {
+            Permit::Token(digest) => match &self.tokens.get(digest)?.spec.mover {
+                Some(mover) => self.get(&mover.node)?.token,
+                None => Some(*digest),
+            },
+            Permit::Receipt { token, .. } => *token,
+        }
     }
 
     fn register(&mut self, join: Join, at_ms: u64) {
         let needs_approval = self.needs_approval(&join);
-        let Join { node, key, hardware, tag_secret, permit, mut cut, shard, .. } = join;
+        let Join { node, key, hardware, tag_secret, permit, cut, shard, .. } = join;
+        let token = self.origin(&permit);
         let (profile, joined_ms) = match permit {
             Permit::Token(digest) => {
                 let Some(token) = self.tokens.get_mut(&digest) else { return };
@@ -309,13 +322,12 @@ impl Members {
                 let both = spec.profile.changed(Some(&groups), &gateway.profile.labels);
                 (Some(both).filter(|both| both.check().is_ok()), at_ms.max(gateway.since_ms.saturating_add(1)))
             }
-            Permit::Receipt { profile, joined_ms } => {
+            Permit::Receipt { profile, joined_ms, .. } => {
                 // Only a pending key can still have the name. It may join under another one.
                 let pending = self.edit(&node).registration.take();
                 if let Some(Registration { key, .. }) = &pending {
                     self.names.remove(key);
                     self.pending_keys.remove(key);
-                    cut = None;
                 }
                 ((pending.is_some() || self.edit(&node).profile.is_empty()).then_some(profile), joined_ms)
             }
@@ -327,12 +339,10 @@ impl Members {
         if let Some(profile) = profile {
             gateway.profile = profile;
         }
-        // A gateway that was set up by hand goes on as such while it is pending.
-        gateway.pinned = (cut.is_some() && !gateway.has_joined()).then(|| key.clone());
-        gateway.was_pinned |= gateway.pinned.is_some();
         if !gateway.has_joined() {
-            gateway.shard = if gateway.was_pinned { Shard::FIRST } else { shard };
+            gateway.shard = shard;
         }
+        gateway.token = token;
         gateway.standing = Standing::Pending;
         gateway.registration = Some(Registration {
             key: key.clone(),
@@ -361,7 +371,7 @@ impl Members {
             *self.shards.entry(new.shard).or_default() += 1;
         }
         let gateway = self.edit(&node);
-        if gateway.pinned.take().is_some() {
+        if !gateway.has_joined() {
             gateway.untagged_until = cut;
         }
         (gateway.standing, gateway.claim) = (Standing::Joined, None);
@@ -371,13 +381,21 @@ impl Members {
         }
     }
 
-    fn exclude(&mut self, Exclusion { node, kind, first_key, cut, .. }: Exclusion, by: String, at_ms: u64) {
-        if self.is_unpinned(&node) && first_key.is_some() {
-            let gateway = self.edit(&node);
-            (gateway.pinned, gateway.was_pinned) = (first_key, true);
+    fn revoke_gateways(&mut self, token: Sha256Digest, cut: &Cut, by: &str, at_ms: u64) {
+        self.leaked_tokens.insert(token);
+        self.revoke_tokens(|spec| spec.digest == token);
+        for node in self.of_token(&token) {
+            self.exclude(Exclusion { node, kind: ExclusionKind::Revoke, cut: cut.clone() }, by.to_owned(), at_ms);
         }
-        // Only the broker keeps a removed gateway out that was set up by hand. It can always report with a new key.
-        self.take_key(&node, &cut, kind != ExclusionKind::Remove);
+        for gateway in self.gateways.values_mut() {
+            gateway
+                .claim
+                .take_if(|claim| matches!(claim.join.permit, Permit::Receipt { token: Some(own), .. } if own == token));
+        }
+    }
+
+    fn exclude(&mut self, Exclusion { node, kind, cut }: Exclusion, by: String, at_ms: u64) {
+        self.take_key(&node, &cut);
         let gateway = self.edit(&node);
         (gateway.since_ms, gateway.excluded_by) = (gateway.since_ms.max(at_ms), by.clone());
         match kind {
@@ -387,21 +405,20 @@ impl Members {
                 token.into_iter().for_each(|spec| self.add_token(*spec, by.clone(), at_ms));
             }
             ExclusionKind::Remove => {
-                (gateway.standing, gateway.profile) = (Standing::Removed, Default::default());
+                (gateway.standing, gateway.profile, gateway.token) = (Standing::Free, Default::default(), None);
                 self.clean_up_name(&node);
             }
         }
     }
 
     /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
-    fn take_key(&mut self, node: &NodeId, cut: &Cut, revokes_pinned: bool) {
+    fn take_key(&mut self, node: &NodeId, cut: &Cut) {
         let gateway = self.edit(node);
         gateway.claim = None;
         if !gateway.has_joined() && gateway.standing != Standing::Revoked {
             gateway.untagged_until = Some(cut.clone());
         }
         let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| node.to_string()).collect();
-        let mut keys: Vec<PublicKey> = gateway.pinned.take().filter(|_| revokes_pinned).into_iter().collect();
         if let Some(Registration { key, tag_secret, .. }) = gateway.registration.take() {
             if gateway.standing != Standing::Pending {
                 gateway.former_keys.push(SenderKey { secret: tag_secret, until: Some(cut.clone()) });
@@ -409,9 +426,8 @@ impl Members {
             }
             self.names.remove(&key);
             self.pending_keys.remove(&key);
-            keys.push(key);
+            self.revoked_keys.insert(key);
         }
-        self.revoked_keys.extend(keys);
         self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { node: node.clone(), role }));
         let is_from = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.node == *node);
         self.revoke_tokens(|spec| spec.node.as_ref() == Some(node) || is_from(spec));

@@ -43,10 +43,13 @@ pub enum RecordError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
-    /// Fixes the keys of gateways that were set up by hand. A gateway's first pin wins.
-    Pinned(Vec<(NodeId, PublicKey)>),
     TokenCreated(TokenSpec),
     TokenRevoked(Sha256Digest),
+    /// Revokes a token, and at `cut` every gateway that came with it.
+    GatewaysRevoked {
+        token: Sha256Digest,
+        cut: Cut,
+    },
     Joined(Join),
     /// A registered key was used on a machine that is not listed yet.
     MachineSeen {
@@ -63,6 +66,11 @@ pub enum Change {
     ClaimApproved {
         node: NodeId,
         key: PublicKey,
+        cut: Cut,
+    },
+    /// Revokes the name's key at `cut`, and registers a key that the cloud did not know.
+    KeyApproved {
+        join: Box<Join>,
         cut: Cut,
     },
     /// Reserves the token's name for its mover.
@@ -116,7 +124,7 @@ pub struct Join {
     pub hardware: String,
     pub tag_secret: SharedSecret,
     pub permit: Permit,
-    /// Set if the name already had a key.
+    /// The end of the events that a gateway on its own may have sent under the name. Unset if `join.required` is set.
     pub cut: Option<Cut>,
     /// Whether the rollout log has a document or a model for the name.
     #[serde(default)]
@@ -135,6 +143,9 @@ pub enum Permit {
     Receipt {
         profile: Profile,
         joined_ms: u64,
+        /// The token with which it came.
+        #[serde(default)]
+        token: Option<Sha256Digest>,
     },
 }
 
@@ -143,12 +154,8 @@ pub enum Permit {
 pub struct Exclusion {
     pub node: NodeId,
     pub kind: ExclusionKind,
-    /// The key that the writer trusted on first use, which may not be pinned yet.
-    pub first_key: Option<PublicKey>,
     /// The end of the events that the excluded key may have sent.
     pub cut: Cut,
-    /// Random ID of the mark in the reports topic (see `keys`). A gateway cannot guess it.
-    pub mark: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,6 +247,10 @@ impl Profile {
 impl TokenSpec {
     /// Returns the name by which operators refer to the token.
     pub fn id(&self) -> String {
-        self.digest.to_string().chars().take(TOKEN_ID_DIGITS).collect()
+        token_id(&self.digest)
     }
+}
+
+pub fn token_id(digest: &Sha256Digest) -> String {
+    digest.to_string().chars().take(TOKEN_ID_DIGITS).collect()
 }

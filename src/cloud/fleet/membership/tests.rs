@@ -12,6 +12,9 @@ const PRESS: &str = "press-7";
 /// A name to which a document was pushed.
 const ASSIGNED: &str = "future";
 
+/// A name under which a gateway has delivered without joining.
+const ON_ITS_OWN: &str = "alone";
+
 /// The state of a process, and the time of the last record.
 #[derive(Default)]
 struct Log(ControlState, u64);
@@ -58,7 +61,7 @@ impl Log {
 
     fn join_with(&mut self, node: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
         let (node, tag_secret) = (NodeId::from(node), SharedSecret::new([n; 32]));
-        let cut = self.0.keys.of(&self.0.members, &node).map(|_| Cut::default());
+        let cut = (node.as_str() == ON_ITS_OWN).then(Cut::default);
         let (hardware, is_assigned) = ("first".into(), node.as_str() == ASSIGNED);
         self.apply(Change::Joined(Join {
             node,
@@ -77,12 +80,15 @@ impl Log {
     }
 
     fn show_receipt(&mut self, node: &str, key: u8, joined_ms: u64) -> Result<(), JoinRefusal> {
-        self.join_with(node, key, Permit::Receipt { profile: groups(&["old"]), joined_ms })
+        self.join_with(
+            node,
+            key,
+            Permit::Receipt { profile: groups(&["old"]), joined_ms, token: Some(token(0).digest) },
+        )
     }
 
     fn exclude(&mut self, node: &str, kind: ExclusionKind) {
-        let (first_key, mark) = (self.0.keys.first(&node.into()).cloned(), Some("mark".to_owned()));
-        let exclusion = Exclusion { node: node.into(), kind, first_key, cut: Cut::default(), mark };
+        let exclusion = Exclusion { node: node.into(), kind, cut: Cut::default() };
         self.apply(Change::Excluded(Box::new(exclusion))).unwrap();
     }
 
@@ -302,60 +308,53 @@ fn spare_that_replaces_a_gateway_is_retired_but_its_tags_stay_valid() {
 }
 
 #[test]
-fn pinned_name_can_be_joined_only_with_its_key() {
+fn untagged_events_count_only_from_before_a_gateway_joined() {
     let mut log = Log::new();
-    log.apply(Change::Pinned(vec![(PRESS.into(), key(1))])).unwrap();
-    assert_eq!((log.join(PRESS, 2, 0), log.join(PRESS, 1, 0)), (Err(JoinRefusal::NameTaken), Ok(())));
-    assert!(log.get(PRESS).sender(true).unwrap().untagged_until.is_some());
-    log.exclude(PRESS, ExclusionKind::Revoke);
-    assert!(log.clean_up().contains(&Cleanup::Withdraw { node: PRESS.into(), role: PRESS.into() }));
-}
-
-#[test]
-fn first_gateway_key_stays_pinned_until_replaced() {
-    let mut log = Log::new();
+    assert_eq!([log.join(ON_ITS_OWN, 1, 0), log.join(PRESS, 2, 0)], [Ok(()); 2]);
     assert_eq!(
-        (log.report(PRESS, 1), log.report(PRESS, 2)),
-        (Ok(()), Err(ReportRejection::KeyConflict { key: key(2).id() }))
+        [ON_ITS_OWN, PRESS].map(|node| log.get(node).sender(true).unwrap().untagged_until.is_some()),
+        [true, false]
     );
-    assert_eq!(log.0.keys.to_pin(&log.0.members), [(PRESS.into(), key(1))]);
-    // Another process saw a different key and pinned it first.
-    for n in [2, 1] {
-        log.apply(Change::Pinned(vec![(PRESS.into(), key(n))])).unwrap();
-    }
-    assert!(log.0.keys.to_pin(&log.0.members).is_empty());
-    assert_eq!(
-        (log.report(PRESS, 2), log.report(PRESS, 1)),
-        (Ok(()), Err(ReportRejection::KeyConflict { key: key(1).id() }))
-    );
-    assert_eq!(log.0.keys.conflict(&PRESS.into()).map(|seen| (seen.key.id(), seen.reports)), Some((key(1).id(), 2)));
-    log.exclude(PRESS, ExclusionKind::Revoke);
-    assert_eq!((log.report(PRESS, 1), log.secrets(PRESS)), (Err(ReportRejection::Revoked), Some(vec![])));
-    log.exclude(PRESS, ExclusionKind::Replace(None));
-    assert_eq!((log.report(PRESS, 2), log.report(PRESS, 1)), (Err(ReportRejection::Revoked), Ok(())));
-    assert_eq!((log.0.keys.conflict(&PRESS.into()), log.secrets(PRESS)), (None, None));
+    log.exclude(ON_ITS_OWN, ExclusionKind::Revoke);
+    assert!(log.clean_up().contains(&Cleanup::Withdraw { node: ON_ITS_OWN.into(), role: ON_ITS_OWN.into() }));
 }
 
 #[test]
-fn mark_in_replayed_reports_takes_effect_once_and_only_if_genuine() {
+fn only_the_key_that_has_joined_reports() {
     let mut log = Log::new();
-    log.exclude(PRESS, ExclusionKind::Remove);
-    let mut trusts_after = |n, mark| {
-        log.report(PRESS, n).unwrap();
-        log.0.apply_release_mark(mark);
-        log.0.keys.first(&PRESS.into()).is_some()
-    };
-    assert_eq!([trusts_after(1, "guess"), trusts_after(1, "mark"), trusts_after(2, "mark")], [true, false, true]);
-}
-
-#[test]
-fn only_joined_gateways_report_if_joining_is_required() {
-    let mut log = Log::new();
-    log.0.keys.is_join_required = true;
-    log.apply(Change::Pinned(vec![("manual".into(), key(2))])).unwrap();
+    assert_eq!(log.report(PRESS, 1), Err(ReportRejection::NotJoined));
     log.join(PRESS, 1, 0).unwrap();
-    assert_eq!([log.report("manual", 2), log.report("invented", 1)], [const { Err(ReportRejection::NotJoined) }; 2]);
+    assert_eq!(log.report(PRESS, 2), Err(ReportRejection::KeyConflict { key: key(2).id() }));
     assert_eq!(log.report(PRESS, 1), Ok(()));
+    log.exclude(PRESS, ExclusionKind::Remove);
+    assert_eq!((log.report(PRESS, 2), log.0.keys.conflict(&PRESS.into())), (Err(ReportRejection::NotJoined), None));
+}
+
+#[test]
+fn leaked_token_is_revoked_with_its_renamed_and_forgotten_gateways() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(token(1))).unwrap();
+    assert_eq!([log.join("a", 1, 0), log.join("honest", 2, 1), log.show_receipt("restored", 3, 5)], [Ok(()); 3]);
+    log.apply(Change::Renamed(token_to_move(2, ("a", 1, None), "renamed"))).unwrap();
+    log.join("renamed", 4, 2).unwrap();
+    log.show_receipt("honest", 5, u64::MAX).unwrap();
+    log.apply(Change::GatewaysRevoked { token: token(0).digest, cut: Cut::default() }).unwrap();
+    assert_eq!(["a", "renamed", "restored"].map(|node| log.get(node).standing), [Standing::Revoked; 3]);
+    assert_eq!((log.report("honest", 2), log.get("honest").needs_approval()), (Ok(()), false));
+    assert_eq!(
+        (log.join("b", 6, 0), log.show_receipt("c", 7, 5)),
+        (Err(JoinRefusal::Token), Err(JoinRefusal::Revoked))
+    );
+}
+
+#[test]
+fn records_from_before_only_joined_gateways_were_managed_do_no_harm() {
+    let pin = format!(r#"{{"version":1,"at_ms":1,"by":"","change":{{"pinned":[["a","{}"]]}}}}"#, key(1));
+    assert!(matches!(Record::decode(pin.as_bytes()), Err(RecordError::Unreadable)));
+    let exclusion = Exclusion { node: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
+    let record = Record::new(1, "", Change::Excluded(Box::new(exclusion)));
+    let old = String::from_utf8(record.encode()).unwrap().replace(r#""kind""#, r#""first_key":null,"mark":"m","kind""#);
+    assert_eq!(Record::decode(old.as_bytes()).unwrap(), record);
 }
 
 #[test]
@@ -369,13 +368,10 @@ fn name_keeps_the_shard_of_its_first_key() {
     let mut log = Log::new();
     log.join(PRESS, 17, 0).unwrap();
     let (kind, cut) = (ExclusionKind::Replace(Some(token_for(1, PRESS).into())), Cut::default());
-    log.apply(Change::Excluded(Box::new(Exclusion { node: PRESS.into(), kind, first_key: None, cut, mark: None })))
-        .unwrap();
+    log.apply(Change::Excluded(Box::new(Exclusion { node: PRESS.into(), kind, cut }))).unwrap();
     log.join(PRESS, 40, 1).unwrap();
-    log.apply(Change::Pinned(vec![("manual".into(), key(5))])).unwrap();
-    log.join("manual", 5, 0).unwrap();
     let members = &log.0.members;
-    assert_eq!([PRESS, "manual", "unknown"].map(|node| members.shard(&node.into()).0), [17, 0, 0]);
+    assert_eq!([PRESS, "unknown"].map(|node| members.shard(&node.into()).0), [17, 0]);
     assert_eq!(members.last_shard(), Shard(17));
     // The random bits name the shards 17 and 3.
     assert_eq!([Shard(20), Shard::FIRST].map(|last| members.choose_shard(last, 16 << 32 | 2).0), [3, 0]);

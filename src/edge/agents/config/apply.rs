@@ -79,7 +79,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.edge.apply(config, allowed).await
     }
 
+    /// Returns the settings of the control link. A gateway on its own has none.
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
+        if !config.joined.as_ref().is_some_and(|joined| joined.is_managed()) {
+            return None;
+        }
         // The addresses were already parsed successfully when the configuration was checked.
         let mut settings = Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()?;
         settings.connector.traffic = self.edge.counter(LinkUser::Control);
@@ -217,7 +221,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid because the \
                          configured root keys changed")
                 }
-                Err(error) => tracing::error!(%error, "cannot load the keys in [downlink]; keeping the previous keys"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot load the keys of the trust bundle; keeping the previous keys")
+                }
             }
             self.publish_trust(self.inbox.trust().clone());
             self.machine.set_policy(policy(self.local.config()));

@@ -13,7 +13,6 @@ use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
 use crate::upgrade;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_downlink::agent::gateway_key::gateway_key;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
@@ -206,7 +205,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
         self.report_models();
         self.reporter.resend_rejections();
-        self.ensure_gateway_key();
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
@@ -228,20 +226,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // The cloud ignores unsigned reports.
         self.reporter.progress = self.link.has_signing_key().then_some((at, now));
         GatewayReport { progress, ..report }
-    }
-
-    /// Retries loading or creating the key that signs reports to the cloud, if it is missing. The disk may have been
-    /// full or unreadable at startup.
-    fn ensure_gateway_key(&self) {
-        if self.link.has_signing_key() {
-            return;
-        }
-        let (link, config) = (self.link.clone(), self.local.config().clone());
-        self.tasks.spawn_contained("gateway key", async move {
-            if let Ok(Some(key)) = tokio::task::spawn_blocking(move || gateway_key(&config)).await {
-                link.sign_with(key);
-            }
-        });
     }
 
     /// Handles the result of sending a report: marks it as acknowledged or arranges a retry.

@@ -7,7 +7,6 @@
 //! ```
 
 pub mod command_receiver;
-pub mod gateway_key;
 pub mod inbox;
 pub mod metrics;
 pub mod startup;

@@ -181,7 +181,7 @@ pub enum ReportError {
     Busy,
     #[error("the report is {0} bytes, but the limit is {REPORT_BYTES_MAX}")]
     TooLarge(usize),
-    #[error("the gateway has no key to sign the report with (gateway.key); check the disk")]
+    #[error("the gateway has no key to sign the report with; run \"tidegate join\"")]
     Unsigned,
     #[error("the control link has stopped")]
     Stopped,

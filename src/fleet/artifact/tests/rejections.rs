@@ -51,7 +51,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             unsigned,
             plain,
             "unsigned",
-            "the assignment is not signed; sign it with a key that this gateway trusts (downlink.controller_keys)"
+            "the assignment is not signed; sign it with a key that this gateway trusts (control.controller_key)"
                 .to_owned(),
         ),
         (
@@ -68,7 +68,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             plain,
             "wrong-role",
             format!(
-                "the configuration document is signed by {}, which is a controller key; sign it with a key from downlink.artifact_keys",
+                "the configuration document is signed by {}, which is a controller key; sign it with a key from control.artifact_keys",
                 key(CONTROLLER).public().id()
             ),
         ),

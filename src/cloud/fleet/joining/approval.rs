@@ -1,0 +1,93 @@
+//! Shows operators the keys that the cloud does not know, and gives a name to the one that they approve.
+
+use std::sync::{MutexGuard, PoisonError};
+
+use serde::Serialize;
+
+use super::Joining;
+use super::unknown_keys::{UnknownKey, UnknownKeys};
+use crate::fleet::Control;
+use crate::fleet::membership::record::{Change, Join, Permit};
+use crate::fleet::operator_requests::RequestError;
+use crate::fleet::rollout::NodeId;
+use crate::fleet::views::time;
+use tidegate_common::sys::random;
+use tidegate_fleet::join::SharedSecret;
+
+/// Response of `GET /v1/unknown-keys`.
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct UnknownKeyList {
+    /// Newest first, but those on the hardware of a known gateway before all others.
+    items: Vec<UnknownKeyView>,
+    /// Number of keys that this process has dropped because the list was full.
+    dropped: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "UnknownKey"))]
+struct UnknownKeyView {
+    key: String,
+    /// The name and the hardware ID that the machine claims to have.
+    node: String,
+    hardware: String,
+    /// The gateway that has last joined with that hardware ID.
+    hardware_of: Option<String>,
+    from: String,
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
+    last_seen_at: String,
+}
+
+impl Joining {
+    pub(super) fn unknown_keys(&self) -> MutexGuard<'_, UnknownKeys> {
+        self.unknown_keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Control {
+    pub(crate) fn unknown_keys(&self) -> UnknownKeyList {
+        let dropped = self.0.joining.as_ref().map_or(0, |joining| joining.unknown_keys().dropped);
+        let view = |unknown: UnknownKey| UnknownKeyView {
+            key: unknown.key.id().to_string(),
+            hardware_of: self.with(|state| state.members.of_machine(&unknown.hardware).map(NodeId::to_string)),
+            node: unknown.node,
+            hardware: unknown.hardware,
+            from: unknown.from.to_canonical().to_string(),
+            last_seen_at: time(unknown.last_seen_ms),
+        };
+        let mut items: Vec<UnknownKeyView> = self.still_unknown().into_iter().map(view).collect();
+        items.sort_by_key(|item| item.hardware_of.is_none());
+        UnknownKeyList { items, dropped }
+    }
+
+    /// Returns the change that gives the name `node` to the unknown key with the ID `id`.
+    pub(in crate::fleet) async fn approval_of_key(&self, node: &NodeId, id: &str) -> Result<Change, RequestError> {
+        let unknown = self.still_unknown().into_iter().find(|unknown| unknown.key.id().to_string() == id);
+        let Some(UnknownKey { key, hardware, .. }) = unknown else {
+            let text =
+                "no such key has asked this cloud process since its start; \"tidegate nodes\" lists those that have";
+            return Err(RequestError::NotFound(text.to_owned()));
+        };
+        let (cut, shard) = (self.cut().await?, self.choose_shard().await?);
+        let join = Join {
+            node: node.clone(),
+            key,
+            hardware,
+            tag_secret: SharedSecret::new(random::bytes()),
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: self.now_ms(), token: None },
+            cut: self.may_have_untagged_events(node).then(|| cut.clone()),
+            is_assigned: false,
+            shard,
+        };
+        Ok(Change::KeyApproved { join: Box::new(join), cut })
+    }
+
+    fn still_unknown(&self) -> Vec<UnknownKey> {
+        let Some(joining) = &self.0.joining else { return Vec::new() };
+        let mut all: Vec<UnknownKey> = joining.unknown_keys().newest_first().cloned().collect();
+        self.with(|state| {
+            all.retain(|own| state.members.of_key(&own.key).is_none() && !state.members.is_revoked(&own.key))
+        });
+        all
+    }
+}

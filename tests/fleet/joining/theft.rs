@@ -1,0 +1,107 @@
+//! What an owner can undo from the center after a join token has leaked, or a stolen server has renamed gateways.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use tidegate_fleet::join::{JoinToken, TokenKind};
+
+use super::post;
+use crate::support::gateway::Gateway;
+use crate::support::server::Server;
+
+fn id_of(token: &str) -> String {
+    JoinToken::parse(token, TokenKind::Gateway).unwrap().secret.digest().to_string()[..12].to_owned()
+}
+
+fn wait_membership(gateway: &mut Gateway, node: &str, state: &str) {
+    gateway.wait_status(state, |status| status["node"] == node && status["membership"]["state"] == state);
+}
+
+#[test]
+fn gateways_name_their_token_and_one_command_revokes_them_all() {
+    let mut server = Server::init();
+    let (leaked, other) = (server.join_token(&[]), server.join_token(&[]));
+    let [honest, mut first, mut second] = [("honest", &other), ("first", &leaked), ("second", &leaked)]
+        .map(|(name, token)| Gateway::builder().name(name).join(token).start());
+    let listed = server.succeed(&["nodes"]);
+    let names = listed.lines().filter(|row| row.contains(&id_of(&leaked))).filter_map(|row| row.split(' ').next());
+    assert_eq!(names.collect::<Vec<_>>(), ["first", "second"], "{listed}");
+    server.succeed(&["nodes", "approve", "second", "--as", "renamed"]);
+    wait_membership(&mut second, "renamed", "joined");
+
+    assert!(server.succeed(&["join-token", "revoke", &id_of(&leaked)]).contains("--gateways"));
+    assert_eq!(server.get("/v1/nodes/first").unwrap()["standing"], "joined");
+    server.succeed(&["join-token", "revoke", &id_of(&leaked), "--gateways"]);
+    wait_membership(&mut first, "first", "revoked");
+    wait_membership(&mut second, "renamed", "revoked");
+    post(&honest, 1);
+    server.wait_delivered(1);
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Lets `theft` use the server. The owner then restores the earlier data, and replaces the stolen join secret.
+/// Meanwhile the gateway accepts three events.
+fn steal_and_recover(server: &mut Server, gateway: &mut Gateway, theft: impl FnOnce(&mut Server, &mut Gateway)) {
+    server.stop();
+    copy(&server.path("data"), &server.path("backup"));
+    server.restart();
+    theft(server, gateway);
+    server.stop();
+    post(gateway, 3);
+    gateway.stop();
+    fs::remove_dir_all(server.path("data")).unwrap();
+    copy(&server.path("backup"), &server.path("data"));
+    fs::write(server.path("cloud/join.secret"), [9; 32]).unwrap();
+    server.restart();
+    server.wait_until("/v1/status", |status| status["control"]["reading"] == false);
+    gateway.start_again();
+}
+
+fn assert_delivers_as(server: &mut Server, gateway: &mut Gateway, node: &str) {
+    wait_membership(gateway, node, "joined");
+    let audit = server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == 3);
+    assert_eq!(audit["forged"], Value::Array(Vec::new()));
+}
+
+#[test]
+fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
+    let mut server = Server::init();
+    let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    steal_and_recover(&mut server, &mut gateway, |server, gateway| {
+        for (from, to) in [("press-7", "loot-1"), ("loot-1", "loot-2")] {
+            server.succeed(&["nodes", "approve", from, "--as", to]);
+            gateway.signal("HUP");
+            wait_membership(gateway, to, "joined");
+        }
+    });
+    assert_delivers_as(&mut server, &mut gateway, "press-7");
+}
+
+#[test]
+fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
+    let mut server = Server::init();
+    let token = server.join_token(&[]);
+    server.succeed(&["nodes", "set", "press-7", "--group", "plant"]);
+    let mut gateway = Gateway::builder().hardware("board-7").name("loot").start();
+    steal_and_recover(&mut server, &mut gateway, |_, gateway| {
+        assert_eq!(gateway.cli(&["join", &token]).0, 0);
+        wait_membership(gateway, "loot", "joined");
+    });
+    wait_membership(&mut gateway, "loot", "refused");
+    let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
+    let listed = server.succeed(&["nodes"]);
+    assert!(listed.lines().any(|row| row.starts_with(&key) && row.contains("loot")), "{listed}");
+    assert_eq!(server.get("/v1/nodes").unwrap()["items"].as_array().unwrap().len(), 1, "it is no gateway yet");
+
+    assert_eq!(server.cli(&["nodes", "approve", "press-7", "--key", "0123456789abcdef"]).0, 64);
+    server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+    gateway.signal("HUP");
+    assert_delivers_as(&mut server, &mut gateway, "press-7");
+    let listed = server.succeed(&["nodes"]);
+    assert!(listed.contains("plant") && !listed.contains("UNKNOWN KEY"), "{listed}");
+}
