@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::state::State;
-use tidegate_common::sys::{files, random};
+use tidegate_common::sys::{files, quarantine, random};
 use tidegate_config::edge::Node;
 use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
 use tidegate_fleet::artifact::{CaCertificate, SecretKey};
@@ -69,6 +69,12 @@ impl Store {
         // Serializing strings and numbers cannot fail.
         let json = serde_json::to_string(&Content { format: FORMAT, settings: state.settings(), state });
         let text = joined::file_text(&json.unwrap_or_default());
+        if let Err(error) = joined::read_file(&self.dir)
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            // No copy is intact, but the gateway's key may still be legible.
+            FILES.iter().for_each(|name| quarantine::keep(&self.dir.join(name), &error));
+        }
         let mut names = FILES;
         // A damaged copy comes first, so that one is intact at any time.
         names.sort_by_cached_key(|name| joined::read_copy(&self.dir.join(name)).is_ok());

@@ -23,7 +23,9 @@ fn wait_audit(site: &AuditedSite, code: i32, text: &str) {
 #[test]
 fn operator_can_clear_audit_failures_caused_by_forged_events() {
     let mut site = AuditedSite::start();
-    site.add_machine("press", None);
+    // Tags would protect a gateway that has joined.
+    let gateway = site.new_gateway("press").start();
+    site.gateways.push(gateway);
     site.post(0, 5);
     site.wait_complete();
     let real = format!("press.{}.telemetry", site.gateways[0].lane()["run"].as_str().unwrap());
