@@ -275,9 +275,27 @@ fn is_from_newer_version(bytes: &[u8]) -> bool {
 }
 
 #[cfg(test)]
+impl ControlState {
+    /// Registers the key of `seed` under the name `node`.
+    pub(super) fn join_for_test(&mut self, node: &str, seed: u8) {
+        use super::membership::record::{Join, Permit};
+        let join = Join {
+            node: node.into(),
+            key: tidegate_fleet::artifact::SecretKey::from_seed(&[seed; 32]).unwrap().public().clone(),
+            hardware: String::new(),
+            tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+            cut: None,
+            is_assigned: false,
+            shard: Shard::FIRST,
+        };
+        self.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::membership::record::{Join, Permit};
     use crate::fleet::rollout::{NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
@@ -359,17 +377,7 @@ mod tests {
     fn joined(nodes: &[&str]) -> ControlState {
         let mut state = state();
         for node in nodes {
-            let join = Join {
-                node: (*node).into(),
-                key: SecretKey::from_seed(&[seed_of(node); 32]).unwrap().public().clone(),
-                hardware: String::new(),
-                tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
-                permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
-                cut: None,
-                is_assigned: false,
-                shard: Shard::FIRST,
-            };
-            state.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
+            state.join_for_test(node, seed_of(node));
         }
         state
     }

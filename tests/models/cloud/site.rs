@@ -37,10 +37,13 @@ impl Site {
     /// Kills the cloud, deletes all its files but the configuration, and starts it again.
     pub fn lose_cloud(&mut self) {
         self.clouds[0].kill9();
-        let config = std::fs::read(self.clouds[0].config()).unwrap();
+        let files = ["cloud.toml", "bundle.json", "join.secret"].map(|name| self.path("cloud-0").join(name));
+        let kept = files.map(|file| (std::fs::read(&file).unwrap(), file));
         std::fs::remove_dir_all(self.path("cloud-0")).unwrap();
         std::fs::create_dir(self.path("cloud-0")).unwrap();
-        std::fs::write(self.clouds[0].config(), config).unwrap();
+        for (content, file) in kept {
+            std::fs::write(file, content).unwrap();
+        }
         self.clouds[0].restart();
         self.wait_catalog();
     }

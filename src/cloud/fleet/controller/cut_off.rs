@@ -89,6 +89,7 @@ async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_inte
 async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
     for was_read in [false, true] {
         let (control, node) = (control(), NodeId::from("press-7"));
+        control.lock().state.join_for_test("press-7", 1);
         if was_read {
             cut_off(&control);
         }
