@@ -206,11 +206,11 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
             let _ = writeln!(of_gateway, "     {key} = \"…\"    # a file with {content} for the new cluster");
         }
     }
-    if config.join.bundle_file.is_some() {
-        return next_steps_with_bundle(config, &of_cloud);
+    let is_standalone = config.broker.dir.with_file_name("edge.toml").exists();
+    if config.join.bundle_file.is_some() && !is_standalone {
+        return next_steps_with_bundle(config, &of_cloud, &of_gateway);
     }
     let grants: String = gateways.iter().flat_map(|node| ["     tidegate access grant ", node, "\n"]).collect();
-    let is_standalone = config.broker.dir.with_file_name("edge.toml").exists();
     let own =
         if is_standalone { "   The gateway of \"tidegate standalone\" follows cloud.toml by itself.\n" } else { "" };
     format!(
@@ -225,14 +225,16 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
     )
 }
 
-/// Returns the instructions for a fleet whose gateways have joined. `of_cloud` has the new keys of `[pulsar]`.
-fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str) -> String {
+/// Returns the instructions for a fleet whose gateways have joined. `of_cloud` has the new keys of `[pulsar]`, and
+/// `of_gateway` those of `[uplink]`.
+fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str, of_gateway: &str) -> String {
     format!(
         "\n1. In cloud.toml, set these keys under [pulsar]:\n{of_cloud}\
          2. If the cluster requires tokens, set token_key_file or token_command under [join].\n\
          3. Run \"tidegate keys bundle\" with a root key, so that joined gateways learn the new address.\n\
          4. Start \"tidegate cloud\" again. Joined gateways that can reach its port {} follow in some minutes.\n   \
-         Change [uplink] on any gateway that has not joined, and run \"tidegate access grant\" for it.\n\
+         For any gateway with an [uplink] of its own, run \"tidegate access grant\", and set these keys there:\n\
+         {of_gateway}\
          5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
         config.http.listen.port(),
         config.broker.dir.display(),

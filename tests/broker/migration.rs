@@ -15,7 +15,7 @@ use crate::support::cloud::stored_in;
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::joining::{join_section, start_gateway};
-use crate::support::keys::key;
+use crate::support::keys::{ARTIFACT, CONTROLLER, key};
 use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;
@@ -26,8 +26,6 @@ use tidegate_pulsar::names;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const TENANT: &str = "plant";
-const ARTIFACT: u8 = 1;
-const CONTROLLER: u8 = 2;
 const SINKS: [&str; 2] = ["files", "late"];
 const EMBEDDED: &str = "service = \"embedded\"";
 /// Prefix of the names of the devices that post events.
@@ -93,7 +91,7 @@ fn server_moves(pulsar: &Broker) {
     let out = server.migrate(pulsar).unwrap();
     let pack = out.lines().rfind(|line| line.contains("pack-press-1")).unwrap();
     assert!(pack.contains("by an earlier run") && !pack.contains(": 0 entries"), "{out}");
-    assert!(out.contains("tidegate access grant press-7"), "{out}");
+    assert!(out.contains("tidegate keys bundle") && out.contains("tidegate access grant"), "{out}");
     more_events(&devices);
 
     // The printed settings are used as they are.
