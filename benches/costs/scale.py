@@ -23,6 +23,7 @@ NO_HISTORY = {"enabled": False}
 # One gateway for each of four partitions.
 NAMES = ("gw-0", "gw-15", "gw-4", "gw-1")
 REPORT_TYPE = b"application/vnd.tidegate.report.v1+json"
+END_OF_TIME = {"cluster": "", "at_ms": 2**62, "ends": {}}
 
 
 def producer(cloud, topic, **options):
@@ -45,6 +46,20 @@ def report(node, key, count):
     return line + b"\n" + json.dumps({"key": f"tidegate-pub-ed25519:{public}", "sig": signature}).encode()
 
 
+def register(cloud, port, keys):
+    """Writes the records of gateways that have joined with `keys`, and waits until the process at `port` has read them."""
+    records = producer(cloud, "rollouts/keys")
+    for node, key in keys.items():
+        public = base64.b64encode(key.public_key().public_bytes_raw()).decode()
+        join = {"node": node, "key": f"tidegate-pub-ed25519:{public}", "hardware": "", "tag_secret": "00" * 32}
+        join |= {"permit": {"receipt": {"profile": {"groups": [], "labels": {}}, "joined_ms": 1}}}
+        # The events of these benchmarks have no tags, and count because they come before this cut.
+        record = {"version": 1, "at_ms": 1, "by": "", "change": {"joined": join | {"cut": END_OF_TIME}}}
+        records.send_async(json.dumps(record).encode(), None)
+    records.flush()
+    wait(port, f"/v1/nodes/{node}", lambda known: known["standing"] == "joined")
+
+
 def restart(program, cloud, port, last_node, count):
     """Returns a process once it has read all reports, and the seconds of processor time that this took."""
     _, process = consumer(program, cloud, port, history=NO_HISTORY)
@@ -60,6 +75,7 @@ def start_cost(cloud, before=None):
     keys = {f"gw-{n}": Ed25519PrivateKey.generate() for n in range(int(os.environ.get("GATEWAYS", 2000)))}
     reports, last = producer(cloud, "reports/nodes"), list(keys)[-1]
     (port, process), sent, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
+    register(cloud, port, keys)
     for count in map(int, os.environ.get("EACH", "10 100").split()):
         for sent in range(sent + 1, count + 1):
             for node, key in keys.items():
@@ -130,8 +146,10 @@ def memory(cloud):
 
     for size in (1000, 100_000):
         names, known = [f"gw-{n:06}" for n in range(known, size)], size
-        for node in names:
-            reports.send_async(report(node, Ed25519PrivateKey.generate(), 1), None, partition_key=node)
+        keys = {node: Ed25519PrivateKey.generate() for node in names}
+        register(cloud, port, keys)
+        for node, key in keys.items():
+            reports.send_async(report(node, key, 1), None, partition_key=node)
             events.send_async(b"{}", None, properties={"tg_stream": f"{node}.00ff00ff00ff00ff.telemetry", "tg_seq": "1"})
         for push in range(8):
             for first in range(0, len(names), 1000):
