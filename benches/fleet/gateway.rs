@@ -57,6 +57,7 @@ pub fn start(fleet: &Arc<Fleet>, (seed, own): &Member, retry_min_ms: u64, multip
     addresses.rotate_left(usize::from(seed[0]) % all.brokers.len());
     let (min, phase) = (Duration::from_millis(retry_min_ms), Duration::from_millis(random::bits() >> 32));
     let settings = link::Settings {
+        broker_cas: Vec::new(),
         addresses,
         connector: Connector { credentials: Credentials::Token(Secret::new(token)), ..Connector::from(&uplink) },
         tenant: all.tenant.clone(),

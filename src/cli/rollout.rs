@@ -40,7 +40,7 @@ can be forged, and numbers cannot be lowered again.
   tidegate rollout raise-numbers --to 1200     above 1200
 
 Numbers above 1099511627776 are rejected, because no log gets that far: someone had a controller key or forged a report.
-In that case, a keyring with a higher epoch invalidates all earlier numbers; see \"tidegate config keyring --help\".";
+In that case, a higher epoch invalidates all earlier numbers; see \"tidegate keys bundle --help\".";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
 use super::history::{AlertRule, History, Receiver};
-use super::key_text::{RevokedId, TrustedKey};
+use super::key_text::TrustedKey;
 use super::log::Log;
 use super::names::{ACCESS_KEY, HOST_NAME, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
 use super::reader::{ConfigReader, TableReader};
@@ -317,10 +317,9 @@ section! {
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// Public keys that may sign releases.
         release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys used to verify the keyring, a signed list of trusted and revoked keys.
+        /// Public keys that sign the trust bundle: first the everyday root, then the spare root. Only a bundle that the
+        /// spare root signs can change them.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// IDs of signing keys that are no longer trusted.
-        revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
         /// File with a Rego policy that can reject a configuration document even if its signature is valid. See
         /// config/policy.rego for an example.
         policy: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/policy.rego\"");

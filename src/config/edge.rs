@@ -10,7 +10,6 @@ pub use super::devices::{
 };
 pub use super::inference::Inference;
 use super::joined::Joined;
-use super::key_text::RevokedId;
 pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
@@ -395,8 +394,6 @@ section! {
         /// How long a new release must run, deliver an event and serve devices before the upgrade is committed.
         upgrade_trial: Duration = Duration::from_secs(600),
             key(Time(Duration::from_secs(1), Duration::from_secs(86_400)));
-        /// IDs of signing keys that are never trusted, even if a keyring lists them.
-        revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
         /// Further files that a pushed document may name. Without an entry here, a key in a document can name only the
         /// file that the same key names in this configuration. Whoever signs documents can make the gateway read them.
         allowed_files: Vec<PathBuf> = Vec::new(), key(List(FilePath, 256)).example("[\"/etc/tidegate/next-ca.pem\"]");
@@ -429,6 +426,10 @@ section! {
         artifact_keys: Vec<String>;
         controller_keys: Vec<String>;
         release_keys: Vec<String>;
+        /// The IDs of the keys that it revokes.
+        revoked: Vec<String>;
+        epoch: u64;
+        bundle_version: Option<String>;
     }
 }
 

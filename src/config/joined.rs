@@ -45,11 +45,17 @@ pub struct Joined {
     /// The value of `uplink.retry_min` in milliseconds, or 0.
     pub retry_min_ms: u64,
     pub has_token: bool,
-    pub has_ca: bool,
     pub root_keys: Vec<String>,
     pub artifact_keys: Vec<String>,
     pub controller_keys: Vec<String>,
     pub release_keys: Vec<String>,
+    /// The IDs of the keys that the trust bundle revokes.
+    pub revoked: Vec<String>,
+    pub epoch: u64,
+    /// The version of the trust bundle, once there is one.
+    pub bundle_version: Option<String>,
+    /// The fingerprints of the CAs in [`CA_FILE`]. When they change, the connections that they vouched for must end.
+    pub broker_cas: Vec<String>,
 }
 
 /// The names that the local configuration suggests for a gateway that joins.
@@ -65,7 +71,7 @@ pub struct LocalNames {
 
 impl Joined {
     /// Reads the settings in `data_dir`. Returns `None` if there are none, or if they cannot be read.
-    pub(super) fn read(data_dir: &Path) -> Option<Self> {
+    pub fn read(data_dir: &Path) -> Option<Self> {
         #[derive(Deserialize)]
         struct File {
             settings: Joined,
@@ -90,6 +96,9 @@ impl Joined {
         downlink.artifact_keys.clone_from(&self.artifact_keys);
         downlink.controller_keys.clone_from(&self.controller_keys);
         downlink.release_keys.clone_from(&self.release_keys);
+        downlink.revoked.clone_from(&self.revoked);
+        downlink.epoch = self.epoch;
+        downlink.bundle_version.clone_from(&self.bundle_version);
     }
 
     /// Returns the value for a section and key in the syntax of a variable.
@@ -102,7 +111,7 @@ impl Joined {
             ("uplink", "standby") => self.standby.join(","),
             ("uplink", "retry_min") if self.retry_min_ms > 0 => format!("{}ms", self.retry_min_ms),
             ("uplink", "token_file") if self.has_token => file(TOKEN_FILE),
-            ("uplink", "ca_file") if self.has_ca => file(CA_FILE),
+            ("uplink", "ca_file") if !self.broker_cas.is_empty() => file(CA_FILE),
             ("downlink", "upgrades") if !data_dir.join(NO_UPGRADES_FILE).exists() => true.to_string(),
             _ => return None,
         };
@@ -161,7 +170,7 @@ mod tests {
             pulsar: vec!["pulsar+ssl://fleet:443".to_owned()],
             tenant: "plant".to_owned(),
             has_token: true,
-            has_ca: true,
+            broker_cas: vec!["00".to_owned()],
             ..Joined::default()
         }
     }

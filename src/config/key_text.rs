@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::value_types::{ValueType, echo, quoted};
-use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_common::sys::hex::parse_hex;
 
 /// Prefix of a public key in text form, which makes it easy to recognize and to tell from a private key.
 pub const PUBLIC_KEY_PREFIX: &str = "tidegate-pub-ed25519:";
@@ -73,7 +73,9 @@ pub fn format_public_key(raw: &[u8; PUBLIC_KEY_BYTES]) -> String {
 
 /// Parses a key ID of 16 hexadecimal digits. The error message includes a remedy.
 pub fn parse_key_id(text: &str) -> Result<[u8; KEY_ID_BYTES], String> {
-    parse_hex(text.trim()).ok_or_else(|| format!("{} is not a key ID; write {}", echo(text), RevokedId.expected()))
+    parse_hex(text.trim()).ok_or_else(|| {
+        format!("{} is not a key ID; write 16 hexadecimal digits such as \"0123456789abcdef\"", echo(text))
+    })
 }
 
 pub(super) struct TrustedKey;
@@ -94,29 +96,12 @@ impl ValueType for TrustedKey {
     }
 }
 
-pub(super) struct RevokedId;
-
-impl ValueType for RevokedId {
-    type Value = String;
-
-    fn expected(&self) -> String {
-        "a key id, 16 hexadecimal digits such as \"0123456789abcdef\"".to_owned()
-    }
-
-    fn parse_text(&self, text: &str) -> Result<String, String> {
-        parse_key_id(text).map(|id| to_hex(&id))
-    }
-
-    fn render(&self, value: &String) -> Option<String> {
-        Some(quoted(value))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use tidegate_common::sys::hex::to_hex;
 
     #[test]
     fn malformed_public_keys_and_key_ids_are_rejected() {

@@ -63,7 +63,7 @@ enum Rule {
 const RULES: [(&str, Rule); 19] = [
     // All delivery guarantees depend on the gateway's identity and data directory.
     ("node", Rule::Never),
-    // Trusted keys change only by a local edit or through a keyring signed with a root key.
+    // Trusted keys change only through a trust bundle, which a root key signs.
     ("downlink", Rule::Never),
     // The cloud must not be able to run programs on a gateway or fill its disk.
     ("models", Rule::Never),

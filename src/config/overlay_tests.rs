@@ -14,7 +14,7 @@ fn own() -> String {
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
-         [downlink]\nrevoked = [\"0123456789abcdef\"]\n\
+         [downlink]\n\
          allowed_files = [\"/nowhere/ca.pem\"]\nallowed_servers = [\"pulsar+ssl://a\"]\n\
          [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n"
         .to_owned()
@@ -228,7 +228,7 @@ fn said() -> impl Strategy<Value = String> {
         "mqtt.listen = \"off\"",
         "mqtt.ws_listen = \"off\"",
         "downlink.root_keys = []",
-        "downlink.revoked = []",
+        "downlink.upgrades = true",
         "downlink = {}",
         "uplink.tenant = \"evil\"",
         "log.format = \"human\"",

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A sequence number on each configuration that the cloud sends to a gateway, so that the gateway can reject old or
 /// replayed ones.
 ///
-/// Numbers are compared by keyring epoch, then by counter. Only a root key can raise the epoch. Doing so recovers from
+/// Numbers are compared by the trust bundle's epoch, then by counter. Only a root key can raise the epoch. Doing so recovers from
 /// a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assignment_numbers_sort_by_keyring_epoch_before_counter() {
+    fn assignment_numbers_sort_by_epoch_before_counter() {
         assert!(
             AssignmentNumber::new(1, 1) > AssignmentNumber::new(0, u64::MAX)
                 && AssignmentNumber::new(1, 2) > AssignmentNumber::new(1, 1)

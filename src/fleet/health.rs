@@ -13,6 +13,9 @@ pub const PROBLEMS_MAX: usize = 12;
 /// Maximum length of a text in a heartbeat, in bytes.
 const TEXT_BYTES_MAX: usize = 600;
 
+/// Maximum length of the version of a trust bundle: two numbers of 16 digits, with room to spare.
+const VERSION_BYTES_MAX: usize = 48;
+
 /// Maximum number of device lists of one gateway.
 pub const DEVICE_LISTS_MAX: usize = 65;
 
@@ -90,6 +93,9 @@ pub struct Health {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, u64>"))]
     pub device_lists: BTreeMap<ListOwner, u64>,
+    /// The version of the trust bundle in effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bundle: Option<String>,
 }
 
 impl Health {
@@ -104,6 +110,7 @@ impl Health {
             bound(detail, TEXT_BYTES_MAX);
         }
         self.link_error.iter_mut().for_each(|error| bound(error, TEXT_BYTES_MAX));
+        self.bundle.iter_mut().for_each(|version| bound(version, VERSION_BYTES_MAX));
         self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
         self
     }

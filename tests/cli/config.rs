@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use tidegate_fleet::artifact::PublicKey;
+
 use crate::support::joining::{fake_token_with, join};
 use crate::support::keys::Keys;
 use crate::support::process::run;
@@ -60,6 +62,10 @@ impl ConfigWorkspace {
 
     /// Writes a local configuration, and joins a fleet whose keys are in these files.
     fn gateway(&self, artifact: &str, controller: &str, root: &str) {
+        self.gateway_revoking(artifact, controller, root, &[]);
+    }
+
+    fn gateway_revoking(&self, artifact: &str, controller: &str, root: &str, revoked: &[PublicKey]) {
         self.write(
             "edge.toml",
             "[node]\nid = \"press-7\"\ndata_dir = \"$CONFIG_DIR/data\"\n\
@@ -68,7 +74,7 @@ impl ConfigWorkspace {
         );
         let key = |file| tidegate_fleet::artifact::SecretKey::from_pem(&fs::read(self.path(file)).unwrap()).unwrap();
         let keys = Keys { root: key(root), artifact: key(artifact), controller: key(controller) };
-        join(&self.path("edge.toml"), &fake_token_with(&keys, &[]));
+        join(&self.path("edge.toml"), &fake_token_with(&keys, revoked));
     }
 }
 
@@ -126,39 +132,19 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     assert_eq!(desk.ok(&["diff", "./press.toml", "./press.toml"]), "no difference\n");
 }
 
-/// A keyring revokes Anna's stolen key and adds Ben's, without access to the gateway.
 #[test]
-fn keyring_replaces_stolen_signing_key_remotely() {
+fn document_of_a_revoked_key_is_accepted_once_another_key_has_signed_it() {
     let desk = ConfigWorkspace::new();
-    let (_, anna_id) = desk.key("./anna.key", "artifact");
+    let (anna, anna_id) = desk.key("./anna.key", "artifact");
+    let (_, ben_id) = desk.key("./ben.key", "artifact");
     desk.key("./cloud.key", "controller");
-    let (_, root_id) = desk.key("./root.key", "root");
-    desk.gateway("anna.key", "cloud.key", "root.key");
+    desk.key("./root.key", "root");
+    desk.gateway_revoking("ben.key", "cloud.key", "root.key", &[PublicKey::parse(&anna).unwrap()]);
     desk.write("press.toml", PRESS);
     desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
-    let (ben, ben_id) = desk.key("./ben.key", "artifact");
-    let out = desk.ok(&[
-        "keyring",
-        "--version",
-        "1",
-        "--artifact-key",
-        &ben,
-        "--revoke",
-        &anna_id,
-        "--key",
-        "./root.key",
-        "-o",
-        "./ring.signed",
-    ]);
-    assert_eq!(out, format!("ring.signed: signed by {root_id}\n"));
+    let verify = |file: &'static str| ["verify", file, "--config", "./edge.toml"];
     assert_eq!(
-        desk.ok(&["verify", "./ring.signed", "--config", "./edge.toml"]),
-        "ring.signed: ok (keyring, version 1, epoch 0)\n"
-    );
-    let with_ring = |file: &'static str| ["verify", file, "--config", "./edge.toml", "--keyring", "./ring.signed"];
-    let err = desk.refused(&with_ring("./press.signed"));
-    assert_eq!(
-        err,
+        desk.refused(&verify("./press.signed")),
         format!(
             "tidegate: press.signed: revoked-key: the configuration document is signed by {anna_id}, which is revoked; \
              sign it again with another key\n"
@@ -166,7 +152,7 @@ fn keyring_replaces_stolen_signing_key_remotely() {
     );
     // Ben's signature is added next to Anna's.
     desk.ok(&["sign", "./press.signed", "--key", "./ben.key", "-o", "./press.both"]);
-    assert!(desk.ok(&with_ring("./press.both")).contains(&format!("signed by {ben_id}")));
+    assert!(desk.ok(&verify("./press.both")).contains(&format!("signed by {ben_id}")));
 }
 
 #[test]
@@ -295,17 +281,12 @@ fn config_and_key_command_usage_errors_include_remedies() {
             &["diff", "./d.toml"],
             "pass two documents, or one document and the gateway's local configuration with --config",
         ),
-        (&["keyring", "--version", "1", "--revoke", "x", "--key", "./a.key"], "--revoke: \"x\" is not a key ID"),
-        (
-            &["keyring", "--version", "1", "--artifact-key", "x", "--key", "./a.key"],
-            "--artifact-key: \"x\" is not a public key",
-        ),
     ] {
         desk.write("e.toml", "");
         let err = desk.refused(words);
         assert!(err.contains(answer), "{words:?}: {err}");
     }
-    for command in ["check", "diff", "sign", "keyring", "verify"] {
+    for command in ["check", "diff", "sign", "verify"] {
         let help = desk.ok(&[command, "--help"]);
         assert!(help.contains(&format!("tidegate config {command}")), "{help}");
     }

@@ -12,7 +12,7 @@ use crate::support::keys::{Keys, key};
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::site::Site;
 use crate::support::trial::Step;
-use tidegate_fleet::artifact::{Command, InboxMessage};
+use tidegate_fleet::artifact::{Command, InboxMessage, TrustBundle};
 use tidegate_fleet::report::{Outcome, ReportBody};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -136,7 +136,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
     let keys = Keys::usual();
     let signed = document_envelope(&text).signed_by(&keys.artifact);
-    let with = |assignment, document| InboxMessage { keyring: None, assignment, documents: vec![document] }.encode();
+    let with = |assignment, document| InboxMessage { assignment, documents: vec![document] }.encode();
     let mut expired = of(&name, 9);
     expired.expires_at = Some(in_seconds(-60));
     let ours = |assignment: tidegate_fleet::artifact::Assignment| assignment.to_envelope().signed_by(&keys.controller);
@@ -155,20 +155,21 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
         site.fake_cloud().send(&name, message).await;
         site.wait_refused(reason).await;
     }
-    // A revoked key is rejected, even for the message that carries the keyring.
-    let mut last = site.fake_cloud().message(&name, 10, Some(document));
-    last.keyring = Some(site.fake_cloud().keyring(1, &[&site.fake_cloud().keys.controller]));
-    site.fake_cloud().send(&name, last.encode()).await;
+    // Only a root key revokes a key, which is then rejected.
+    let membership = tidegate_config::joined::read_file(&site.gateways[0].data_dir()).unwrap().unwrap();
+    let membership: serde_json::Value = serde_json::from_str(&membership).unwrap();
+    let mut bundle: TrustBundle = serde_json::from_value(membership["state"]["fleet"]["bundle"].clone()).unwrap();
+    bundle.revoked = std::mem::replace(&mut bundle.controller_keys, vec![stranger.public().clone()]);
+    for (version, signer) in [(3, &stranger), (2, &keys.root)] {
+        site.fake_cloud().bundle(&name, &TrustBundle { version, ..bundle.clone() }, signer).await;
+    }
+    site.gateways[0].wait_status("the bundle", |status| status["downlink"]["bundle_version"] == "2");
+    site.fake_cloud().send(&name, site.fake_cloud().message(&name, 10, Some(document)).encode()).await;
     site.wait_refused("revoked-key").await;
-    let status = site.gateways[0].downlink_status();
-    assert_eq!(
-        (status["keyring_version"].as_u64(), status["keys"]["controller_keys"].as_array().map(Vec::len)),
-        (Some(1), Some(0))
-    );
     // The revocation survives a restart, and rereading a rejected message does not report it again.
     site.gateways[0].kill_and_restart();
-    site.gateways[0].process.wait_for("the keyring", SOON, |p| {
-        p.get("/v1/status").is_some_and(|status| status["downlink"]["keyring_version"] == 1)
+    site.gateways[0].process.wait_for("the revocation", SOON, |p| {
+        p.get("/v1/status").is_some_and(|status| status["downlink"]["refused"]["reason"] == "revoked-key")
     });
     let refused = site.fake_cloud().refused(&name);
     assert_eq!(refused.iter().filter(|reason| *reason == "number-reused").count(), 1, "{refused:?}");

@@ -31,6 +31,7 @@ pub struct InProcessLink {
 /// Settings for `node` at the broker of `url`.
 pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
     Settings {
+        broker_cas: Vec::new(),
         shard: Default::default(),
         addresses: vec![Address::parse(url).unwrap()],
         connector: Connector::default(),

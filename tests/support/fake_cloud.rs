@@ -15,8 +15,8 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{
-    Assignment, Command, DocumentRef, Envelope, InboxMessage, Keyring, ModelAssignment, PayloadKind, SecretKey,
-    Sha256Digest,
+    Assignment, Command, DocumentRef, Envelope, InboxMessage, ModelAssignment, PayloadKind, SecretKey, Sha256Digest,
+    TrustBundle,
 };
 use tidegate_fleet::report::{GatewayReport, ModelOutcome, Outcome, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names;
@@ -118,7 +118,7 @@ impl FakeCloud {
     pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssignment>) -> String {
         let assignment = Assignment { models, ..assignment(node, number, None) };
         let assignment = assignment.to_envelope().signed_by(&self.keys.controller);
-        InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode()
+        InboxMessage { assignment, documents: Vec::new() }.encode()
     }
 
     /// Returns the outcomes and reasons that `node` reported for this assignment and version, in order and
@@ -159,7 +159,6 @@ impl FakeCloud {
         let text = document.map(|text| versioned(text, number));
         let assignment = assignment(node, number, text.as_deref());
         InboxMessage {
-            keyring: None,
             assignment: assignment.to_envelope().signed_by(&self.keys.controller),
             documents: text.map(|text| document_envelope(&text).signed_by(&self.keys.artifact)).into_iter().collect(),
         }
@@ -170,18 +169,10 @@ impl FakeCloud {
         self.put(&names::Shard::FIRST.inbox_topic(&self.tenant, node), node, message).await;
     }
 
-    /// Returns a valid keyring that revokes these keys.
-    pub fn keyring(&self, version: u64, revoked: &[&SecretKey]) -> Envelope {
-        let keyring = Keyring {
-            version,
-            epoch: 0,
-            issued_at: in_seconds(0),
-            artifact_keys: Vec::new(),
-            controller_keys: Vec::new(),
-            revoked: revoked.iter().map(|key| key.public().id()).collect(),
-            release_keys: Vec::new(),
-        };
-        keyring.to_envelope().signed_by(&self.keys.root)
+    /// Sends a trust bundle, signed by `key`.
+    pub async fn bundle(&self, node: &str, bundle: &TrustBundle, key: &SecretKey) {
+        let topic = names::Shard::FIRST.commands_topic(&self.tenant, node);
+        self.put(&topic, node, bundle.to_envelope().signed_by(key).encode()).await;
     }
 
     /// Sends a command, signed by `key`.

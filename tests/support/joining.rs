@@ -21,22 +21,32 @@ use super::ports::free_port;
 use super::process::{Tidegate, pause_since, run};
 use super::site::{PATIENCE, operator_request};
 
-/// Returns the first trust bundle of a cloud at `address`, signed. It also trusts `more_artifact_keys`.
-pub fn signed_bundle(address: SocketAddr, keys: &Keys, more_artifact_keys: &[PublicKey]) -> String {
+/// Returns the first trust bundle of a cloud at `address`.
+pub fn first_bundle(address: SocketAddr, keys: &Keys) -> TrustBundle {
     let Uplink { tenant, cluster, .. } = Uplink::default();
     // Nothing listens there.
     let pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];
-    let bundle = TrustBundle {
+    TrustBundle {
         version: 1,
+        spare_version: 0,
+        spare_addresses: vec![address.to_string()],
+        epoch: 0,
         addresses: vec![address.to_string()],
         cas: Vec::new(),
         former_cas: Vec::new(),
         broker: BrokerAccess { pulsar, tenant, cluster, standby: Vec::new(), cas: Vec::new() },
         root_keys: vec![keys.root.public().clone()],
-        artifact_keys: [&[keys.artifact.public().clone()], more_artifact_keys].concat(),
+        artifact_keys: vec![keys.artifact.public().clone()],
         controller_keys: vec![keys.controller.public().clone()],
         release_keys: Vec::new(),
-    };
+        revoked: Vec::new(),
+    }
+}
+
+/// Returns that bundle, signed. It revokes the keys in `revoked`.
+pub fn signed_bundle(address: SocketAddr, keys: &Keys, revoked: &[PublicKey]) -> String {
+    let mut bundle = first_bundle(address, keys);
+    bundle.revoked = revoked.to_vec();
     bundle.to_envelope().signed_by(&keys.root).encode()
 }
 
@@ -50,8 +60,14 @@ pub fn join_section(dir: &Path, http: SocketAddr) -> String {
 
 /// Like [`Tidegate::start`], for a cloud that gateways can join.
 pub fn start_cloud(dir: &Path, config: &str) -> Tidegate {
+    start_cloud_revoking(dir, config, &[])
+}
+
+/// Like [`start_cloud`], with a trust bundle that revokes these keys.
+pub fn start_cloud_revoking(dir: &Path, config: &str, revoked: &[PublicKey]) -> Tidegate {
     let (file, http) = Tidegate::write_config("cloud", dir, config);
     fs::write(&file, fs::read_to_string(&file).unwrap() + &join_section(dir, http)).unwrap();
+    fs::write(dir.join("bundle.json"), signed_bundle(http, &Keys::usual(), revoked)).unwrap();
     Tidegate::start_with_file(Path::new(BINARY), "cloud", file, http)
 }
 
@@ -139,10 +155,10 @@ pub fn fake_token() -> String {
 }
 
 /// Like [`fake_token`], with other keys. The fake serves until the test program ends.
-pub fn fake_token_with(keys: &Keys, more_artifact_keys: &[PublicKey]) -> String {
+pub fn fake_token_with(keys: &Keys, revoked: &[PublicKey]) -> String {
     let listener = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let address = listener.local_addr().unwrap();
-    let bundle = signed_bundle(address, keys, more_artifact_keys);
+    let bundle = signed_bundle(address, keys, revoked);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let bundle = bundle.clone();

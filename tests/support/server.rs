@@ -111,6 +111,24 @@ impl Server {
         server
     }
 
+    /// Starts a copy of this stopped server on other ports, as its thief would. Its broker sends clients to itself.
+    pub fn stolen_copy(&self, keys: &[(&str, &str)]) -> Self {
+        let (dir, [port, api_port, local_port]) = (tempfile::tempdir().unwrap(), free_ports());
+        let copied = std::process::Command::new("cp").arg("-a").arg(self.path(".")).arg(dir.path()).status();
+        assert!(copied.unwrap().success());
+        let config = dir.path().join("cloud.toml");
+        for (key, port) in [("broker.tls_listen", port), ("broker.listen", local_port), ("http.listen", api_port)] {
+            set_key(&config, key, &format!("\"127.0.0.1:{port}\""));
+        }
+        set_key(&config, "broker.advertise", &format!("\"pulsar+ssl://{HOST}:{port}\""));
+        keys.iter().for_each(|(key, value)| set_key(&config, key, value));
+        let api = SocketAddr::from(([127, 0, 0, 1], api_port));
+        let process = Tidegate::start_with_file(Path::new(BINARY), "cloud", config, api);
+        let mut server = Self { process, port, api_port, local_port, said: self.said.clone(), dir };
+        server.wait_until("/readyz", |page| page["status"] == "ready");
+        server
+    }
+
     /// Sets a key such as `join.token_lifetime` to a TOML value such as `"\"6s\""`, for the next start. A key without
     /// a dot replaces an array of tables, as in `("lane", "[{ name = \"a\" }]")`.
     pub fn set(&self, key: &str, value: &str) {

@@ -15,7 +15,7 @@ use super::BINARY;
 use super::broker::Broker;
 use super::fake_cloud::FakeCloud;
 use super::gateway::{Gateway, GatewayBuilder};
-use super::joining::{Admission, fake_token, start_cloud};
+use super::joining::{Admission, fake_token, start_cloud_revoking};
 use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
@@ -83,22 +83,22 @@ impl Site {
     pub fn add_cloud(&mut self, CloudOptions { sink, control, models, revoked }: CloudOptions<'_>) {
         let dir = self.path(&format!("cloud-{}", self.clouds.len()));
         let public = |seed| key(seed).public().to_string();
-        let artifact_keys: Vec<_> = [ARTIFACT].into_iter().chain(revoked).map(public).collect();
-        let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().id().to_string()).collect();
+        let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().clone()).collect();
         let toml = format!(
             "[pulsar]\nservice = {:?}\nadmin = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n{sink}\n\n\
-             [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = {artifact_keys:?}\n\
-             revoked = {revoked:?}\n{control}\n\n[models]\ndir = {:?}\n{models}\n",
+             [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = [{:?}]\n\
+             {control}\n\n[models]\ndir = {:?}\n{models}\n",
             self.broker.service_url(),
             self.broker.admin_url(),
             self.tenant,
             dir.join("events"),
             self.path("controller.key"),
             public(ROOT),
+            public(ARTIFACT),
             dir.join("models"),
         );
-        self.clouds.push(start_cloud(&dir, &toml));
+        self.clouds.push(start_cloud_revoking(&dir, &toml, &revoked));
     }
 
     /// Prepares a gateway in the directory `name`. Its configuration ends within the `[uplink]` to this site.
@@ -111,6 +111,15 @@ impl Site {
     pub fn add_gateway(&mut self, name: &str, trial_timeout: &str, downlink: &str) {
         let token = if self.clouds.is_empty() { fake_token() } else { self.admission().token(&["plant-7"]) };
         self.gateways.push(self.new_gateway(name).join(&token).trial_timeout(trial_timeout).sections(downlink).start());
+    }
+
+    /// Runs `tidegate keys bundle` for the first cloud process, and expects success. Returns what it printed.
+    pub fn sign_bundle(&self, more: &[&str]) -> String {
+        let root = self.path("root.key").display().to_string();
+        let args = ["keys", "bundle", "--yes", "--key", &root, "--config", self.clouds[0].config()];
+        let (code, out, err) = run(Path::new(BINARY), &[&args[..], more].concat());
+        assert_eq!(code, 0, "{out}{err}");
+        out
     }
 
     /// Returns the way in through the first cloud process, once that is ready.

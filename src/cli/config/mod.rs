@@ -4,7 +4,6 @@ mod apply;
 mod check;
 mod diff;
 mod history;
-mod keyring;
 mod push;
 mod rollback;
 mod show;
@@ -47,9 +46,6 @@ pub enum ConfigCommand {
     /// Validate and sign a configuration document
     #[command(after_long_help = sign::AFTER)]
     Sign(sign::Args),
-    /// Create a signed list of trusted keys
-    #[command(after_long_help = keyring::AFTER)]
-    Keyring(keyring::Args),
     /// Verify a signed file as a gateway would
     #[command(after_long_help = verify::AFTER)]
     Verify(verify::Args),
@@ -75,7 +71,6 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Check(args) => check::run(args)?,
         ConfigCommand::Diff(args) => diff::run(args)?,
         ConfigCommand::Sign(args) => sign::run(args)?,
-        ConfigCommand::Keyring(args) => keyring::run(args)?,
         ConfigCommand::Verify(args) => verify::run(args)?,
         ConfigCommand::Push(args) => push::run(args)?,
         ConfigCommand::Apply(args) => apply::run(args)?,

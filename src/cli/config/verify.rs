@@ -14,40 +14,32 @@ use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Assignment, Command, DocumentRef, Envelope, PayloadKind, Rejection, TrustStore};
 
 pub(super) const AFTER: &str = "\
-Verifies the signature against the keys in the gateway's trust bundle and in --keyring, checks the
+Verifies the signature against the keys in the gateway's trust bundle, checks the
 expiry, and validates a document as that gateway would. It does not know which versions the gateway has already
 accepted.
 
   tidegate config verify press.signed --config edge.toml
-  tidegate config verify press.signed --config edge.toml --keyring keyring.signed
 
 Exit codes: 0 the gateway would accept the file; 64 it would reject it.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Signed document, keyring or assignment to verify
+    /// Signed document or assignment to verify
     file: PathBuf,
     /// Local configuration of the gateway, which lists the trusted keys
     #[arg(short, long, value_name = "FILE")]
     config: PathBuf,
-    /// Signed keyring that the gateway already has
-    #[arg(long, value_name = "FILE")]
-    keyring: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let env = service_env(Some(&args.config));
     let (local, _) = EdgeConfig::load(Some(&args.config), &env).map_err(CliError::usage)?;
-    let mut trust = TrustStore::new(&local.downlink)
+    let trust = TrustStore::new(&local.downlink)
         .map_err(|e| CliError::usage(format!("{}: invalid [downlink] section: {e}", args.config.display())))?;
-    if let Some(path) = &args.keyring {
-        trust = trust.with_keyring(envelope(path)?).map_err(|refusal| rejected(path, &refusal))?;
-    }
     let envelope = envelope(&args.file)?;
     let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
     let judged = match envelope.kind() {
         Some(PayloadKind::Config) => return document(args, &env, envelope, &trust, now),
-        Some(PayloadKind::Keyring) => keyring(envelope, &trust),
         Some(PayloadKind::Command) => command(envelope, &trust, &local.node.id, now),
         // `assignment()` rejects all other payload types.
         _ => assignment(envelope, &trust, &local.node.id, now),
@@ -86,11 +78,6 @@ fn document(
     // Writing to a string cannot fail.
     let _ = writeln!(out, "  signed by {}\n  sha256 {}", document.signer, document.sha256);
     Ok(out)
-}
-
-fn keyring(envelope: Envelope, trust: &TrustStore) -> Result<String, Rejection> {
-    let newer = trust.with_keyring(envelope)?;
-    Ok(format!("keyring, version {}, epoch {}", newer.keyring_version(), newer.epoch()))
 }
 
 fn assignment(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {

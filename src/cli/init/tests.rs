@@ -8,7 +8,7 @@ use clap::Parser;
 use super::staging::STAGING_DIR;
 use super::*;
 use crate::shared::server_files::first_certificate;
-use tidegate_fleet::artifact::Envelope;
+use tidegate_fleet::artifact::BundleChain;
 use tidegate_fleet::join::{JoinToken, TokenKind};
 
 #[derive(Parser)]
@@ -49,8 +49,9 @@ fn init_creates_a_consistent_server_for_names_and_ip_addresses() {
         assert_eq!(bundle::problems(&config), [""; 0]);
         assert!(config.join.required && config.http.anonymous_view == Some(false));
         let token = JoinToken::parse(&login, TokenKind::Operator).unwrap();
-        let bundle =
-            token.verify(&Envelope::decode(&fs::read(dir.path().join(BUNDLE_FILE)).unwrap()).unwrap()).unwrap();
+        let bundle = token
+            .verify(&BundleChain::decode(&fs::read_to_string(dir.path().join(BUNDLE_FILE)).unwrap()).unwrap())
+            .unwrap();
         assert_eq!(bundle.addresses, [format!("{host}:443"), token.address]);
         assert_eq!(bundle.broker.pulsar, [format!("pulsar+ssl://{host}:443")]);
         for private in ["offline-keys", "admin.token", "cloud/ca.key", "cloud/broker.secret", "cloud/join.secret"] {
@@ -138,7 +139,7 @@ fn trust_bundle_check_names_what_differs_from_configuration_or_certificate() {
     };
     assert!(found(&|c| c.pulsar.tenant.push('x')).contains("does not match pulsar.tenant"));
     assert!(found(&|c| c.control.artifact_keys.clear()).contains("does not match control.artifact_keys"));
-    assert!(found(&|c| c.control.root_keys.clear()).contains("keep its signer in control.root_keys"));
+    assert!(found(&|c| c.control.root_keys.clear()).contains("does not match control.root_keys"));
     assert!(found(&|c| c.broker.tls_listen = Some(([0; 4], 443).into())).contains("port of broker.tls_listen"));
     let foreign = found(&|c| c.tls = other.tls.clone());
     assert!(foreign.contains("no CA that issued") && foreign.contains("has the address a:6651"), "{foreign}");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use crate::shared::args::ConfigArgs;
-use crate::shared::bundle::{self, Changes, SignedBundle};
+use crate::shared::bundle::{self, Changes};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
 use crate::shared::local_process::LocalCloud;
@@ -19,24 +19,31 @@ use crate::shared::{authority, embedded};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::split_address;
-use tidegate_fleet::artifact::{CaCertificate, PublicKey, SecretKey, TrustBundle};
+use tidegate_fleet::artifact::chain::EPOCHS_PER_SPARE;
+use tidegate_fleet::artifact::{CaCertificate, KeyId, PublicKey, SecretKey, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
 The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
-This command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes.
-Before it signs, it shows each change that no option asked for, and waits for your answer. If none of the given keys
-has signed the previous bundle, it shows everything. Run it on the server, or on a copy of its configuration directory.
-No restart is needed.
+This command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes. A
+key that is no longer there is revoked for good. Before the command signs, it shows each change that no option asked
+for, and waits for your answer. If none of the given keys has signed a bundle in the file, it shows everything. Run it
+on the server, or on a copy of its configuration directory. Only a new controller key needs a restart.
 
   tidegate keys bundle --key root-1.key                 after a change of cloud.toml
+  tidegate keys bundle --key root-1.key --revoke 0123456789abcdef
   tidegate keys bundle --key root-1.key --new-ca
   tidegate keys bundle --address new.example:6651 --address new.example:8900
+  tidegate keys bundle --key root-2.key                 after a change of control.root_keys
 
-A gateway gets the bundle when it renews its credentials: at each start, after a third of join.token_lifetime, and
-when it cannot use the broker. Keep an old address reachable until all gateways have done so.
+Connected gateways get the bundle within a minute, and \"tidegate nodes\" shows which ones lack it. Every gateway also
+asks for it at each start and once a day. Keep an old address reachable until all gateways have the bundle.
 
-A join or login token names one root key, and works only while that key signs the bundle. Keep using the same key.";
+The second root key is the spare. Only it changes the root keys, and its bundles win over all that the first has
+signed. Gateways keep asking the addresses in its last bundle, so sign with it when you give an address up for good.
+
+A new controller key or the spare root starts a new epoch. Gateways then accept no earlier assignment, whatever its
+number, and get their current one again.";
 
 /// How long a running cloud may take to load a new certificate. It checks its files every two seconds.
 const RELOAD_MAX: Duration = Duration::from_secs(10);
@@ -64,6 +71,12 @@ pub struct Args {
     /// PEM file with the CA certificates of a server certificate that Tidegate did not issue
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// ID of a key to revoke, even if cloud.toml still lists it; can be repeated
+    #[arg(long, value_name = "KEY ID", value_parser = KeyId::parse)]
+    revoke: Vec<KeyId>,
+    /// Raise the epoch to at least this number, if "tidegate nodes" or the cloud's status asks for it
+    #[arg(long, value_name = "NUMBER")]
+    epoch: Option<u64>,
     /// Sign without asking, whatever the server's files say; not for a server that may have been broken into
     #[arg(long)]
     yes: bool,
@@ -92,14 +105,34 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
         cas: args.ca_file.as_deref().map(server_files::read_cas).transpose()?.unwrap_or_default(),
         pulsar: args.pulsar.iter().map(Address::to_string).collect(),
         standby: args.standby.clone(),
+        revoke: args.revoke.clone(),
     };
     let old = previous.as_ref().map(|signed| &signed.bundle);
     let mut new = bundle::next(&config, old, &changes)?;
+    if let Some(id) = args.revoke.iter().find(|id| new.revoked.iter().all(|key| key.id() != **id)) {
+        return Err(CliError::usage(format!("no trust bundle lists the key {id}; check the ID")));
+    }
+    let trusted = bundle::load_signed_by(&config, &keys);
+    let is_spare = keys.iter().any(|key| old.unwrap_or(&new).spare_roots().contains(key.public()));
     // With the time as its version, a bundle is also newer than those that a restored backup has lost.
-    new.version = new.version.max(now.timestamp_millis().unsigned_abs());
+    let now_ms = now.timestamp_millis().unsigned_abs();
+    if is_spare {
+        start_over(&mut new, trusted.as_ref(), now_ms);
+    } else {
+        new.version = new.version.max(now_ms);
+        if old.is_some_and(|old| old.controller_keys != new.controller_keys) {
+            new.epoch += 1;
+        }
+    }
+    new.epoch = new.epoch.max(args.epoch.unwrap_or(0));
+    if old.is_some_and(|old| new.root_keys.len() < old.root_keys.len().min(2)) {
+        return Err(CliError::usage(
+            "the bundle would have no spare root; list the new everyday root and then the spare in control.root_keys",
+        ));
+    }
     // Find every mistake before a file changes.
     bundle::sign(&config, &new, &keys)?;
-    confirm(args, &config, bundle::load_signed_by(&config, &keys).as_ref(), &new)?;
+    confirm(args, &config, trusted.as_ref(), &new)?;
     if args.new_ca {
         let [own] = &certificates[..] else {
             return Err(CliError::usage("--new-ca needs one certificate for [tls] and [broker]; name the same files"));
@@ -115,15 +148,36 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
     }
     bundle::save(&config, &new, &keys)?;
     bundle::problems(&config).iter().for_each(|problem| eprintln!("tidegate: warning: {problem}"));
-    if let Some(SignedBundle { signer, .. }) = previous.filter(|old| keys.iter().all(|key| *key.public() != old.signer))
-    {
-        eprintln!(
-            "tidegate: warning: the root key {} no longer signs the bundle, so no gateway can join and no operator can \
-             log in with an earlier token; create new tokens, or sign with that key too",
-            signer.id()
-        );
+    Ok(describe(&new) + &next_steps(old, &new))
+}
+
+/// Makes `new` a bundle of the spare root. It counts on from `trusted` alone, because a thief may have chosen the
+/// other versions.
+fn start_over(new: &mut TrustBundle, trusted: Option<&TrustBundle>, now_ms: u64) {
+    new.spare_version = now_ms.max(trusted.map_or(0, |own| own.spare_version + 1));
+    new.version = now_ms;
+    new.spare_addresses.clone_from(&new.addresses);
+    new.epoch = (new.epoch / EPOCHS_PER_SPARE + 1) * EPOCHS_PER_SPARE;
+}
+
+/// Says what the keys that `new` revokes leave to do.
+fn next_steps(old: Option<&TrustBundle>, new: &TrustBundle) -> String {
+    let Some(old) = old else { return String::new() };
+    let mut text = String::new();
+    for (keys, step) in [
+        (&old.controller_keys, "Restart every cloud process, so that it signs with the new controller key."),
+        (&old.artifact_keys, "Sign the documents, device lists and models of the revoked artifact key again."),
+        (&old.release_keys, "Gateways stop running the releases of the revoked release key. Publish them again."),
+        (
+            &old.root_keys,
+            "Replace the tokens that name the revoked root key: its thief can pose as the server to them.",
+        ),
+    ] {
+        if keys.iter().any(|key| new.revoked.contains(key)) {
+            text = text + "\n" + step;
+        }
     }
-    Ok(describe(&new))
+    text
 }
 
 /// Asks before anything is signed that only the server's files vouch for. `trusted` is the previous bundle, if a given
@@ -140,11 +194,18 @@ fn confirm(
         "broker" => !args.pulsar.is_empty() || config.is_embedded && !args.address.is_empty() && trusted.is_some(),
         "standby" => !args.pulsar.is_empty() || !args.standby.is_empty(),
         "broker's CAs" => config.is_embedded && args.ca_file.is_some(),
+        // The command itself raises the epoch. A file that none of the keys has signed could have any.
+        "epoch" => trusted.is_some_and(|old| args.epoch.is_some() || new.epoch <= old.epoch + EPOCHS_PER_SPARE),
         _ => false,
+    };
+    let revoked: Vec<String> = args.revoke.iter().map(ToString::to_string).collect();
+    let differs = |now: &[String], before: &[String]| {
+        let is_kept = |value: &&String| !revoked.contains(value);
+        now.iter().filter(is_kept).ne(before.iter().filter(is_kept))
     };
     let mut changes = String::new();
     for ((label, now), (_, before)) in rows(new).into_iter().zip(trusted.map(rows).unwrap_or_default()) {
-        if now != before && !is_asked_for(label) {
+        if differs(&now, &before) && !is_asked_for(label) {
             changes += &format!("  {label:16} [{}], was [{}]\n", now.join(", "), before.join(", "));
         }
     }
@@ -226,7 +287,7 @@ fn replace_ca(
 }
 
 /// Returns all that gateways take from `bundle`, with labels.
-fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 10] {
+fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 12] {
     let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect();
     let fingerprints = |cas: &[CaCertificate]| cas.iter().map(|ca| ca.fingerprint().into()).collect();
     let broker = &bundle.broker;
@@ -241,6 +302,8 @@ fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 10] {
         ("artifact keys", ids(&bundle.artifact_keys)),
         ("release keys", ids(&bundle.release_keys)),
         ("controller keys", ids(&bundle.controller_keys)),
+        ("revoked keys", ids(&bundle.revoked)),
+        ("epoch", vec![bundle.epoch.to_string()]),
     ]
 }
 
@@ -248,5 +311,8 @@ fn describe(bundle: &TrustBundle) -> String {
     let filled = rows(bundle).into_iter().filter(|(_, values)| !values.is_empty());
     let rows =
         filled.map(|(label, values)| format!("\n  {label:16} {}", values.join(", "))).collect::<Vec<_>>().concat();
-    format!("Signed trust bundle {}. Gateways get it when they next renew their credentials.{rows}", bundle.version)
+    format!(
+        "Signed trust bundle {}. \"tidegate nodes\" shows which gateways still lack it.{rows}",
+        bundle.full_version()
+    )
 }

@@ -60,7 +60,7 @@ pub enum KeysCommand {
     Device(DeviceArgs),
     /// List the certificates in a directory with their expiry dates
     List(ListArgs),
-    /// Create a key for signing documents, keyrings or assignments (see `tidegate config`)
+    /// Create a key for signing documents, trust bundles or assignments (see `tidegate config`)
     #[command(after_long_help = signing::AFTER)]
     Signing(signing::Args),
     /// Create or rotate the key that encrypts events on this gateway's disk

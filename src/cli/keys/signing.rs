@@ -12,7 +12,7 @@ Each key has one of three roles:
   artifact    signs documents; an operator keeps it, and the cloud must not have it
   controller  signs assignments, which say which gateway runs which document; the cloud keeps it
   release     signs the programs of an upgrade; the cloud must not have it
-  root        signs keyrings, which add and revoke the other keys; keep it in a safe
+  root        signs the trust bundle, which lists and revokes the other keys; keep it in a safe
 
 Configure two root keys on every gateway from the start, so that one can revoke the other remotely.
 
@@ -30,7 +30,7 @@ enum Role {
     Controller,
     /// Signs releases of Tidegate for `tidegate upgrade`
     Release,
-    /// Signs keyrings, which add and revoke the other keys
+    /// Signs the trust bundle, which lists and revokes the other keys
     Root,
 }
 

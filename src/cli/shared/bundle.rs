@@ -9,11 +9,10 @@ use super::server_certificate::ServerCertificate;
 use super::server_files::{covers, issuer_of, read_cas};
 use tidegate_common::security::certificates;
 use tidegate_config::CloudConfig;
-use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
-use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
+use tidegate_fleet::artifact::chain::CHAIN_BYTES_MAX;
 use tidegate_fleet::artifact::{
-    BrokerAccess, CaCertificate, Envelope, PayloadKind, PublicKey, SecretKey, TrustBundle, TrustStore,
+    BrokerAccess, BundleChain, CaCertificate, Envelope, KeyId, PublicKey, Rejection, SecretKey, TrustBundle,
 };
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
@@ -25,6 +24,8 @@ pub struct Changes {
     pub cas: Vec<CaCertificate>,
     pub pulsar: Vec<String>,
     pub standby: Vec<String>,
+    /// Keys to leave out, although `cloud.toml` lists them.
+    pub revoke: Vec<KeyId>,
 }
 
 pub struct SignedBundle {
@@ -41,45 +42,57 @@ fn file_of(config: &CloudConfig) -> Result<&Path, CliError> {
     })
 }
 
-/// Reads `join.bundle_file`, and verifies it with `control.root_keys`. Returns `None` if the file is empty.
-pub fn load(config: &CloudConfig) -> Result<Option<SignedBundle>, CliError> {
+fn read_chain(config: &CloudConfig) -> Result<BundleChain, CliError> {
     let file = file_of(config)?;
-    let bytes = read(file, ENVELOPE_BYTES_MAX)?;
-    let verified = (!bytes.is_empty()).then(|| verify(config, &bytes)).transpose();
-    verified.map_err(|reason| {
-        let (file, reason) = (file.display(), reason.split("; ").next().unwrap_or_default().to_owned());
-        CliError::usage(format!(
-            "cannot use join.bundle_file {file}: {reason}; restore the file, and keep its signer in control.root_keys"
-        ))
-    })
+    if !file.exists() {
+        return Ok(BundleChain::default());
+    }
+    BundleChain::decode(&String::from_utf8_lossy(&read(file, CHAIN_BYTES_MAX)?)).map_err(|why| unusable(file, &why))
 }
 
-/// Returns the bundle in `join.bundle_file` if one of `keys` has signed it. [`load`] proves less, because whoever can
-/// replace that file can often change `control.root_keys` too.
+fn unusable(file: &Path, why: &Rejection) -> CliError {
+    let why = why.to_string();
+    let reason = why.split("; ").next().unwrap_or_default();
+    CliError::usage(format!("cannot use join.bundle_file {}: {reason}; restore the file", file.display()))
+}
+
+/// Returns the newest bundle in `join.bundle_file`, or `None` if the file is empty.
+pub fn load(config: &CloudConfig) -> Result<Option<SignedBundle>, CliError> {
+    let (file, chain) = (file_of(config)?, read_chain(config)?);
+    if chain.envelopes().is_empty() {
+        return Ok(None);
+    }
+    let (bundle, signer) = chain.newest().map_err(|why| unusable(file, &why))?;
+    Ok(Some(SignedBundle { bundle, signer }))
+}
+
+/// Returns the last bundle in `join.bundle_file` that one of `keys` has signed. [`load`] proves less, because whoever
+/// can replace that file can sign it with root keys of their own.
 pub fn load_signed_by(config: &CloudConfig, keys: &[SecretKey]) -> Option<TrustBundle> {
-    let envelope = Envelope::decode(&read(file_of(config).ok()?, ENVELOPE_BYTES_MAX).ok()?).ok()?;
-    let verify =
-        |key: &SecretKey| TrustStore::of_root(key.public()).verify(envelope.clone(), PayloadKind::TrustBundle).ok();
-    TrustBundle::of(&keys.iter().find_map(verify)?).ok()
+    let roots: Vec<PublicKey> = keys.iter().map(|key| key.public().clone()).collect();
+    read_chain(config).ok()?.last_signed_by(&roots).ok()
 }
 
-fn verify(config: &CloudConfig, bytes: &[u8]) -> Result<SignedBundle, String> {
-    let roots = Downlink { root_keys: config.control.root_keys.clone(), ..Downlink::default() };
-    let trust = TrustStore::new(&roots).map_err(|e| e.to_string())?;
-    let envelope = Envelope::decode(bytes).map_err(|e| e.to_string())?;
-    let verified = trust.verify(envelope, PayloadKind::TrustBundle).map_err(|e| e.to_string())?;
-    let bundle = TrustBundle::of(&verified).map_err(|e| e.to_string())?;
-    let signer = bundle.root_keys.iter().find(|key| key.id() == verified.signer()).cloned();
-    Ok(SignedBundle { signer: signer.ok_or("it does not list its signer")?, bundle })
-}
-
-/// Returns `bundle` as the text of its file, after checking it as a gateway would.
+/// Returns the text of `join.bundle_file` with `bundle` as its newest, after checking it as a gateway would.
 pub fn sign(config: &CloudConfig, bundle: &TrustBundle, keys: &[SecretKey]) -> Result<String, CliError> {
-    if let Some(key) = keys.iter().map(SecretKey::public).find(|key| !bundle.root_keys.contains(key)) {
+    let previous = load(config)?.map(|signed| signed.bundle);
+    let is_root = |key: &PublicKey| previous.iter().chain([bundle]).any(|own| own.root_keys.contains(key));
+    if let Some(key) = keys.iter().map(SecretKey::public).find(|key| !is_root(key)) {
         return Err(CliError::usage(format!("the key {} is not in control.root_keys; pass a root key", key.id())));
     }
-    let text = keys.iter().fold(bundle.to_envelope(), Envelope::signed_by).encode() + "\n";
-    verify(config, text.as_bytes()).map_err(CliError::usage)?;
+    let envelope = keys.iter().fold(bundle.to_envelope(), Envelope::signed_by);
+    match &previous {
+        Some(previous) => previous.successor(&envelope),
+        None => TrustBundle::signed_by(&bundle.root_keys, &envelope),
+    }
+    .map_err(CliError::usage)?;
+    let mut chain = read_chain(config)?;
+    chain.push(envelope);
+    if chain.newest().is_err() {
+        return Err(CliError::usage("no token could name a root key of this bundle; also pass a new root with --key"));
+    }
+    let text = chain.encode();
+    BundleChain::decode(&text).map_err(CliError::usage)?;
     Ok(text)
 }
 
@@ -128,8 +141,11 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         Some(file) => vec![secret_key(file)?.public().clone()],
         None => previous.map(|old| old.controller_keys.clone()).unwrap_or_default(),
     };
-    Ok(TrustBundle {
+    let mut bundle = TrustBundle {
         version: previous.map_or(1, |old| old.version + 1),
+        spare_version: previous.map_or(0, |old| old.spare_version),
+        spare_addresses: previous.map_or(&addresses, |old| &old.spare_addresses).clone(),
+        epoch: previous.map_or(0, |old| old.epoch),
         addresses,
         cas,
         former_cas,
@@ -138,7 +154,24 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         artifact_keys: keys(&config.control.artifact_keys).map_err(CliError::usage)?,
         controller_keys,
         release_keys: keys(&config.control.release_keys).map_err(CliError::usage)?,
-    })
+        revoked: previous.map(|old| old.revoked.clone()).unwrap_or_default(),
+    };
+    revoke(&mut bundle, previous, &changes.revoke);
+    Ok(bundle)
+}
+
+/// Revokes the keys with these `ids` and those that only `previous` lists, and takes all revoked keys off the lists.
+fn revoke(bundle: &mut TrustBundle, previous: Option<&TrustBundle>, ids: &[KeyId]) {
+    let listed: Vec<PublicKey> = bundle.keys().cloned().collect();
+    for key in previous.into_iter().flat_map(TrustBundle::keys).chain(&listed) {
+        if (ids.contains(&key.id()) || !listed.contains(key)) && !bundle.revoked.contains(key) {
+            bundle.revoked.push(key.clone());
+        }
+    }
+    let TrustBundle { root_keys, artifact_keys, controller_keys, release_keys, revoked, .. } = bundle;
+    for keys in [root_keys, artifact_keys, controller_keys, release_keys] {
+        keys.retain(|key| !revoked.contains(key));
+    }
 }
 
 /// Returns where gateways renew their credentials, and where they deliver.

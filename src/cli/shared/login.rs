@@ -11,10 +11,10 @@ use super::error::CliError;
 use super::files::replace;
 use super::{http_agent, server_files};
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::{CaCertificate, Envelope, PayloadKind, PublicKey, TrustBundle, TrustStore};
+use tidegate_fleet::artifact::{BundleChain, CaCertificate, TrustBundle};
 use tidegate_fleet::join::{Greeting, MESSAGE_BYTES_MAX, PATH};
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// Maximum size of the saved file, enough for the CAs of a whole operating system.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -29,19 +29,18 @@ pub struct Login {
     pub token: String,
     /// If this is empty, the system's CAs verify the cloud.
     cas: Vec<CaCertificate>,
-    /// The keys that may sign a newer trust bundle. Empty if the operator named the CAs.
-    root_keys: Vec<PublicKey>,
-    bundle_version: u64,
+    /// The bundle that a newer one must follow from. `None` if the operator named the CAs.
+    bundle: Option<TrustBundle>,
 }
 
 impl Login {
     pub fn with_cas(url: String, token: String, cas: Vec<CaCertificate>) -> Self {
-        Self { format: FORMAT, url, token, cas, root_keys: Vec::new(), bundle_version: 0 }
+        Self { format: FORMAT, url, token, cas, bundle: None }
     }
 
     /// `bundle` must be verified.
     pub fn with_bundle(url: String, token: String, bundle: TrustBundle) -> Self {
-        Self { root_keys: bundle.root_keys, bundle_version: bundle.version, ..Self::with_cas(url, token, bundle.cas) }
+        Self { format: FORMAT, url, token, cas: bundle.cas.clone(), bundle: Some(bundle) }
     }
 
     /// Returns `None` if this user has not logged in.
@@ -79,7 +78,7 @@ impl Login {
     /// Takes over the CAs of a newer trust bundle, if the cloud has one that a known root key has signed.
     pub fn refreshed(self) -> Self {
         let Some(bundle) = self.newer_bundle() else { return self };
-        let newer = Self { cas: bundle.cas, bundle_version: bundle.version, ..self };
+        let newer = Self::with_bundle(self.url, self.token, bundle);
         if let Err(e) = newer.save() {
             eprintln!("tidegate: warning: {e}");
         }
@@ -88,19 +87,15 @@ impl Login {
 
     /// Ignores errors, because the command's own request reports them.
     fn newer_bundle(&self) -> Option<TrustBundle> {
-        if self.root_keys.is_empty() {
-            return None;
-        }
-        let envelope = fetch_bundle(&self.url, self.bundle_version).ok()??;
-        let verify = |root| TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle).ok();
-        let bundle = TrustBundle::of(&self.root_keys.iter().find_map(verify)?).ok()?;
-        (bundle.version > self.bundle_version).then_some(bundle)
+        let known = self.bundle.as_ref()?;
+        let chain = fetch_bundle(&self.url, &known.full_version()).ok()??;
+        Some(known.follow(&chain).bundle).filter(|newest| newest != known)
     }
 }
 
-/// Fetches the trust bundle from `url`, unless its version is at most `known`. The server is not verified, so the
-/// caller must verify the bundle.
-pub fn fetch_bundle(url: &str, known: u64) -> Result<Option<Envelope>, String> {
+/// Fetches the trust bundles from `url`, unless the newest has the version `known`. The server is not verified, so the
+/// caller must verify them.
+pub fn fetch_bundle(url: &str, known: &str) -> Result<Option<BundleChain>, String> {
     let tls = TlsConfig::builder().disable_verification(true).build();
     let agent = http_agent::builder(url).tls_config(tls).timeout_global(Some(BUNDLE_TIMEOUT)).build().new_agent();
     let response = agent.get(format!("{url}{PATH}?bundle={known}")).call().map_err(|e| e.to_string())?;
@@ -108,7 +103,7 @@ pub fn fetch_bundle(url: &str, known: u64) -> Result<Option<Envelope>, String> {
     let body = response.into_body().into_with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();
     let greeting: Greeting = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
         .map_err(|_| format!("it responded with {status} and no trust bundle"))?;
-    greeting.bundle.map(|text| Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())).transpose()
+    greeting.bundle.map(|text| BundleChain::decode(&text).map_err(|e| e.to_string())).transpose()
 }
 
 /// Returns the login's path according to the XDG Base Directory Specification, which ignores relative paths.

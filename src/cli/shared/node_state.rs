@@ -77,11 +77,14 @@ pub fn state(node: &Value) -> String {
     parts.extend(node["problems"].as_array().into_iter().flatten().map(|problem| text(problem, "summary")));
     parts.extend(model_failures(&node["models"]));
     parts.extend(upgrade_progress(&node["models"]));
-    if node["lacks_device_lists"] == true {
-        parts.push("lacks the newest device list".to_owned());
-    }
+    parts.extend(missing_updates(node));
     parts.extend(number_conflict(node));
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
+}
+
+fn missing_updates(node: &Value) -> impl Iterator<Item = String> {
+    let updates = [("lacks_trust_bundle", "trust bundle"), ("lacks_device_lists", "device list")];
+    updates.into_iter().filter(|(field, _)| node[field] == true).map(|(_, what)| format!("lacks the newest {what}"))
 }
 
 fn upgrade_progress(models: &Value) -> Option<String> {
@@ -113,7 +116,7 @@ fn number_conflict(node: &Value) -> Option<String> {
     let taken = &node["accepted"];
     let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
     let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-    let remedy = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
+    let remedy = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate keys bundle --help" };
     Some(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"))
 }
 

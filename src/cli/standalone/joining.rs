@@ -14,7 +14,7 @@ use tidegate_membership::{ContactError, InProcessCloud};
 pub struct OwnCloud(pub Control);
 
 impl InProcessCloud for OwnCloud {
-    fn greet(&self, version: u64) -> Result<Greeting, ContactError> {
+    fn greet(&self, version: &str) -> Result<Greeting, ContactError> {
         self.0.greet(version).map_err(|e| e.to_string().into())
     }
 

@@ -123,11 +123,6 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
-        ("POST", ["keyrings"]) => {
-            let ring = control.upload_keyring(body, by).await?;
-            let answer = json!({ "version": ring.version, "warnings": ring.warnings });
-            Ok(json_with_summary(status(!ring.already_stored), &answer, format!("keyring version {}", ring.version)))
-        }
         ("POST", ["rollouts"]) => {
             let order: RolloutRequest = parse_json(body)?;
             let (is_new, warnings) = Box::pin(control.create(&order, by)).await?;

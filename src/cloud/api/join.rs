@@ -22,8 +22,7 @@ pub async fn handle(
 ) -> Result<Response, Problem> {
     match (request.method, request.path) {
         ("GET", ["join"]) => {
-            let known = request.query.get("bundle").map_or(Ok(0), str::parse);
-            let known = known.map_err(|_| Problem::bad_request("the parameter bundle must be a version number"))?;
+            let known = request.query.get("bundle").unwrap_or_default();
             Ok(json(StatusCode::OK, &control.greet(known)?))
         }
         ("POST", ["join"]) => {

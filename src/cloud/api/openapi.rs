@@ -102,7 +102,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("POST /v1/nodes/{node}/set", "Changes a gateway's groups and labels", "SetRequest", "200 NodeChange"),
     (
         "GET /v1/join",
-        "Returns a challenge, and the trust bundle if it is newer than the given version",
+        "Returns a challenge, and the trust bundles unless the newest has the given version",
         "",
         "200 Greeting, 404",
     ),
@@ -160,7 +160,6 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "Envelope",
         "200 StoredDocument, 201 StoredDocument",
     ),
-    ("POST /v1/keyrings", "Stores a signed keyring", "Envelope", "200 StoredKeyring, 201 StoredKeyring"),
     ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 RolloutList"),
     ("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress", "", "200 Rollout"),
     (
@@ -227,7 +226,6 @@ untyped_bodies! {
     Answer { parts: Vec<AnswerPart> }
     AnswerText { text: Option<String>, error: Option<String> }
     StoredDeviceList { version: u64 }
-    StoredKeyring { version: u64, warnings: Vec<String> }
     RolloutList { items: Vec<RolloutView> }
     CreatedRollout { rollout: Option<RolloutView>, warnings: Vec<String> }
     RolloutActionResult { rollout: Option<RolloutView> }
@@ -248,7 +246,7 @@ fn schemas() -> Map<String, Value> {
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
-        StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
+        RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
         Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
         ReceiverList, crate::export::Progress,

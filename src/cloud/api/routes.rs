@@ -117,7 +117,6 @@ pub static ROUTES: &[Route] = &[
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },
     post("/v1/documents", ENVELOPE_BYTES_MAX),
-    change(Admin, "POST", "/v1/keyrings", BodyKind::Json(ENVELOPE_BYTES_MAX)),
     view("/v1/rollouts", &[]),
     view("/v1/rollouts/{rollout}", &[]),
     post("/v1/rollouts", NODE_LIST_BYTES_MAX),
@@ -208,7 +207,7 @@ mod tests {
             (Method::GET, "/v1/nodes/", 404),
             (Method::GET, "/v1/nodes/a/b", 404),
             (Method::GET, "/v2/nodes", 404),
-            (Method::GET, "/v1/keyrings", 405),
+            (Method::GET, "/v1/log/raise", 405),
             (Method::PUT, "/v1/rollouts", 405),
             (Method::GET, "/v1/nodes/%ff", 400),
         ] {

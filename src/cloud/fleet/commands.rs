@@ -140,6 +140,10 @@ impl Control {
                  process that has the key";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
+        self.follow_bundle();
+        if let Some(problem) = self.controller_key_problem() {
+            return Err(RequestError::Unavailable(problem));
+        }
         if !is_node(node) {
             let text = format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _");
             return Err(RequestError::Invalid(text));
@@ -170,7 +174,7 @@ impl Control {
         Ok((Timestamp::from_unix_ms(now_ms), Timestamp::from_unix_ms(now_ms.saturating_add(signed_millis(expires_in)))))
     }
 
-    async fn enqueue(&self, node: &str, envelope: &Envelope) -> Result<(), RequestError> {
+    pub(super) async fn enqueue(&self, node: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message =
             OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
         let topic = self.shard(&node.into()).commands_topic(&self.0.tenant, node);

@@ -397,7 +397,7 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
             }
             false => drop(watch.rejections.remove(&node)),
         }
-        // A keyring with a higher epoch invalidates the node's assignment, even one that it has already decided on.
+        // A trust bundle with a higher epoch invalidates the node's assignment, even one that it has already decided on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
         let is_due = state.rollouts.is_outstanding(&node) || is_past;
         if seen.number() < at {

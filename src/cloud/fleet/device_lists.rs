@@ -41,6 +41,7 @@ impl Control {
         self.require_read(DOCUMENTS, "the documents topic")?;
         let unsigned = |e| RequestError::Invalid(format!("the request body is not a signed device list: {e}"));
         let envelope = Envelope::decode(bytes).map_err(unsigned)?;
+        self.follow_bundle();
         let list = self.with(|state| state.documents.check_device_list(&envelope)).map_err(|why| match why {
             Rejection::DeviceListOlder { .. } => RequestError::Conflict(why.to_string()),
             _ => refused(why),

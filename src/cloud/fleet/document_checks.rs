@@ -99,7 +99,7 @@ impl Control {
     /// Verifies a stored document again, because keys may have changed since it was uploaded.
     async fn verified_document(&self, digest: TargetDigest) -> Result<(String, LayerDocument), RequestError> {
         let envelope = self.envelope(artifact(digest)).await.map_err(RequestError::Unavailable)?;
-        let trust = self.with(|state| state.documents.trust().clone());
+        let trust = self.trust();
         let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
         let text = verify_document((*envelope).clone(), &trust, Some(now)).map_err(|why| {
             let known = self.with(|state| state.documents.get(artifact(digest)).cloned());

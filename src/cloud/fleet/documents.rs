@@ -1,4 +1,4 @@
-//! Indexes the signed documents, the newest device lists and the newest keyring from the documents topic. [pure]
+//! Indexes the signed documents and the newest device lists from the documents topic. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,7 +8,9 @@ use tidegate_common::event::Timestamp;
 use tidegate_config::layers::{LayerDocument, Scope};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
 use tidegate_fleet::artifact::device_list::ListOwner;
-use tidegate_fleet::artifact::{DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
+use tidegate_fleet::artifact::{
+    DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustBundle, TrustStore, VerifiedPayload,
+};
 
 /// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
 pub const CACHED_MAX: usize = 100;
@@ -54,12 +56,14 @@ pub enum EnvelopeLocation {
     InTopic(EntryId),
 }
 
-/// Index of the signed configuration documents and trusted keys published to a Pulsar topic. Every process that has
+/// Index of the signed configuration documents and device lists published to a Pulsar topic. Every process that has
 /// read to the same position has the same state.
 #[derive(Default)]
 pub struct Documents {
     trust: TrustStore,
-    keyring: Option<Envelope>,
+    /// The revoked keys, as artifact keys. What they signed stays in the index after a restart, so that it can be
+    /// signed again. Uploads and gateways reject it.
+    former: TrustStore,
     known: BTreeMap<Sha256Digest, DocumentInfo>,
     order: VecDeque<Sha256Digest>,
     cached: VecDeque<(Sha256Digest, Arc<Envelope>)>,
@@ -79,8 +83,6 @@ pub enum DocumentUpdate {
     Document(Sha256Digest),
     /// A known document was stored again. Its new signatures replace the old ones.
     NewSignatures(Sha256Digest),
-    /// The list of trusted signing keys (the keyring) was updated to this version.
-    Keyring(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -93,27 +95,28 @@ pub struct UploadInfo {
 }
 
 impl Documents {
-    /// Creates an empty index that accepts documents and keyrings signed by the keys in `trust`.
+    /// Creates an empty index that accepts documents signed by the keys in `trust`.
     pub fn new(trust: TrustStore) -> Self {
         Self { trust, ..Self::default() }
     }
 
-    /// Verifies a signed configuration document or keyring and adds it to the index. Uses the same verification rules
-    /// as a gateway.
+    /// Trusts the keys of `bundle` from now on.
+    pub fn set_bundle(&mut self, bundle: &TrustBundle) {
+        self.trust = TrustStore::of_bundle(bundle);
+        self.former = TrustStore::of_artifact_keys(bundle.revoked.clone());
+    }
+
+    /// Verifies a signed configuration document or device list from the topic, and adds it to the index.
     pub fn apply(&mut self, bytes: &[u8], origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let envelope = Envelope::decode(bytes)
             .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;
-        if envelope.kind() == Some(PayloadKind::Keyring) {
-            self.trust = self.trust.with_keyring(envelope.clone())?;
-            self.keyring = Some(envelope);
-            return Ok(DocumentUpdate::Keyring(self.trust.keyring_version()));
-        }
         if envelope.kind() == Some(PayloadKind::DeviceList) {
-            let DeviceList { owner, version, .. } = self.check_device_list(&envelope)?;
+            let list = DeviceList::of(&self.verify_stored(&envelope, PayloadKind::DeviceList)?)?;
+            let DeviceList { owner, version, .. } = self.check_newer(list, &envelope)?;
             self.device_lists.insert(owner, StoredList { version, envelope });
             return Ok(DocumentUpdate::DeviceList);
         }
-        let verified = self.trust.verify(envelope.clone(), PayloadKind::Config)?;
+        let verified = self.verify_stored(&envelope, PayloadKind::Config)?;
         let unreadable = |why: String| Rejection::Document { why };
         let text = std::str::from_utf8(verified.payload())
             .map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
@@ -141,6 +144,15 @@ impl Documents {
     /// Verifies a device list, and that it is newer than the stored one. Of two concurrent changes, the first wins.
     pub fn check_device_list(&self, envelope: &Envelope) -> Result<DeviceList, Rejection> {
         let list = DeviceList::of(&self.trust.verify(envelope.clone(), PayloadKind::DeviceList)?)?;
+        self.check_newer(list, envelope)
+    }
+
+    fn verify_stored(&self, envelope: &Envelope, kind: PayloadKind) -> Result<VerifiedPayload, Rejection> {
+        let current = self.trust.verify(envelope.clone(), kind);
+        current.or_else(|why| self.former.verify(envelope.clone(), kind).map_err(|_| why))
+    }
+
+    fn check_newer(&self, list: DeviceList, envelope: &Envelope) -> Result<DeviceList, Rejection> {
         match self.device_lists.get(&list.owner) {
             Some(stored) if stored.version >= list.version && stored.envelope != *envelope => {
                 Err(Rejection::DeviceListOlder { version: list.version, accepted: stored.version })
@@ -208,13 +220,8 @@ impl Documents {
         self.known.values().map(|known| known.version).max().unwrap_or(0)
     }
 
-    /// Returns the trusted keys, with the newest keyring applied.
     pub fn trust(&self) -> &TrustStore {
         &self.trust
-    }
-
-    pub fn keyring(&self) -> Option<&Envelope> {
-        self.keyring.as_ref()
     }
 }
 
@@ -222,7 +229,7 @@ impl Documents {
 mod tests {
     use super::*;
     use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artifact::{Keyring, SecretKey};
+    use tidegate_fleet::artifact::SecretKey;
 
     fn key(n: u8) -> SecretKey {
         SecretKey::from_seed(&[n; 32]).unwrap()
@@ -265,25 +272,15 @@ mod tests {
     }
 
     #[test]
-    fn keyring_adds_and_revokes_trusted_keys() {
+    fn document_of_a_revoked_key_stays_in_the_index() {
         let mut documents = trusting(1, 9);
-        let ring = |version, artifact: Vec<u8>, revoked: Vec<u8>| Keyring {
-            version,
-            epoch: 0,
-            issued_at: Timestamp::from_unix_ms(0),
-            artifact_keys: artifact.into_iter().map(|n| key(n).public().clone()).collect(),
-            controller_keys: Vec::new(),
-            revoked: revoked.into_iter().map(|n| key(n).public().id()).collect(),
-            release_keys: Vec::new(),
-        };
+        let (artifact_keys, revoked) = (vec![key(2).public().clone()], vec![key(1).public().clone()]);
+        documents.set_bundle(&TrustBundle { artifact_keys, revoked, ..TrustBundle::example() });
         let text = "[document]\nversion = 1\n";
-        let envelope = ring(2, vec![2], vec![1]).to_envelope().signed_by(&key(9)).encode();
-        assert_eq!(documents.apply(envelope.as_bytes(), at(0)), Ok(DocumentUpdate::Keyring(2)));
-        assert!(matches!(documents.apply(signed(text, 1).as_bytes(), at(1)), Err(Rejection::RevokedKey { .. })));
-        assert!(documents.apply(signed(text, 2).as_bytes(), at(2)).is_ok());
-        let older = ring(1, vec![], vec![]).to_envelope().signed_by(&key(9)).encode();
-        assert!(matches!(documents.apply(older.as_bytes(), at(3)), Err(Rejection::KeyringOlder { .. })));
-        assert!(documents.keyring().is_some());
+        assert!(documents.apply(signed(text, 1).as_bytes(), at(0)).is_ok());
+        assert!(documents.trust().is_revoked(key(1).public().id()));
+        assert!(documents.apply(signed(text, 2).as_bytes(), at(1)).is_ok());
+        assert!(matches!(documents.apply(signed(text, 7).as_bytes(), at(2)), Err(Rejection::UnknownKey { .. })));
     }
 
     #[test]

@@ -25,6 +25,7 @@
 //!   The leader acts on reports only after it has read them all.
 
 mod answers;
+mod bundles;
 pub(crate) mod commands;
 mod controller;
 mod device_lists;
@@ -220,7 +221,6 @@ impl Control {
             release_keys: control.release_keys.clone(),
             // Listed only to give a precise error for a document that was signed with the controller key.
             controller_keys: key.iter().map(|key| key.public().to_string()).collect(),
-            revoked: control.revoked.clone(),
             ..Downlink::default()
         })?;
         if let Some(path) = &control.policy {
@@ -263,6 +263,7 @@ impl Control {
         }));
         tasks.spawn_contained("control readers", this.clone().read_topics(trust, tasks.stopping().clone()));
         this.spawn_leader_tasks(tasks);
+        tasks.spawn_contained("control trust bundle", bundles::run(this.clone(), tasks.stopping().clone()));
         metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
@@ -351,16 +352,10 @@ impl Control {
         }
     }
 
-    /// Returns the keys trusted to sign configurations and models. Fails until the latest key changes have been read
-    /// from Pulsar.
-    ///
-    /// The error text gives only the cause. The caller must say what is unavailable.
-    pub(crate) fn trust(&self) -> Result<TrustStore, String> {
-        match self.topic_state(DOCUMENTS) {
-            TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
-            TopicState::Reading => Err("it depends on the keyrings, which are still being read".to_owned()),
-            TopicState::Problem(why) => Err(format!("it depends on the keyrings, which cannot be read: {why}")),
-        }
+    /// Returns the trusted keys: those of the trust bundle, or those of `[control]` if there is no bundle.
+    pub(crate) fn trust(&self) -> TrustStore {
+        self.follow_bundle();
+        self.with(|state| state.documents.trust().clone())
     }
 
     fn now_ms(&self) -> u64 {

@@ -54,6 +54,8 @@ pub struct NodeView {
     clock_offset_ms: Option<i64>,
     /// Whether the gateway has not confirmed the newest device lists yet.
     lacks_device_lists: bool,
+    /// Whether the gateway last reported another trust bundle than the cloud has.
+    lacks_trust_bundle: bool,
     /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
@@ -244,6 +246,7 @@ impl NodeView {
             health: seen.and_then(|seen| seen.health.clone()),
             clock_offset_ms: seen.and_then(|seen| seen.clock_offset_ms),
             lacks_device_lists: state.lacks_device_lists(node),
+            lacks_trust_bundle: seen.is_some_and(|seen| state.lacks_trust_bundle(seen)),
             committed: seen.map(|seen| running(&seen.committed)),
             trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),
             models: ModelsView::of(assigned.as_ref(), seen),

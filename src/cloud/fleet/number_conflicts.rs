@@ -29,10 +29,10 @@ pub enum NumberConflict {
     Log,
     /// The gateway has seen an implausibly large update number. This suggests a stolen key or a forged report.
     ///
-    /// To recover, sign a new keyring with a higher epoch, which invalidates all earlier numbers.
+    /// To recover, sign a trust bundle with a higher epoch, which invalidates all earlier numbers.
     AnyLog,
-    /// The gateway has accepted an update that was authorized by a newer list of trusted keys than this cloud has.
-    Keyring,
+    /// The gateway has accepted an update of a higher epoch than this cloud's trust bundle has.
+    Epoch,
 }
 
 /// Summary of the gateways that reject this cloud's updates as outdated for the same reason.
@@ -59,7 +59,7 @@ impl ControlState {
             return None;
         }
         if taken.epoch > epoch {
-            return Some((NumberConflict::Keyring, taken));
+            return Some((NumberConflict::Epoch, taken));
         }
         let refuses = || {
             let assigned = self.rollouts.assignment(node).filter(|_| self.rollouts.is_outstanding(node));
@@ -120,14 +120,12 @@ impl ControlState {
             NumberConflict::AnyLog => format!(
                 "{who} accepted assignment {highest}, which no rollout log can reach. Either the report is forged or \
                  a controller key was stolen, and raising numbers does not help; if the gateway's status page shows \
-                 that number, create a new controller key and a keyring that revokes the old one: tidegate config \
-                 keyring --epoch {} (see --help)",
+                 that number, replace the controller key and run: tidegate keys bundle --epoch {}",
                 epoch.saturating_add(1)
             ),
-            NumberConflict::Keyring => format!(
-                "{who} accepted assignment {highest}, but this cloud's newest keyring has epoch {epoch}, so its \
-                 assignments are rejected; push a keyring with epoch {} or higher to this cloud (tidegate config \
-                 keyring --push)",
+            NumberConflict::Epoch => format!(
+                "{who} accepted assignment {highest}, but this cloud's trust bundle has epoch {epoch}, so its \
+                 assignments are rejected; if the server was restored, run: tidegate keys bundle --epoch {}",
                 highest.epoch
             ),
         }
@@ -137,21 +135,15 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::documents::UploadInfo;
     use crate::fleet::registry::LogContext;
     use crate::fleet::rollout::{Author, Event, EventKind, TargetDigest};
-    use crate::topics::EntryId;
-    use tidegate_common::event::Timestamp;
-    use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artifact::{Keyring, SecretKey, TrustStore};
+    use tidegate_fleet::artifact::TrustBundle;
 
     struct Site(ControlState);
 
     impl Site {
         fn new() -> Self {
-            let root = SecretKey::from_seed(&[9; 32]).unwrap();
-            let own = Downlink { root_keys: vec![root.public().to_string()], ..Downlink::default() };
-            Self(ControlState::new(TrustStore::new(&own).unwrap()))
+            Self(ControlState::default())
         }
 
         fn event(&mut self, what: EventKind) {
@@ -166,20 +158,8 @@ mod tests {
             self.0.fleet.apply(serde_json::from_str(&text).unwrap(), 0, LogContext::default()).unwrap();
         }
 
-        fn keyring(&mut self, version: u64, epoch: u64) {
-            let root = SecretKey::from_seed(&[9; 32]).unwrap();
-            let keyring = Keyring {
-                version,
-                epoch,
-                issued_at: Timestamp::from_unix_ms(0),
-                artifact_keys: vec![],
-                controller_keys: vec![],
-                revoked: vec![],
-                release_keys: Vec::new(),
-            };
-            let text = keyring.to_envelope().signed_by(&root).encode();
-            let origin = UploadInfo { position: EntryId { ledger: 0, entry: version }, by: String::new(), at_ms: 0 };
-            self.0.apply_document(Some(text.as_bytes()), origin).unwrap();
+        fn bundle(&mut self, version: u64, epoch: u64) {
+            self.0.documents.set_bundle(&TrustBundle { version, epoch, ..TrustBundle::example() });
         }
 
         fn found(&self) -> Vec<(NumberConflict, usize, u64, String)> {
@@ -231,13 +211,13 @@ mod tests {
         assert_eq!(site.found(), [(NumberConflict::AnyLog, 1, 9_007_199_254_740_991, "d".to_owned())]);
         let text = site.0.explain(&site.0.number_conflicts(CONFLICT_GRACE_MS)[0]);
         assert!(text.contains("--epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
-        site.keyring(1, 1);
+        site.bundle(1, 1);
         assert_eq!(site.found(), []);
 
-        // The reverse case: the documents were lost, along with the keyring.
+        // The reverse case: the server was restored with an older bundle.
         site.says("e", r#""accepted":{"epoch":2,"number":1},"#, 0);
-        assert_eq!(site.found(), [(NumberConflict::Keyring, 1, 1, "e".to_owned())]);
-        site.keyring(2, 2);
+        assert_eq!(site.found(), [(NumberConflict::Epoch, 1, 1, "e".to_owned())]);
+        site.bundle(2, 2);
         assert_eq!(site.found(), []);
     }
 }

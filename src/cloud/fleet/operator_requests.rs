@@ -9,7 +9,6 @@ use serde::Deserialize;
 use super::number_conflicts::NumberConflict;
 use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use super::state::{is_node, target};
-use super::trust_check::would_revoke_own_key;
 use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::topics::OutgoingMessage;
 use tidegate_common::event::Timestamp;
@@ -68,13 +67,6 @@ pub struct UploadResult {
     /// The version from the `[document]` section.
     pub version: u64,
     /// Whether the document was already stored with the same signatures.
-    pub already_stored: bool,
-    pub warnings: Vec<String>,
-}
-
-#[derive(Debug)]
-pub struct KeyringResult {
-    pub version: u64,
     pub already_stored: bool,
     pub warnings: Vec<String>,
 }
@@ -213,7 +205,7 @@ impl Control {
             ))
         })?;
         let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
-        let trust = self.with(|state| state.documents.trust().clone());
+        let trust = self.trust();
         let document = verify_document(envelope.clone(), &trust, Some(now)).map_err(refused)?;
         let warnings = self.check_alone(document.text.clone()).await?;
         let same_version = self.with(|state| {
@@ -236,41 +228,7 @@ impl Control {
         Ok(uploaded)
     }
 
-    /// Stores a signed list of trusted keys, unless it removes this cloud's own signing key. Returns warnings about
-    /// configurations and models that gateways would then reject.
-    pub async fn upload_keyring(&self, bytes: &[u8], by: &str) -> Result<KeyringResult, RequestError> {
-        self.require_read(DOCUMENTS, "the documents topic")?;
-        let envelope = Envelope::decode(bytes).map_err(|e| {
-            RequestError::Invalid(format!(
-                "the request body is not a signed keyring: {e}; create one with \"tidegate config keyring\""
-            ))
-        })?;
-        let trust = self.with(|state| state.documents.trust().clone());
-        let newer = trust.with_keyring(envelope.clone()).map_err(refused)?;
-        let (version, now) = (newer.keyring_version(), Timestamp::from_unix_ms(self.0.clock.unix_ms()));
-        let warnings = self.with(|state| {
-            let documents = state.rejected_under(&newer, now).into_iter();
-            documents.chain(state.model_signer_warning(&newer)).collect()
-        });
-        let already_stored = version == trust.keyring_version();
-        let own =
-            self.0.key.as_ref().map(|key| key.public().id()).filter(|own| would_revoke_own_key(*own, &trust, &newer));
-        if let Some(own) = own.filter(|_| !already_stored) {
-            return Err(RequestError::Conflict(format!(
-                "the keyring removes {own}, this cloud's controller key, so gateways would reject their assignments; \
-                 first push a keyring with both keys, then switch every cloud process to the new key \
-                 (control.controller_key), then push this keyring. If the old key was stolen, push it with a higher \
-                 epoch (--epoch {}) and switch to the new key immediately",
-                trust.epoch().saturating_add(1)
-            )));
-        }
-        if !already_stored {
-            self.store_envelope("keyring".to_owned(), by, &envelope).await?;
-        }
-        Ok(KeyringResult { version, already_stored, warnings })
-    }
-
-    /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
+    /// Writes a signed document or device list to the documents topic, and waits until this process has read it back.
     pub(super) async fn store_envelope(&self, key: String, by: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message = OutgoingMessage { key, properties: vec![(BY, by.to_owned())], payload: envelope.encode().into() };
         self.0.documents.write(message, AppendError::NotReadBack).await?.map_err(RequestError::Conflict)

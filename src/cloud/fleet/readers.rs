@@ -131,6 +131,7 @@ impl Control {
     /// broker has lost what was read.
     pub(super) async fn read_topics(self, trust: TrustStore, stop: CancellationToken) {
         loop {
+            self.follow_bundle();
             let session = Session { control: self.clone(), stop: stop.child_token(), changed: Notify::new() };
             session.stop.run_until_cancelled(session.run()).await;
             if stop.is_cancelled() {
@@ -203,7 +204,7 @@ impl Control {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "skipping an invalid document, device list or keyring read from Pulsar");
+            tracing::warn!(reason = %refusal, "skipping an invalid document or device list read from Pulsar");
         }
         if !shared.is_leader {
             shared.state.to_send.clear();

@@ -417,7 +417,7 @@ impl ReportedState {
     ///
     /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
     ///
-    /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
+    /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
         let report =
             |number, verdict, reason| rollout::NodeVerdict { node: node.clone(), number, model: None, verdict, reason };

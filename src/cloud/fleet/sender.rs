@@ -218,20 +218,23 @@ impl Control {
         documents: Vec<Envelope>,
     ) -> Result<Option<(u64, OutgoingMessage)>, String> {
         let Some(key) = &self.0.key else { return Ok(None) };
+        if let Some(problem) = self.controller_key_problem() {
+            return Err(problem);
+        }
         if self.with(|state| state.rollouts.assignment(node)).as_ref() != Some(assigned) {
             // The change has already queued another write.
             return Ok(None);
         }
-        let (references, keyring, epoch) = self.with(|state| {
+        let (references, epoch) = self.with(|state| {
             let reference = |sha256| {
                 let known = state.documents.get(sha256).ok_or_else(|| format!("unknown document {sha256}"))?;
                 Ok(DocumentRef { sha256, version: known.version })
             };
             let references: Result<Vec<_>, String> = assigned.stack.documents().map(artifact).map(reference).collect();
-            (references, state.documents.keyring().cloned(), state.documents.trust().epoch())
+            (references, state.documents.trust().epoch())
         });
         let assignment = sign(node, assigned, (epoch, references?), key);
-        let message = InboxMessage { keyring, assignment, documents }.encode();
+        let message = InboxMessage { assignment, documents }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(
                 "the inbox message for {node} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
@@ -267,7 +270,7 @@ impl Control {
 /// Signs a gateway's desired configuration and models.
 ///
 /// The output is deterministic, so the gateway can recognize a resent message as a duplicate. It depends only on the
-/// log and the newest keyring. A keyring with a higher epoch makes the same assignment newer than any that the node has
+/// log and the trust bundle's epoch. A higher epoch makes the same assignment newer than any that the node has
 /// accepted.
 fn sign(
     node: &NodeId,

@@ -58,7 +58,7 @@ pub struct ApplyResult {
 }
 
 impl ControlState {
-    /// Creates an empty state that accepts documents and keyrings signed by the keys in `trust`.
+    /// Creates an empty state that accepts documents signed by the keys in `trust`.
     pub fn new(trust: TrustStore) -> Self {
         Self { documents: Documents::new(trust), ..Self::default() }
     }
@@ -103,14 +103,13 @@ impl ControlState {
         ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
-    /// Stores an uploaded configuration document or keyring, and queues the affected gateways for an update.
+    /// Stores an uploaded configuration document or device list, and queues the affected gateways for an update.
     ///
-    /// A new keyring affects all managed gateways. New signatures on a document affect the gateways assigned to it,
+    /// New signatures on a document affect the gateways assigned to it,
     /// which may have rejected the old signatures.
     pub fn apply_document(&mut self, payload: Option<&[u8]>, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
         match stored {
-            DocumentUpdate::Keyring(_) => self.to_send.extend(self.rollouts.assigned().cloned()),
             DocumentUpdate::NewSignatures(sha256) => {
                 let (rollouts, given) = (&self.rollouts, target(sha256));
                 let has = |node: &&NodeId| {

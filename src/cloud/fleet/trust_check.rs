@@ -1,4 +1,4 @@
-//! Finds documents and models in use that gateways would reject, under the current keyring or a new one. [pure]
+//! Finds documents and models in use that gateways would reject. [pure]
 
 use std::collections::BTreeSet;
 
@@ -6,33 +6,17 @@ use super::documents::DocumentInfo;
 use super::rollout::{RolloutId, TargetDigest};
 use super::state::{ControlState, artifact};
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
+use tidegate_fleet::artifact::{Role, TrustStore};
 use tidegate_fleet::release;
 
 /// Maximum number of documents listed in a warning. Further ones are only counted.
 const NAMED_MAX: usize = 5;
 
-/// Returns whether key `id` is trusted to sign documents and models, and has not been revoked.
-fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
-    !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
-}
-
-/// Returns whether the key set `newer` drops this cloud's own signing key. Gateways would then reject all messages from
-/// this cloud.
-///
-/// Dropping the key is harmless if the epoch also increases. All assignments are then sent again, signed with the next
-/// key.
-pub fn would_revoke_own_key(key_id: KeyId, before: &TrustStore, newer: &TrustStore) -> bool {
-    // The cloud trusts its own key even without a keyring, so a keyring that names it adds a second occurrence.
-    let named = |trust: &TrustStore| trust.keys(Role::Controller).filter(|key| key.id() == key_id).count();
-    newer.epoch() == before.epoch() && (newer.is_revoked(key_id) || named(newer) < named(before))
-}
-
 /// Returns an error message if gateways would reject this configuration document on delivery, because its signer is
 /// untrusted or it has expired.
 fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) -> Option<String> {
     let DocumentInfo { sha256, version, signer, expires, .. } = known;
-    if !known.keys.iter().any(|id| is_trusted_signer(trust, *id)) {
+    if !known.keys.iter().any(|id| trust.trusts(Role::Artifact, *id)) {
         return Some(format!(
             "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
              sign the same text and version with another key, and push it again"
@@ -46,11 +30,12 @@ fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) ->
 }
 
 impl ControlState {
-    /// Returns a warning for each configuration in use that gateways would reject with the keys in `trust`.
+    /// Returns a warning for each configuration in use that no trusted key has signed.
     ///
     /// Configurations kept for rollback are checked too.
-    pub fn rejected_under(&self, trust: &TrustStore, now: Timestamp) -> Vec<String> {
-        self.rejection_warnings(self.node_documents(), trust, now)
+    pub fn untrusted_documents(&self) -> Vec<String> {
+        // Nothing has expired at that time.
+        self.rejection_warnings(self.node_documents(), self.documents.trust(), Timestamp::from_unix_ms(0))
     }
 
     /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
@@ -71,7 +56,7 @@ impl ControlState {
     pub fn model_signer_warning(&self, newer: &TrustStore) -> Option<String> {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());
-        let gone = signers.find(|id| is_trusted_signer(before, *id) && !is_trusted_signer(newer, *id))?;
+        let gone = signers.find(|id| before.trusts(Role::Artifact, *id) && !newer.trusts(Role::Artifact, *id))?;
         let assigned = self.rollouts.assigned().filter_map(|node| self.rollouts.assignment(node));
         let models = assigned.flat_map(|assigned| assigned.models).map(|model| model.name.to_string());
         let models = models.filter(|name| !release::is_reserved(name));
@@ -113,7 +98,7 @@ mod tests {
     use crate::topics::EntryId;
     use tidegate_config::edge::Downlink;
     use tidegate_fleet::artifact::model::ModelName;
-    use tidegate_fleet::artifact::{self, Envelope, Keyring, Mode, ModelAssignment, PayloadKind, SecretKey};
+    use tidegate_fleet::artifact::{self, Envelope, Mode, ModelAssignment, PayloadKind, SecretKey, TrustBundle};
 
     const ROOT: u8 = 9;
 
@@ -121,17 +106,9 @@ mod tests {
         SecretKey::from_seed(&[n; 32]).unwrap()
     }
 
-    fn keyring(version: u64, artifact: &[u8], revoked: &[u8]) -> Envelope {
-        let keyring = Keyring {
-            version,
-            epoch: 0,
-            issued_at: Timestamp::from_unix_ms(0),
-            artifact_keys: artifact.iter().map(|n| key(*n).public().clone()).collect(),
-            controller_keys: Vec::new(),
-            revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
-            release_keys: Vec::new(),
-        };
-        keyring.to_envelope().signed_by(&key(ROOT))
+    fn bundle(artifact: &[u8], revoked: &[u8]) -> TrustBundle {
+        let keys = |seeds: &[u8]| seeds.iter().map(|n| key(*n).public().clone()).collect();
+        TrustBundle { artifact_keys: keys(artifact), revoked: keys(revoked), ..TrustBundle::example() }
     }
 
     fn order(state: &mut ControlState, what: EventKind) {
@@ -164,70 +141,38 @@ mod tests {
     #[test]
     fn document_signed_only_by_revoked_key_is_flagged_until_signed_again() {
         let (mut state, unsigned) = assigned("", &[1]);
-        let now = Timestamp::from_unix_ms(0);
-        assert_eq!(state.rejected_under(state.documents.trust(), now), [""; 0]);
-        let next = keyring(1, &[2], &[1]);
-        let newer = state.documents.trust().with_keyring(next.clone()).unwrap();
-        let refused = state.rejected_under(&newer, now);
+        assert_eq!(state.untrusted_documents(), [""; 0]);
+        state.documents.set_bundle(&bundle(&[2], &[1]));
+        let refused = state.untrusted_documents();
         assert!(refused.len() == 1 && refused[0].contains("document version 3 "), "{refused:?}");
-        store(&mut state, &next);
 
         state.to_send.clear();
         store(&mut state, &unsigned.signed_by(&key(2)));
-        assert_eq!(state.rejected_under(&newer, now), [""; 0]);
+        assert_eq!(state.untrusted_documents(), [""; 0]);
         assert!(state.to_send.contains(&NodeId::from("press-7")), "its inbox has the old signature");
     }
 
     #[test]
     fn trust_check_accepts_cosigned_document_and_flags_expired_one() {
         let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
-        let newer = state.documents.trust().with_keyring(keyring(1, &[2], &[1])).unwrap();
-        let at = |text: &str| state.rejected_under(&newer, Timestamp::parse(text).unwrap());
+        let newer = TrustStore::of_bundle(&bundle(&[2], &[1]));
+        let at = |text: &str| state.rejection_warnings(state.node_documents(), &newer, Timestamp::parse(text).unwrap());
         assert_eq!(at("2026-12-31T23:59:59Z"), [""; 0]);
         assert!(at("2027-01-01T00:00:00Z")[0].contains("expired at 2027-01-01"));
     }
 
     #[test]
-    fn trust_check_detects_keyring_that_locks_out_the_cloud() {
-        let (own, next) = (key(5), key(6));
-        let downlink = Downlink {
-            root_keys: vec![key(ROOT).public().to_string()],
-            controller_keys: vec![own.public().to_string()],
-            ..Downlink::default()
-        };
-        let alone = TrustStore::new(&downlink).unwrap();
-        let with = |before: &TrustStore, version: u64, epoch: u64, named: &[&SecretKey], revoked: &[&SecretKey]| {
-            let keyring = Keyring {
-                version,
-                epoch,
-                issued_at: Timestamp::from_unix_ms(0),
-                artifact_keys: Vec::new(),
-                controller_keys: named.iter().map(|key| key.public().clone()).collect(),
-                revoked: revoked.iter().map(|key| key.public().id()).collect(),
-                release_keys: Vec::new(),
-            };
-            before.with_keyring(keyring.to_envelope().signed_by(&key(ROOT))).unwrap()
-        };
-        let silences = |before: &TrustStore, newer: &TrustStore| would_revoke_own_key(own.public().id(), before, newer);
-        let both = with(&alone, 1, 0, &[&own, &next], &[]);
-        assert!(!silences(&alone, &both) && !silences(&alone, &with(&alone, 1, 0, &[&next], &[])));
-        assert!(silences(&alone, &with(&alone, 1, 0, &[&next], &[&own])));
-        assert!(silences(&both, &with(&both, 2, 0, &[&next], &[])), "gateways may have it from the keyring alone");
-        assert!(!silences(&both, &with(&both, 2, 1, &[&next], &[&own])));
-    }
-
-    #[test]
     fn removing_possible_model_signing_key_warns_about_assigned_models() {
         let (mut state, _) = assigned("", &[1]);
-        let with = |state: &ControlState, ring: Envelope| state.documents.trust().with_keyring(ring).unwrap();
-        assert_eq!(state.model_signer_warning(&with(&state, keyring(1, &[], &[1]))), None, "there are none");
+        let with = |artifact: &[u8], revoked: &[u8]| TrustStore::of_bundle(&bundle(artifact, revoked));
+        assert_eq!(state.model_signer_warning(&with(&[], &[1])), None, "there are none");
         let name = ModelName::parse("press").unwrap();
         let model = ModelAssignment { name, version: 7, digest: artifact::Sha256Digest::of(b"7"), mode: Mode::Active };
         order(
             &mut state,
             EventKind::ModelAssigned { nodes: vec![NodeId::from("press-7")], model, reason: String::new() },
         );
-        assert_eq!(state.model_signer_warning(&with(&state, keyring(1, &[2], &[]))), None, "no key goes");
-        assert!(state.model_signer_warning(&with(&state, keyring(1, &[2], &[1]))).unwrap().contains("(press)"));
+        assert_eq!(state.model_signer_warning(&with(&[1, 2], &[])), None, "no key goes");
+        assert!(state.model_signer_warning(&with(&[2], &[1])).unwrap().contains("(press)"));
     }
 }

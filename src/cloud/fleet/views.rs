@@ -232,14 +232,15 @@ pub struct StatusView {
     /// Number of nodes that are online.
     present: usize,
     documents: usize,
-    keyring: u64,
+    /// Version of the trust bundle, or null if gateways cannot join.
+    bundle: Option<String>,
     /// Number of events read from the rollout log.
     ///
     /// No update sent to a gateway has a higher sequence number.
     log: u64,
     /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,
-    keyring_epoch: u64,
+    bundle_epoch: u64,
     /// Gateways that reject updates as outdated, because they have seen a higher update number than this cloud has
     /// issued.
     ahead: Vec<ConflictGroup>,
@@ -257,6 +258,7 @@ impl Control {
     /// Returns a page of the nodes that have reported, have an assignment or are listed in the keys topic,
     /// ordered by name.
     pub fn nodes(&self, filter: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
+        self.follow_bundle();
         let (now, present) = (self.now_ms(), self.present_ms());
         let after = after.map(NodeId::from);
         self.with(|state| {
@@ -284,6 +286,7 @@ impl Control {
     }
 
     pub fn node(&self, name: &str) -> Option<NodeView> {
+        self.follow_bundle();
         let node = NodeId::from(name);
         self.with(|state| state.is_known(&node).then(|| NodeView::of(state, &node, self.now_ms(), self.present_ms())))
     }
@@ -386,6 +389,8 @@ impl Control {
     }
 
     pub fn status(&self) -> StatusView {
+        self.follow_bundle();
+        let key_problem = self.controller_key_problem();
         let (now, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();
         let (epoch, lead) = shared.state.rollouts.leader();
@@ -398,6 +403,7 @@ impl Control {
                 .flatten()
                 .cloned(),
         );
+        let problems = problems.chain(key_problem).chain(shared.state.untrusted_documents());
         let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.is_leader);
         let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
@@ -408,11 +414,11 @@ impl Control {
             nodes: shared.state.fleet.len(),
             present: shared.state.fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count(),
             documents: shared.state.documents.newest_first().count(),
-            keyring: shared.state.documents.trust().keyring_version(),
+            bundle: shared.state.documents.trust().bundle_version().map(str::to_owned),
             log: shared.state.rollouts.index(),
             to_send: shared.state.to_send.len(),
             log_id: shared.state.rollouts.log().map(str::to_owned),
-            keyring_epoch: shared.state.documents.trust().epoch(),
+            bundle_epoch: shared.state.documents.trust().epoch(),
             problems: problems.chain(ahead.iter().map(|group| shared.state.explain(group))).collect(),
             ahead,
             reading: !is_read,

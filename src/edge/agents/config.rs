@@ -116,6 +116,8 @@ pub struct ConfigAgent<G: Reconfigurable> {
     versions: VecDeque<(trial::DocumentDigest, u64)>,
     /// A control message from the cloud that could not be written to disk, and when to retry it.
     pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
+    /// The newest control message, if it was rejected. The next trust bundle may make it valid.
+    rejected_message: Option<control_messages::PendingInboxMessage>,
     /// Sequence number of the next commit or revert to log. Prevents duplicate log lines.
     next_decision: u64,
     last_rejection: Option<status::RejectionStatus>,
@@ -192,6 +194,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
         let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
         let ((requests, requests_rx), node) = (mpsc::channel(1), input.local.config().node.id.clone());
+        let offers = membership.clone();
         let receiver = CommandReceiver {
             commands: commands.clone(),
             node,
@@ -199,6 +202,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             trust: trust.subscribe(),
             rejected,
             requests,
+            offer_bundle: Box::new(move |envelope| offers.offer_bundle(envelope)),
         };
         tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, tasks.stopping().clone()));
         let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
@@ -233,6 +237,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             offered: None,
             versions: VecDeque::new(),
             pending_message: None,
+            rejected_message: None,
             next_decision: decided_from,
             last_rejection: None,
             inputs: results_tx,
@@ -292,7 +297,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
                 () = links.duplicate_identity_found() => self.reporter.request_presence(),
-                () = membership.changed() => self.joined_change = Some(joined::JoinedChange::Settings),
+                () = membership.changed() => self.handle_joined_change().await,
                 Some(()) = hang_up.recv() => {
                     sd_notify::reloading();
                     self.reload_local_config().await;

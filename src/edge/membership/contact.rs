@@ -7,12 +7,12 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::exchange::{Connection, ContactError, InProcessCloud, TrustedConnection};
-use super::state::{Outcome, PREDECESSORS_MAX, State};
+use super::state::{BundleError, Outcome, PREDECESSORS_MAX, State};
 use super::store::{Store, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::agent::store::peek_keyring;
+use tidegate_fleet::artifact::BundleChain;
 use tidegate_fleet::join::{Credentials, JoinReply};
 
 /// Maximum number of requests in one contact: the gateway's key, each former one, and the new key of a rename.
@@ -37,8 +37,25 @@ pub struct Contact<'a> {
 impl Contact<'_> {
     /// Joins or renews. After an error, `state` may have changes that are not saved, such as a new bundle.
     pub async fn run(&mut self, state: &mut State) -> Result<Outcome, ContactError> {
+        let mut answered = None;
+        let result = self.exchange(state, &mut answered).await;
+        let known = state.bundle_version();
+        // Without an answer, all addresses have been asked.
+        for address in answered.map(|answered| state.spare_addresses(&answered)).unwrap_or_default() {
+            if let Err(error) = self.connect_to(&address, state).await {
+                tracing::debug!(address, error = error.text, "cannot ask an address of the spare root");
+            }
+        }
+        if state.bundle_version() == known {
+            return result;
+        }
+        self.exchange(state, &mut None).await
+    }
+
+    /// Sets `answered` to the address of the server that gets the requests.
+    async fn exchange(&mut self, state: &mut State, answered: &mut Option<String>) -> Result<Outcome, ContactError> {
         for _ in 0..REQUESTS_MAX {
-            let (connection, challenge) = self.connect(state).await?;
+            let (connection, challenge) = self.connect(state, answered).await?;
             let registers_key = state.registers_key();
             if registers_key {
                 state.ask();
@@ -82,11 +99,18 @@ impl Contact<'_> {
     }
 
     /// Returns a connection to the first address that works, and its challenge. The error is that of the first address.
-    async fn connect(&self, state: &mut State) -> Result<(TrustedConnection, String), ContactError> {
+    async fn connect(
+        &self,
+        state: &mut State,
+        answered: &mut Option<String>,
+    ) -> Result<(TrustedConnection, String), ContactError> {
         let mut failure = None;
         for address in state.addresses() {
             match self.connect_to(&address, state).await {
-                Ok(connected) => return Ok(connected),
+                Ok(connected) => {
+                    *answered = Some(address);
+                    return Ok(connected);
+                }
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
@@ -100,15 +124,14 @@ impl Contact<'_> {
             None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,
             None => Connection::open_loopback(address, &self.config.uplink).await?,
         };
-        let greeting = connection.greet(state.bundle_version()).await?;
+        let greeting = connection.greet(&state.bundle_version()).await?;
         let mut offered = state.clone();
         if let Some(bundle) = &greeting.bundle {
-            let dir = self.config.node.data_dir.clone();
-            let keyring = blocking(move || Ok(peek_keyring(&dir))).await?;
-            match offered.accept_bundle(bundle, address, (&self.config.downlink, keyring)) {
+            let chain = BundleChain::decode(bundle).map_err(BundleError::from);
+            match chain.and_then(|chain| offered.accept_bundles(&chain, Some(address))) {
                 Ok(()) => {}
-                Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error)),
-                Err(error) => tracing::warn!(address, error, "rejected a trust bundle; keeping the previous one"),
+                Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error.to_string())),
+                Err(error) => tracing::warn!(address, %error, "rejected a trust bundle; keeping the previous one"),
             }
         }
         let trusted = connection.verify(offered.trusted_cas(address).map_err(ContactError::untrusted)?);

@@ -60,7 +60,7 @@ impl ContactError {
 
 /// The cloud of `tidegate standalone`. Its gateway reaches it even after its address or its certificate has changed.
 pub trait InProcessCloud: Send + Sync {
-    fn greet(&self, version: u64) -> Result<Greeting, ContactError>;
+    fn greet(&self, version: &str) -> Result<Greeting, ContactError>;
 
     fn join(&self, request: String) -> BoxFuture<'_, Result<JoinReply, ContactError>>;
 }
@@ -117,8 +117,8 @@ impl Connection {
         Ok(Self::Tls { http, name, chain })
     }
 
-    /// Requests a challenge, and the trust bundle if it is newer than `version`.
-    pub async fn greet(&mut self, version: u64) -> Result<Greeting, ContactError> {
+    /// Requests a challenge, and the trust bundles unless the newest has this `version`.
+    pub async fn greet(&mut self, version: &str) -> Result<Greeting, ContactError> {
         match self {
             Self::Tls { http, .. } | Self::Loopback(http) => {
                 http.call(Method::GET, &format!("{PATH}?bundle={version}"), String::new()).await

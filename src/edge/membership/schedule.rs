@@ -9,9 +9,10 @@ use super::state::Outcome;
 use tidegate_common::net::{Failure, Outage, RetrySchedule};
 use tidegate_common::observe::status::BrokerFailure;
 
-/// The limits for a time that the cloud names.
+/// The limits for a time that the cloud names. A stolen server must not keep the gateway from asking the address in its
+/// trust bundle, where the owner's new server answers.
 const WAIT_MIN: Duration = Duration::from_millis(500);
-const WAIT_MAX: Duration = Duration::from_secs(128 * 86_400);
+const WAIT_MAX: Duration = Duration::from_secs(86_400);
 
 /// The longest wait after a failed renewal while the broker still accepts the old token. It also limits `Retry-After`.
 const RELAXED_MAX: Duration = Duration::from_secs(3600);
@@ -170,11 +171,24 @@ mod tests {
     #[test]
     fn lasting_failures_cause_few_contacts_with_the_cloud() {
         let granted = Some(Outcome::Granted(10 * DAY));
-        assert_eq!(contacts(None, granted.clone()), 0);
+        assert_eq!(contacts(None, granted.clone()), 1);
         assert_eq!(contacts(None, Some(Outcome::Refused(String::new()))), 4);
         assert_eq!(contacts(Some(BrokerFailure::Denied), granted.clone()), 4);
         assert_eq!(contacts(Some(BrokerFailure::LongOutage), granted), 4);
         assert_eq!(contacts(None, None), 24);
+    }
+
+    #[test]
+    fn no_answer_delays_the_next_contact_beyond_a_day() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(retry(now), now);
+        let refusals = std::iter::repeat_n(Outcome::Refused(String::new()), 40);
+        for outcome in [Outcome::Granted(Duration::MAX), Outcome::Pending(Duration::MAX)].into_iter().chain(refusals) {
+            schedule.answered(&outcome, now, 0);
+            assert!(schedule.due.unwrap() <= now + DAY, "{outcome:?}");
+            schedule.failed(retry(now), (false, false), Duration::MAX, now);
+            assert!(schedule.due.unwrap() <= now + DAY);
+        }
     }
 
     #[test]

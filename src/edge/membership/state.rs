@@ -9,14 +9,15 @@ use tidegate_common::observe::status::MembershipStatus;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
-use tidegate_config::edge::{Downlink, RETRY_MIN_MAX, Uplink};
+use tidegate_config::edge::{RETRY_MIN_MAX, Uplink};
 use tidegate_config::joined::{Joined, LocalNames};
 use tidegate_config::{node_id, to_node_id};
+use tidegate_fleet::artifact::chain::ChainVerdict;
 use tidegate_fleet::artifact::{
-    CaCertificate, Envelope, PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustBundle, TrustStore,
+    BundleChain, CaCertificate, PublicKey, Rejection, SecretKey, Sha256Digest, TrustBundle,
 };
 use tidegate_fleet::join::{
-    Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
+    Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenError, TokenKind,
 };
 
 /// Number of addresses that are kept besides those of the newest bundle. Each costs an attempt while the cloud is down.
@@ -123,8 +124,6 @@ pub enum NameChoice {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fleet {
-    /// The root keys of the bundle with which the gateway got its first credentials. Later bundles cannot change them.
-    roots: Vec<PublicKey>,
     pub bundle: TrustBundle,
     /// Earlier addresses, in case those of the bundle do not work here.
     fallbacks: Vec<String>,
@@ -148,6 +147,18 @@ pub enum Outcome {
     Refused(String),
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BundleError {
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error("the gateway has no root key; join again")]
+    NoRoot,
+    #[error("the trust bundle is unusable: {0}")]
+    Unusable(String),
+}
+
 impl State {
     /// Starts to join with `token`. The key of `before` is kept if it is still waiting for its first credentials,
     /// because the cloud may have registered it.
@@ -164,7 +175,8 @@ impl State {
         tokens.retain(|digest| *digest != token.secret.digest());
         tokens.push(token.secret.digest());
         tokens.drain(..tokens.len().saturating_sub(TOKENS_MAX));
-        let fleet = fleet.filter(|fleet| fleet.roots.iter().any(|root| Fingerprint::of_key(root) == token.root));
+        let fleet =
+            fleet.filter(|fleet| fleet.bundle.root_keys.iter().any(|root| Fingerprint::of_key(root) == token.root));
         let (identity, standing) = (application.identity(key), Standing::Joining);
         Self {
             identity,
@@ -235,40 +247,40 @@ impl State {
 
     /// Returns the addresses of the cloud in the order in which they are tried.
     pub fn addresses(&self) -> Vec<String> {
-        let known = self.fleet.iter().flat_map(|fleet| fleet.bundle.addresses.iter().chain(&fleet.fallbacks)).cloned();
+        let lists =
+            self.fleet.iter().flat_map(|own| [&own.bundle.addresses, &own.bundle.spare_addresses, &own.fallbacks]);
+        let known = lists.flatten().cloned();
         without_repeats(self.token().map(|token| token.address).into_iter().chain(known))
     }
 
-    pub fn bundle_version(&self) -> u64 {
-        self.fleet.as_ref().map_or(0, |fleet| fleet.bundle.version)
+    /// Returns where to ask for a bundle of the spare root after `answered` has answered. That server may belong to a
+    /// thief of the everyday root, unless the spare root has named it.
+    pub fn spare_addresses(&self, answered: &str) -> Vec<String> {
+        let addresses = self.fleet.as_ref().map(|fleet| fleet.bundle.spare_addresses.clone()).unwrap_or_default();
+        if addresses.iter().any(|address| address == answered) { Vec::new() } else { addresses }
     }
 
-    /// Verifies the bundle that `address` has sent, and keeps it if it is newer. `local` and `keyring` may revoke root
-    /// keys.
-    pub fn accept_bundle(
-        &mut self,
-        text: &str,
-        address: &str,
-        (local, keyring): (&Downlink, Option<Envelope>),
-    ) -> Result<(), String> {
-        let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
-        let known = self.fleet.as_ref().map(|fleet| fleet.verify(envelope.clone(), local, keyring)).transpose()?;
-        let (roots, bundle) = match (self.token(), self.fleet.as_ref().zip(known)) {
-            (Some(token), _) => token.verify(&envelope).map(|b| (b.root_keys.clone(), b)).map_err(|e| e.to_string())?,
-            (None, Some((fleet, bundle))) => (fleet.roots.clone(), bundle),
-            (None, None) => return Err("the gateway has no root key; join again".to_owned()),
+    pub fn bundle_version(&self) -> String {
+        self.fleet.as_ref().map_or_else(|| "0".to_owned(), |fleet| fleet.bundle.full_version())
+    }
+
+    /// Keeps the newest bundle of `chain` that follows from the known one, or else from the token. `sender` is the
+    /// address that has sent it. After an error, an earlier bundle of the chain may have been kept.
+    pub fn accept_bundles(&mut self, chain: &BundleChain, sender: Option<&str>) -> Result<(), BundleError> {
+        let ChainVerdict { bundle, rejection } = match (&self.fleet, self.token()) {
+            (Some(fleet), _) => fleet.bundle.follow(chain),
+            (None, Some(token)) => ChainVerdict { bundle: token.verify(chain)?, rejection: None },
+            (None, None) => return Err(BundleError::NoRoot),
         };
-        if bundle.version <= self.bundle_version() {
-            return Ok(());
+        if self.fleet.as_ref().is_none_or(|fleet| fleet.bundle != bundle) {
+            let earlier = sender.map(str::to_owned).into_iter().chain(self.addresses());
+            let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
+            fallbacks.truncate(FALLBACKS_MAX);
+            let fleet = Fleet { bundle, fallbacks };
+            Joined { node: self.identity.node.clone(), ..fleet.settings() }.check().map_err(BundleError::Unusable)?;
+            self.fleet = Some(fleet);
         }
-        let earlier = std::iter::once(address.to_owned()).chain(self.addresses());
-        let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
-        fallbacks.truncate(FALLBACKS_MAX);
-        let fleet = Fleet { roots, bundle, fallbacks };
-        let settings = Joined { node: self.identity.node.clone(), ..fleet.settings() };
-        settings.check().map_err(|problem| format!("the trust bundle is unusable: {problem}"))?;
-        self.fleet = Some(fleet);
-        Ok(())
+        rejection.map_or(Ok(()), |why| Err(why.into()))
     }
 
     /// Returns `false` if the token, or else the trust bundle, is from a cloud without TLS.
@@ -463,23 +475,18 @@ impl Application {
 }
 
 impl Fleet {
-    fn verify(&self, envelope: Envelope, local: &Downlink, keyring: Option<Envelope>) -> Result<TrustBundle, String> {
-        let roots = Downlink { root_keys: texts(&self.roots), ..local.clone() };
-        let trust = TrustStore::new(&roots).map_err(|e| e.to_string())?;
-        let trust = keyring.and_then(|keyring| trust.with_keyring(keyring).ok()).unwrap_or(trust);
-        let verified = trust.verify(envelope, PayloadKind::TrustBundle);
-        verified.and_then(|payload| TrustBundle::of(&payload)).map_err(|e| e.to_string())
-    }
-
     fn settings(&self) -> Joined {
-        let TrustBundle { broker, artifact_keys, controller_keys, release_keys, .. } = &self.bundle;
+        let TrustBundle { broker, root_keys, artifact_keys, controller_keys, release_keys, revoked, .. } = &self.bundle;
         Joined {
             pulsar: broker.pulsar.clone(),
             tenant: broker.tenant.clone(),
             cluster: broker.cluster.clone(),
             standby: broker.standby.clone(),
-            has_ca: !broker.cas.is_empty(),
-            root_keys: texts(&self.roots),
+            broker_cas: broker.cas.iter().map(|ca| ca.fingerprint().into()).collect(),
+            bundle_version: Some(self.bundle.full_version()),
+            epoch: self.bundle.epoch,
+            revoked: revoked.iter().map(|key| key.id().to_string()).collect(),
+            root_keys: texts(root_keys),
             artifact_keys: texts(artifact_keys),
             controller_keys: texts(controller_keys),
             release_keys: texts(release_keys),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep_until;
+use tokio::time::{sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::contact::{Contact, blocking};
@@ -13,7 +13,7 @@ use super::exchange::{ContactError, InProcessCloud};
 use super::hardware;
 use super::join::choose_name;
 use super::schedule::Schedule;
-use super::state::{Applicant, Outcome, State};
+use super::state::{Applicant, BundleError, Outcome, State};
 use super::store::{self, Store, new_key};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -23,6 +23,8 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
 use tidegate_config::edge::Node;
+use tidegate_fleet::artifact::chain::CHAIN_BUNDLES_MAX;
+use tidegate_fleet::artifact::{BundleChain, Envelope, Rejection};
 use tidegate_storage::outbox::{self, Outbox};
 
 /// How long the gateway waits for a `tidegate join` that holds the lock. It tries again later.
@@ -38,6 +40,8 @@ tidegate_common::metrics! {
 #[derive(Clone, Default)]
 pub struct Membership {
     local: watch::Sender<Option<LocalConfig>>,
+    /// The last trust bundles that have arrived on the control link, oldest first.
+    offered: watch::Sender<Vec<Envelope>>,
     changed: Arc<Notify>,
     restart: CancellationToken,
 }
@@ -67,7 +71,7 @@ impl Membership {
             metrics: RenewalMetrics::new(metrics),
             log_throttle: LogThrottle::default(),
         };
-        let running = task.run(handle.local.subscribe());
+        let running = task.run(handle.local.subscribe(), handle.offered.subscribe());
         tasks.spawn_contained("membership", async move { _ = stopping.run_until_cancelled(running).await });
         handle
     }
@@ -75,6 +79,15 @@ impl Membership {
     /// Makes the task read its files again, and contact the cloud.
     pub fn reloaded(&self, local: &LocalConfig) {
         self.local.send_replace(Some(local.clone()));
+    }
+
+    /// Makes the task verify and keep a trust bundle. The cloud sends it again until a heartbeat names it.
+    pub fn offer_bundle(&self, envelope: Envelope) {
+        self.offered.send_modify(|offered| {
+            offered.retain(|earlier| *earlier != envelope);
+            offered.push(envelope);
+            offered.drain(..offered.len().saturating_sub(CHAIN_BUNDLES_MAX));
+        });
     }
 
     /// Completes when the settings on disk may have changed since this last completed. Only one task may wait.
@@ -154,12 +167,19 @@ struct Task {
 }
 
 impl Task {
-    async fn run(mut self, mut reloads: watch::Receiver<Option<LocalConfig>>) {
+    async fn run(
+        mut self,
+        mut reloads: watch::Receiver<Option<LocalConfig>>,
+        mut offers: watch::Receiver<Vec<Envelope>>,
+    ) {
         let mut failures = self.links.failures();
         // A power cut ends for a whole region at once. The old token usually still works.
         let config = self.local.config();
         let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
-        tokio::time::sleep(spread / 1000 * (random::bits() % 1000) as u32).await;
+        let first = Instant::now() + spread / 1000 * (random::bits() % 1000) as u32;
+        while let Ok(Ok(())) = timeout_at(first.into(), offers.changed()).await {
+            self.accept_offered(&mut offers).await;
+        }
         loop {
             self.step().await;
             // Those failures had the old credentials. A lane that still fails reports it again.
@@ -174,6 +194,7 @@ impl Task {
                         self.local = reloads.borrow_and_update().clone().unwrap_or(self.local);
                         break;
                     }
+                    Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(&mut offers).await,
                     Ok(()) = failures.changed(), if due.is_some() => {
                         let failure = *failures.borrow_and_update();
                         failure.into_iter().for_each(|failure| self.schedule.broker_failed(failure, Instant::now()));
@@ -183,6 +204,26 @@ impl Task {
                 }
             }
         }
+    }
+
+    async fn accept_offered(&self, offers: &mut watch::Receiver<Vec<Envelope>>) {
+        let chain = BundleChain::from(offers.borrow_and_update().clone());
+        let local = self.local.clone();
+        let accept = move || {
+            let Some((store, mut state)) = open(&local)?.filter(|(_, state)| state.has_joined()) else { return Ok(()) };
+            match state.accept_bundles(&chain, None) {
+                // The chain arrives in pieces, oldest first.
+                Ok(()) | Err(BundleError::Rejected(Rejection::BundleOlder { .. })) => {}
+                Err(error) => tracing::warn!(%error, "rejected a trust bundle; keeping the previous one"),
+            }
+            store.save(&state)?;
+            publish(&store, &local.config().node, &state);
+            Ok(())
+        };
+        if let Err(error) = blocking(accept).await {
+            tracing::warn!(error, "cannot save a trust bundle; the cloud will send it again");
+        }
+        self.changed.notify_one();
     }
 
     async fn step(&mut self) {

@@ -11,10 +11,9 @@ use super::contact::Contact;
 use super::state::{Applicant, NameChoice, Outcome, State};
 use super::store::{self, Store, new_key};
 use super::{JoinError, JoinOptions, join, prepare, store_token};
-use tidegate_config::edge::Downlink;
 use tidegate_config::joined::{FILES, LocalNames};
 use tidegate_config::{Env, LocalConfig};
-use tidegate_fleet::artifact::{BrokerAccess, CaCertificate, SecretKey, TrustBundle};
+use tidegate_fleet::artifact::{BrokerAccess, BundleChain, CaCertificate, SecretKey, TrustBundle};
 use tidegate_fleet::join::{
     Credentials, Fingerprint, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
 };
@@ -39,6 +38,10 @@ fn bundle(version: u64, address: &str) -> TrustBundle {
     let (pulsar, name) = (vec![format!("pulsar+ssl://{address}")], "t".to_owned());
     TrustBundle {
         version,
+        spare_version: 0,
+        spare_addresses: vec!["first:443".to_owned()],
+        epoch: 0,
+        revoked: Vec::new(),
         addresses: vec![address.to_owned()],
         cas: vec![CaCertificate(b"ca".to_vec())],
         former_cas: Vec::new(),
@@ -50,8 +53,8 @@ fn bundle(version: u64, address: &str) -> TrustBundle {
     }
 }
 
-fn signed(bundle: &TrustBundle, signer: u8) -> String {
-    bundle.to_envelope().signed_by(&root(signer)).encode()
+fn signed(bundle: &TrustBundle, signer: u8) -> BundleChain {
+    vec![bundle.to_envelope().signed_by(&root(signer))].into()
 }
 
 fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
@@ -81,7 +84,7 @@ fn refused(reason: JoinRefusal) -> JoinReply {
 
 fn joined() -> State {
     let mut state = apply(None, &token(1), NameChoice::Fixed("a".to_owned()));
-    state.accept_bundle(&signed(&bundle(1, "first:443"), 1), "first:443", (&Downlink::default(), None)).unwrap();
+    state.accept_bundles(&signed(&bundle(1, "first:443"), 1), Some("first:443")).unwrap();
     assert_eq!(state.handle(granted("a", 1), new_key()), Some(Outcome::Granted(Duration::from_secs(60))));
     state
 }
@@ -96,21 +99,19 @@ fn local(dir: &std::path::Path, hardware: &str) -> LocalConfig {
 }
 
 #[test]
-fn newer_bundle_needs_an_unrevoked_first_root_and_keeps_the_old_address() {
+fn gateway_keeps_asking_the_addresses_of_the_spare_root() {
     let mut state = joined();
-    let local = Downlink { revoked: vec![root(1).public().id().to_string()], ..Downlink::default() };
-    let mut offer = |bundle: &TrustBundle, signer| {
-        let _ = state.accept_bundle(&signed(bundle, signer), "first:443", (&local, None));
-        (state.bundle_version(), state.addresses().join(" "))
-    };
-    let other_roots = TrustBundle { root_keys: vec![root(3).public().clone()], ..bundle(3, "second:443") };
-    assert_eq!(offer(&other_roots, 1).0, 1, "a revoked root");
-    assert_eq!(offer(&other_roots, 2), (3, "second:443 first:443".to_owned()));
-    assert_eq!(offer(&bundle(4, "x:1"), 3).0, 3, "a root of a later bundle");
-    assert_eq!(offer(&bundle(2, "x:1"), 2).0, 3, "an older bundle");
-    let mut unusable = bundle(5, "x:1");
+    assert_eq!(state.spare_addresses("first:443"), [""; 0]);
+    for version in 2..10 {
+        state.accept_bundles(&signed(&bundle(version, &format!("thief-{version}:443")), 1), None).unwrap();
+    }
+    assert_eq!(state.addresses()[..3], ["thief-9:443", "first:443", "thief-8:443"]);
+    assert_eq!(state.spare_addresses("thief-9:443"), ["first:443"]);
+    let mut unusable = bundle(10, "x:1");
     unusable.broker.tenant = "a/b".to_owned();
-    assert_eq!(offer(&unusable, 2).0, 3);
+    assert!(state.accept_bundles(&signed(&unusable, 1), None).is_err() && state.bundle_version() == "9");
+    state.accept_bundles(&signed(&TrustBundle { spare_version: 1, ..bundle(9, "first:443") }, 2), None).unwrap();
+    assert_eq!((&*state.bundle_version(), &*state.addresses()[0]), ("1.9", "first:443"));
 }
 
 #[test]
@@ -210,13 +211,14 @@ fn backup_finds_the_same_new_key_only_if_no_other_machine_keeps_the_old_one() {
 }
 
 #[test]
-fn root_keys_follow_the_bundle_until_the_first_credentials() {
+fn token_of_a_replaced_root_leads_to_the_newest_bundle() {
     let mut state = apply(None, &token(1), NameChoice::Generated);
-    let newer = TrustBundle { root_keys: vec![root(1).public().clone()], ..bundle(2, "first:443") };
-    for bundle in [bundle(1, "first:443"), newer] {
-        state.accept_bundle(&signed(&bundle, 1), "first:443", (&Downlink::default(), None)).unwrap();
-    }
-    assert_eq!(state.settings().root_keys, [root(1).public().to_string()]);
+    let root_keys = vec![root(3).public().clone(), root(2).public().clone()];
+    let newer = TrustBundle { root_keys, spare_version: 1, ..bundle(2, "first:443") };
+    let mut chain = signed(&bundle(1, "first:443"), 1);
+    chain.push(newer.to_envelope().signed_by(&root(2)));
+    state.accept_bundles(&chain, None).unwrap();
+    assert_eq!(state.fleet.unwrap().bundle, newer);
 }
 
 #[test]
@@ -225,7 +227,7 @@ fn known_bundle_without_the_ca_of_a_new_token_vouches_for_nobody() {
     let mut state = apply(Some(joined()), &token, NameChoice::Generated);
     assert!(state.trusted_cas("first:443").unwrap_err().contains("does not have the CA"));
     let newer = TrustBundle { cas: vec![CaCertificate(b"new".to_vec())], ..bundle(2, "first:443") };
-    state.accept_bundle(&signed(&newer, 1), "first:443", (&Downlink::default(), None)).unwrap();
+    state.accept_bundles(&signed(&newer, 1), Some("first:443")).unwrap();
     assert_eq!(state.trusted_cas("first:443").unwrap(), newer.cas);
 }
 
@@ -313,7 +315,7 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, ca) = (listener.local_addr().unwrap().to_string(), CaCertificate(real.cert.der().to_vec()));
     let token = JoinToken { address: address.clone(), ca: ca.fingerprint(), ..token(1) };
-    let bundle = Some(signed(&TrustBundle { cas: vec![ca], ..bundle(1, &address) }, 1));
+    let bundle = Some(signed(&TrustBundle { cas: vec![ca], ..bundle(1, &address) }, 1).encode());
     let greeting = serde_json::to_string(&Greeting { challenge: "c".to_owned(), bundle }).unwrap();
     let impostor = async || {
         let mut stream =

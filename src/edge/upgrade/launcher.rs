@@ -13,9 +13,9 @@ use tidegate_common::sys::run::{
     LAUNCHER_VARIABLE, RELEASE_VARIABLE, SUPERVISED_VARIABLE, again, installed_program, restart,
 };
 use tidegate_common::sys::sd_notify;
-use tidegate_config::edge::EdgeConfig;
+use tidegate_config::edge::{Downlink, EdgeConfig};
+use tidegate_config::joined::Joined;
 use tidegate_config::{Env, LocalConfig};
-use tidegate_downlink::agent::store::read_keyring;
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::SignedManifest;
@@ -59,14 +59,34 @@ pub fn launch(config_file: Option<&Path>) {
         return;
     }
     change(&programs, |state| state.failed_starts = state.failed_starts.wrapping_add(1));
+    let Some(trust) = release_trust(config_file, programs.data_dir()) else {
+        return eprintln!("tidegate: downlink.upgrades is off; starting the installed program");
+    };
     for program in state.choices() {
         let Some(hash) = program.blake3 else { return };
-        let error = match programs.is_intact(hash) {
-            true => command(&programs.path(hash), program).exec().to_string(),
-            false => "its file is damaged".to_owned(),
+        let error = if !program.is_trusted(&trust) {
+            "the key that signed it is no longer trusted".to_owned()
+        } else if !programs.is_intact(hash) {
+            "its file is damaged".to_owned()
+        } else {
+            command(&programs.path(hash), program).exec().to_string()
         };
         eprintln!("tidegate: cannot start version {}: {error}; starting an earlier one", program.version);
     }
+}
+
+/// Returns the keys whose releases may run, or `None` if the local configuration allows only the installed program.
+fn release_trust(config_file: Option<&Path>, data_dir: &Path) -> Option<TrustStore> {
+    let trust = match LocalConfig::load(config_file, Env::of_process()) {
+        Ok(local) if !local.config().downlink.upgrades => return None,
+        Ok(local) => TrustStore::new(&local.config().downlink),
+        // The file may have keys that only the release knows.
+        Err(_) => {
+            let release_keys = Joined::read(data_dir).unwrap_or_default().release_keys;
+            TrustStore::new(&Downlink { release_keys, ..Downlink::default() })
+        }
+    };
+    Some(trust.unwrap_or_default())
 }
 
 /// Changes the state. On a disk that takes no write, the change holds for this start only.
@@ -112,13 +132,13 @@ fn verify(
         return Err("downlink.upgrades is off".to_owned());
     }
     let trust = TrustStore::new(&config.downlink).map_err(|e| e.to_string())?;
-    let trust = read_keyring(&config.node.data_dir).and_then(|ring| trust.with_keyring(ring).ok()).unwrap_or(trust);
     let signed = SignedManifest::verify(candidate.manifest.as_bytes(), &trust).map_err(|e| e.to_string())?;
-    let (manifest, Program { number, version, blake3 }) = (signed.manifest(), candidate.program);
+    let (manifest, Program { number, version, blake3, .. }) = (signed.manifest(), candidate.program);
     let release = Release::parse(candidate.release.as_bytes())?;
     let is_signed = (manifest.name.as_str(), manifest.version, manifest.blake3, release.version)
         == (release::NAME, number, Hash::of(candidate.release.as_bytes()), version);
-    release.check_follows(state.committed.map_or_else(Version::own, |own| own.version), number, state.number_max)?;
+    let committed = state.committed.filter(|own| own.is_trusted(&trust));
+    release.check_follows(committed.map_or_else(Version::own, |own| own.version), number, state.number_max)?;
     match blake3 {
         None if is_signed && version == Version::own() => Ok(installed_program()),
         Some(hash)

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use super::running_version;
 use super::state::UpgradeState;
+use tidegate_common::sys::run::RELEASE_VARIABLE;
 use tidegate_common::sys::{files, quarantine};
+use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::hash::{Hash, Hasher};
 
 const STATE: &str = "state";
@@ -95,12 +97,22 @@ impl Programs {
         }
     }
 
+    /// Returns whether this process is a release that the launcher would not start with `trust`.
+    pub fn runs_untrusted(&self, trust: &TrustStore) -> bool {
+        let state = self.state();
+        let on_trial = state.on_trial().map(|candidate| candidate.program);
+        let mut programs = [on_trial, state.committed, state.previous].into_iter().flatten();
+        let running = programs.find(|program| program.version == running_version());
+        std::env::var_os(RELEASE_VARIABLE).is_some() && running.is_some_and(|program| !program.is_trusted(trust))
+    }
+
     /// Returns why this process is neither the committed release nor the one on trial, if that is so.
     pub fn fallback(&self) -> Option<String> {
         let state = self.state();
         let committed = state.committed.filter(|own| own.version != running_version() && state.on_trial().is_none())?;
         Some(format!(
-            "version {0} is damaged or failed to start; run \"tidegate upgrade {0}\" again",
+            "version {0} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
+             \"tidegate upgrade {0}\" again, with a release of a trusted key",
             committed.version
         ))
     }

@@ -9,6 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::release::Version;
 
@@ -39,6 +40,16 @@ pub struct Program {
     pub version: Version,
     /// The hash that names the file, or `None` for the installed program.
     pub blake3: Option<Hash>,
+    /// The release key that signed it.
+    #[serde(default)]
+    pub signer: Option<KeyId>,
+}
+
+impl Program {
+    /// Returns whether this is the installed program, or one whose release key is still trusted.
+    pub fn is_trusted(&self, trust: &TrustStore) -> bool {
+        self.blake3.is_none() || self.signer.is_some_and(|signer| trust.trusts(Role::Release, signer))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +142,7 @@ mod tests {
 
     fn program(number: u64) -> Program {
         let version = Version::parse(&format!("1.0.{number}")).unwrap();
-        Program { number, version, blake3: Some(Hash::of(&number.to_le_bytes())) }
+        Program { number, version, blake3: Some(Hash::of(&number.to_le_bytes())), signer: None }
     }
 
     #[test]

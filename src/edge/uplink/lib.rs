@@ -92,6 +92,8 @@ pub struct Uplink {
     running: BTreeMap<String, Tasks>,
     config: Option<edge::Uplink>,
     tag_secrets: BTreeMap<String, SharedSecret>,
+    /// The CAs of the trust bundle when the lanes started. A server of a replaced CA must not keep its connections.
+    broker_cas: Vec<String>,
     schedule: SharedSchedule,
     lingers: Lingers,
     multiplexer: Option<Multiplexer>,
@@ -122,6 +124,7 @@ impl Uplink {
             running: BTreeMap::new(),
             config: None,
             tag_secrets: BTreeMap::new(),
+            broker_cas: Vec::new(),
             schedule,
             lingers: Lingers::default(),
             multiplexer: None,
@@ -164,7 +167,9 @@ impl Uplink {
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
         let secrets = tag_secrets(config);
-        if fewer || self.config.as_ref() != Some(&links) || self.tag_secrets != secrets {
+        let cas = config.joined.as_ref().map(|joined| joined.broker_cas.clone()).unwrap_or_default();
+        if fewer || self.config.as_ref() != Some(&links) || self.tag_secrets != secrets || self.broker_cas != cas {
+            self.broker_cas = cas;
             let parts = self.running.values().chain(&self.cluster_monitor).chain(&self.token);
             let ended = join_all(parts.map(|part| part.stop(STOP_TIMEOUT))).await;
             if ended.contains(&false) {

@@ -59,20 +59,6 @@ pub struct VerifyContext<'s> {
     pub now: Option<Timestamp>,
 }
 
-/// The result of verifying a message from the cloud, with separate outcomes for its list of trusted keys (keyring) and
-/// its configuration.
-///
-/// The keyring is verified independently, so it takes effect even if it revokes the key that signed the accompanying
-/// assignment.
-#[derive(Clone, Debug)]
-pub struct InboxVerdict {
-    /// The new list of trusted keys in the cloud's message, if there is one, and the trust store built from it.
-    ///
-    /// The envelope must be persisted unchanged.
-    pub keyring: Option<Result<(Envelope, TrustStore), Rejection>>,
-    pub state: Result<DesiredState, Rejection>,
-}
-
 /// A configuration assigned by the cloud, with its signatures verified, that the gateway can now try out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredState {
@@ -121,38 +107,8 @@ impl fmt::Debug for Document {
 ///
 /// The caller must persist [`DesiredState::accepted`] before acting on the result. If the process stops before that,
 /// the same message is accepted again.
-pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> InboxVerdict {
-    let message = match InboxMessage::decode(bytes) {
-        Ok(message) => message,
-        Err(rejection) => return InboxVerdict { keyring: None, state: Err(rejection) },
-    };
-    let keyring = message.keyring.and_then(|envelope| newer_keyring(envelope, context.trust));
-    let trust = match &keyring {
-        Some(Ok((_, newer))) => newer,
-        _ => context.trust,
-    };
-    let state = verify_state(message.assignment, message.documents, &VerifyContext { trust, ..*context });
-    InboxVerdict { keyring, state }
-}
-
-/// Verifies a signed list of trusted keys from the cloud. Returns `None` if the gateway already has the same or a newer
-/// list.
-///
-/// That is not an error: the cloud may not have the newest keyring yet.
-fn newer_keyring(envelope: Envelope, trust: &TrustStore) -> Option<Result<(Envelope, TrustStore), Rejection>> {
-    match trust.with_keyring(envelope.clone()) {
-        Ok(newer) if newer == *trust => None,
-        Err(Rejection::KeyringOlder { .. }) => None,
-        Ok(newer) => Some(Ok((envelope, newer))),
-        Err(rejection) => Some(Err(rejection)),
-    }
-}
-
-fn verify_state(
-    assignment: Envelope,
-    documents: Vec<Envelope>,
-    context: &VerifyContext<'_>,
-) -> Result<DesiredState, Rejection> {
+pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> Result<DesiredState, Rejection> {
+    let InboxMessage { assignment, documents } = InboxMessage::decode(bytes)?;
     let VerifyContext { node, trust, accepted, now } = *context;
     let verified = trust.verify(assignment, PayloadKind::Assignment)?;
     let assignment = Assignment::of(&verified)?;
@@ -180,7 +136,7 @@ fn verify_state(
 /// Checks that a configuration's sequence number belongs to the current epoch. Operators start a new epoch to
 /// invalidate all older configurations.
 ///
-/// The epoch is raised in the keyring, which takes a root key. A controller key alone cannot start a new epoch.
+/// The epoch is raised in the trust bundle, which takes a root key. A controller key alone cannot start a new epoch.
 fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),
@@ -191,7 +147,7 @@ fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
 
 /// Rejects an old or replayed configuration: its sequence number must be higher than the last accepted one.
 ///
-/// The comparison includes the epoch, because the keyring file and its revocations may have been lost.
+/// The comparison includes the epoch, because the gateway may have joined again with an older trust bundle.
 fn check_newer(number: AssignmentNumber, digest: Sha256Digest, accepted: LastAccepted) -> Result<(), Rejection> {
     match number.cmp(&accepted.assignment_number()) {
         Ordering::Greater => Ok(()),

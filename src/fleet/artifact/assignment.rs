@@ -47,7 +47,7 @@ pub struct Assignment {
     /// The generation of the counter `number`. An operator increments it to restart the counter, for example after a
     /// signing key is stolen.
     ///
-    /// It must equal the epoch in the gateway's keyring.
+    /// It must equal the epoch in the gateway's trust bundle.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Sequence number that lets the gateway reject replays. Starts at 1 and increases with every configuration or

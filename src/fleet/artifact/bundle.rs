@@ -1,18 +1,20 @@
 //! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. [pure]
 //!
 //! It holds what an operator would otherwise write into each `edge.toml`. The cloud only hands it out, so a stolen
-//! server can neither add a signing key nor send gateways elsewhere. A keyring applies on top of it, as it does on top
-//! of a local configuration.
+//! server can neither add a signing key nor send gateways elsewhere. [`super::chain`] decides which bundle may follow
+//! which.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+use super::assignment::NUMBER_MAX;
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
 use super::fingerprint::Fingerprint;
 use super::json;
 use super::keys::PublicKey;
 use super::rejection::Rejection;
+use crate::assignment_number::is_zero;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size of a bundle's JSON in bytes. One with two CAs takes about 2 KB.
@@ -21,11 +23,24 @@ pub const BUNDLE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of each list, as for the keys of `edge.toml` that the lists stand for.
 const ITEMS_MAX: usize = 16;
 
+/// Maximum number of revoked keys: four per month for five years.
+const REVOKED_MAX: usize = 256;
+
 /// Unknown fields are ignored, because gateways of earlier releases must be able to read every bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustBundle {
-    /// Starts at 1 and increases with every change. A gateway never goes back to a lower one.
+    /// Starts at 1 and increases with every change. Only a higher `spare_version` lets a gateway go back.
     pub version: u64,
+    /// Increases with every bundle of the spare root, and is 0 before the first. It counts before `version`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub spare_version: u64,
+    /// The addresses in the first bundle or the last one of the spare root. Gateways keep asking them for bundles.
+    #[serde(default)]
+    pub spare_addresses: Vec<String>,
+    /// Gateways accept only assignments of this epoch, and all of them are newer than those of earlier epochs. A higher
+    /// one therefore undoes the numbers that a stolen controller key has used up.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
     /// Where gateways renew their credentials, as `host:port`. They are tried in turn.
     pub addresses: Vec<String>,
     /// The CAs of the servers at `addresses`. The first one signs new certificates. Without a CA, the servers speak
@@ -35,12 +50,15 @@ pub struct TrustBundle {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_cas: Vec<Fingerprint>,
     pub broker: BrokerAccess,
-    /// A gateway keeps the root keys of the bundle that it joined with.
+    /// The everyday root, and then the spare root.
     pub root_keys: Vec<PublicKey>,
     pub artifact_keys: Vec<PublicKey>,
     pub controller_keys: Vec<PublicKey>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub release_keys: Vec<PublicKey>,
+    /// The keys of earlier bundles that this one no longer lists. They stay out, whatever a restored `cloud.toml` says.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked: Vec<PublicKey>,
 }
 
 /// Where gateways deliver. The fields stand for the keys of `[uplink]` with the same names.
@@ -82,6 +100,24 @@ impl TrustBundle {
         self.cas.first().map_or(Fingerprint::NO_CA, CaCertificate::fingerprint)
     }
 
+    /// Returns the text by which gateways and the cloud compare their bundles. `version` is not enough for that,
+    /// because a thief of the everyday root can copy it from a bundle of the spare root.
+    pub fn full_version(&self) -> String {
+        match self.spare_version {
+            0 => self.version.to_string(),
+            spare => format!("{spare}.{}", self.version),
+        }
+    }
+
+    /// Returns the keys of all roles.
+    pub fn keys(&self) -> impl Iterator<Item = &PublicKey> {
+        [&self.root_keys, &self.artifact_keys, &self.controller_keys, &self.release_keys].into_iter().flatten()
+    }
+
+    pub fn spare_roots(&self) -> &[PublicKey] {
+        self.root_keys.get(1..).unwrap_or_default()
+    }
+
     fn validate(&self) -> Result<(), String> {
         if !(1..=VERSION_MAX).contains(&self.version) {
             return Err(format!("its version is {}, expected 1 to {VERSION_MAX}", self.version));
@@ -101,9 +137,57 @@ impl TrustBundle {
         if !(cas_min..=ITEMS_MAX).contains(&self.cas.len()) {
             return Err(format!("its cas list has {} entries, expected {cas_min} to {ITEMS_MAX}", self.cas.len()));
         }
-        match self.addresses.iter().all(|address| split_address(address).is_some()) {
-            true => Ok(()),
-            false => Err("one of its addresses is not of the form host:port".to_owned()),
+        for (what, found, max) in [
+            ("spare_addresses", self.spare_addresses.len(), ITEMS_MAX),
+            ("release_keys", self.release_keys.len(), ITEMS_MAX),
+            ("revoked", self.revoked.len(), REVOKED_MAX),
+        ] {
+            if found > max {
+                return Err(format!("its {what} list has {found} entries, the limit is {max}"));
+            }
+        }
+        if self.epoch > NUMBER_MAX {
+            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
+        }
+        if let Some(key) = self.keys().find(|key| self.revoked.contains(key)) {
+            return Err(format!("it both lists and revokes the key {}", key.id()));
+        }
+        if self.addresses.iter().chain(&self.spare_addresses).any(|address| split_address(address).is_none()) {
+            return Err("one of its addresses is not of the form host:port".to_owned());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl TrustBundle {
+    /// Returns a valid first bundle. Its keys have the seeds `[N; 32]`: 1 and 11 are the roots, 2 is the artifact key
+    /// and 3 the controller key.
+    pub fn example() -> Self {
+        let keys = |seeds: &[u8]| {
+            let secrets = seeds.iter().filter_map(|seed| super::SecretKey::from_seed(&[*seed; 32]).ok());
+            secrets.map(|key| key.public().clone()).collect()
+        };
+        Self {
+            version: 1,
+            spare_version: 0,
+            spare_addresses: vec!["cloud.example:443".to_owned()],
+            epoch: 0,
+            addresses: vec!["cloud.example:443".to_owned()],
+            cas: vec![CaCertificate(b"CA".to_vec())],
+            former_cas: Vec::new(),
+            broker: BrokerAccess {
+                pulsar: vec!["pulsar://broker.example".to_owned()],
+                tenant: "tidegate".to_owned(),
+                cluster: "standalone".to_owned(),
+                standby: Vec::new(),
+                cas: Vec::new(),
+            },
+            root_keys: keys(&[1, 11]),
+            artifact_keys: keys(&[2]),
+            controller_keys: keys(&[3]),
+            release_keys: Vec::new(),
+            revoked: Vec::new(),
         }
     }
 }

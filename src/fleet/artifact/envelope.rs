@@ -42,7 +42,6 @@ const BASE64_URL: GeneralPurpose = base64(&alphabet::URL_SAFE);
 pub enum PayloadKind {
     Config,
     Assignment,
-    Keyring,
     Command,
     TrustBundle,
     DeviceList,
@@ -50,22 +49,14 @@ pub enum PayloadKind {
 }
 
 impl PayloadKind {
-    pub const ALL: [Self; 7] = [
-        Self::Config,
-        Self::Assignment,
-        Self::Keyring,
-        Self::Command,
-        Self::TrustBundle,
-        Self::DeviceList,
-        Self::Request,
-    ];
+    pub const ALL: [Self; 6] =
+        [Self::Config, Self::Assignment, Self::Command, Self::TrustBundle, Self::DeviceList, Self::Request];
 
     /// Returns the DSSE payload type.
     pub fn media_type(self) -> &'static str {
         match self {
             Self::Config => "application/vnd.tidegate.config.v1+toml",
             Self::Assignment => "application/vnd.tidegate.assignment.v1+json",
-            Self::Keyring => "application/vnd.tidegate.keyring.v1+json",
             Self::Command => "application/vnd.tidegate.command.v1+json",
             Self::TrustBundle => "application/vnd.tidegate.trust-bundle.v1+json",
             Self::DeviceList => "application/vnd.tidegate.device-list.v1+json",
@@ -83,7 +74,6 @@ impl fmt::Display for PayloadKind {
         f.write_str(match self {
             Self::Config => "configuration document",
             Self::Assignment => "assignment",
-            Self::Keyring => "keyring",
             Self::Command => "command",
             Self::TrustBundle => "trust bundle",
             Self::DeviceList => "device list",

@@ -16,8 +16,6 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InboxMessage {
-    /// The latest signed list of trusted keys, if one has been published.
-    pub keyring: Option<Envelope>,
     pub assignment: Envelope,
     /// The documents that the assignment names, in the same order.
     pub documents: Vec<Envelope>,
@@ -27,8 +25,6 @@ pub struct InboxMessage {
 /// because each part is signed separately.
 #[derive(Deserialize)]
 struct WireMessage<'m> {
-    #[serde(borrow, default)]
-    keyring: Option<&'m RawValue>,
     #[serde(borrow)]
     assignment: &'m RawValue,
     #[serde(borrow, default)]
@@ -47,7 +43,6 @@ impl InboxMessage {
             Envelope::decode(raw.get().as_bytes()).map_err(|e| Rejection::Malformed { what, why: e.to_string() })
         };
         Ok(Self {
-            keyring: wire.keyring.map(|raw| envelope(PayloadKind::Keyring, raw)).transpose()?,
             assignment: envelope(PayloadKind::Assignment, wire.assignment)?,
             documents: wire.documents.iter().map(|raw| envelope(PayloadKind::Config, raw)).collect::<Result<_, _>>()?,
         })
@@ -55,9 +50,7 @@ impl InboxMessage {
 
     /// Serializes the message as a single line of JSON.
     pub fn encode(&self) -> String {
-        let keyring = self.keyring.as_ref().map(|keyring| format!(",\"keyring\":{}", keyring.encode()));
         let documents: Vec<String> = self.documents.iter().map(Envelope::encode).collect();
-        let (assignment, keyring) = (self.assignment.encode(), keyring.unwrap_or_default());
-        format!("{{\"assignment\":{assignment},\"documents\":[{}]{keyring}}}", documents.join(","))
+        format!("{{\"assignment\":{},\"documents\":[{}]}}", self.assignment.encode(), documents.join(","))
     }
 }

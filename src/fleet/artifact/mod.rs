@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! operators' machine                     cloud                              gateway
-//! document (TOML) ─ artifact key ─┐
-//! keyring (JSON) ── root key ─────┼─► InboxMessage ─► verify_inbox_message ─► DesiredState or Rejection
-//! assignment (JSON) ───────────────── controller key ─┘  trust, node, accepted, now
+//! document (TOML) ─ artifact key ─┬─► InboxMessage ─► verify_inbox_message ─► DesiredState or Rejection
+//! assignment (JSON) ───────────────── controller key    trust, node, accepted, now
+//! trust bundle (JSON) ─ root key ───► BundleChain ──► TrustBundle::follow ──► TrustStore
 //! ```
 //!
 //! Every artifact is a DSSE envelope ([`envelope`]) whose payload type determines which keys may sign it ([`trust`]).
@@ -15,13 +15,13 @@
 pub mod acceptance;
 pub mod assignment;
 pub mod bundle;
+pub mod chain;
 pub mod command;
 pub mod device_list;
 mod digest;
 pub mod envelope;
 mod fingerprint;
 pub mod json;
-pub mod keyring;
 pub mod keys;
 pub mod message;
 pub mod model;
@@ -30,15 +30,15 @@ pub mod request;
 mod role;
 pub mod trust;
 
-pub use acceptance::{DesiredState, Document, InboxVerdict, LastAccepted, VerifyContext, verify_inbox_message};
+pub use acceptance::{DesiredState, Document, LastAccepted, VerifyContext, verify_inbox_message};
 pub use assignment::{Assignment, DocumentRef};
 pub use bundle::{BrokerAccess, CaCertificate, TrustBundle};
+pub use chain::BundleChain;
 pub use command::Command;
 pub use device_list::DeviceList;
 pub use digest::Sha256Digest;
 pub use envelope::{Envelope, EnvelopeError, PayloadKind, VerifiedPayload};
 pub use fingerprint::Fingerprint;
-pub use keyring::Keyring;
 pub use keys::{KeyError, KeyId, PublicKey, SecretKey};
 pub use message::{InboxMessage, MESSAGE_BYTES_MAX};
 pub use model::{Mode, ModelAssignment};

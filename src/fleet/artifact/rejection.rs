@@ -58,14 +58,13 @@ pub enum Rejection {
     )]
     NumberReused { number: AssignmentNumber },
     #[error(
-        "configuration {number} was issued with an outdated list of trusted keys (epoch {}, but the gateway has \
-         epoch {epoch}); upload the newest keyring to the cloud (POST /v1/keyrings)",
-        number.epoch
+        "assignment {number} is from an earlier epoch than the gateway's trust bundle (epoch {epoch}); if this lasts, \
+         run \"tidegate keys bundle --epoch {epoch}\""
     )]
     EpochClosed { number: AssignmentNumber, epoch: u64 },
     #[error(
-        "configuration {number} requires a newer list of trusted keys than the gateway has (epoch {epoch}); upload \
-         the newest keyring to the cloud (POST /v1/keyrings)"
+        "assignment {number} is from a later epoch than the gateway's trust bundle (epoch {epoch}); the gateway reads \
+         it again when it has the newest bundle"
     )]
     EpochUnknown { number: AssignmentNumber, epoch: u64 },
     #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
@@ -82,18 +81,13 @@ pub enum Rejection {
     /// The document is not valid TOML, or its `[document]` table is invalid.
     #[error("the configuration document cannot be read:\n{why}")]
     Document { why: String },
-    #[error("keyring {version} is older than the accepted keyring {accepted}; sign a new one with a higher version")]
-    KeyringOlder { version: u64, accepted: u64 },
     #[error(
-        "keyring {version} differs from the accepted keyring with the same version; sign a new one with a higher \
-         version"
+        "trust bundle {version} does not follow the accepted bundle {accepted}, as after a restore of the server; sign \
+         a new one with \"tidegate keys bundle\", if necessary with the spare root key"
     )]
-    KeyringReused { version: u64 },
-    #[error(
-        "keyring {version} would lower the epoch from {accepted} to {epoch}, which would make superseded \
-         configurations valid again; sign a new keyring with epoch {accepted} or higher"
-    )]
-    KeyringEpoch { version: u64, epoch: u64, accepted: u64 },
+    BundleOlder { version: u64, accepted: u64 },
+    #[error("trust bundle {version} {change}, which only the spare root key may do; sign it with that key")]
+    BundleNeedsSpare { version: u64, change: &'static str },
     #[error("device list {version} is not newer than the accepted list {accepted}; repeat the change")]
     DeviceListOlder { version: u64, accepted: u64 },
 }
@@ -134,9 +128,8 @@ impl Rejection {
             Self::DigestMismatch { .. } => "digest-mismatch",
             Self::VersionMismatch { .. } => "version-mismatch",
             Self::Document { .. } => "document-unreadable",
-            Self::KeyringOlder { .. } => "keyring-older",
-            Self::KeyringReused { .. } => "keyring-reused",
-            Self::KeyringEpoch { .. } => "keyring-epoch",
+            Self::BundleOlder { .. } => "bundle-older",
+            Self::BundleNeedsSpare { .. } => "bundle-needs-spare",
             Self::DeviceListOlder { .. } => "device-list-older",
         }
     }

@@ -5,7 +5,7 @@ use super::envelope::PayloadKind;
 /// The role of a key, which determines what it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// A root key signs keyrings, which add and revoke other keys, and the trust bundle.
+    /// A root key signs the trust bundle, which lists and revokes the other keys.
     Root,
     /// An artifact key signs configuration documents, device lists and model manifests.
     Artifact,
@@ -23,7 +23,7 @@ impl Role {
         match kind {
             PayloadKind::Config | PayloadKind::DeviceList => Self::Artifact,
             PayloadKind::Assignment | PayloadKind::Command | PayloadKind::Request => Self::Controller,
-            PayloadKind::Keyring | PayloadKind::TrustBundle => Self::Root,
+            PayloadKind::TrustBundle => Self::Root,
         }
     }
 

@@ -1,10 +1,9 @@
-//! The keys that a gateway trusts: those in its local configuration, plus the additions and revocations of the newest
-//! keyring. [pure]
+//! The keys that a gateway or the cloud trusts, and the verification of signatures against them. [pure]
 
 use std::collections::BTreeSet;
 
+use super::bundle::TrustBundle;
 use super::envelope::{Envelope, PayloadKind, Signature, VerifiedPayload};
-use super::keyring::Keyring;
 use super::keys::{KeyError, KeyId, PublicKey};
 use super::rejection::Rejection;
 use super::role::Role;
@@ -21,11 +20,12 @@ pub struct TrustStore {
     controller: Vec<PublicKey>,
     release: Vec<PublicKey>,
     revoked: BTreeSet<KeyId>,
-    keyring: Option<Keyring>,
+    epoch: u64,
+    bundle_version: Option<String>,
 }
 
 impl TrustStore {
-    /// Creates a trust store from the `[downlink]` section of the local configuration.
+    /// Creates a trust store from the keys that joining has put into `downlink`.
     pub fn new(downlink: &Downlink) -> Result<Self, KeyError> {
         let keys = |texts: &[String]| texts.iter().map(|text| PublicKey::parse(text)).collect::<Result<Vec<_>, _>>();
         Ok(Self {
@@ -34,12 +34,26 @@ impl TrustStore {
             controller: keys(&downlink.controller_keys)?,
             release: keys(&downlink.release_keys)?,
             revoked: downlink.revoked.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>()?,
-            keyring: None,
+            epoch: downlink.epoch,
+            bundle_version: downlink.bundle_version.clone(),
         })
     }
 
-    pub fn of_root(root: &PublicKey) -> Self {
-        Self { roots: vec![root.clone()], ..Self::default() }
+    /// `bundle` must be verified.
+    pub fn of_bundle(bundle: &TrustBundle) -> Self {
+        Self {
+            roots: bundle.root_keys.clone(),
+            artifact: bundle.artifact_keys.clone(),
+            controller: bundle.controller_keys.clone(),
+            release: bundle.release_keys.clone(),
+            revoked: bundle.revoked.iter().map(PublicKey::id).collect(),
+            epoch: bundle.epoch,
+            bundle_version: Some(bundle.full_version()),
+        }
+    }
+
+    pub fn of_roots(roots: &[PublicKey]) -> Self {
+        Self { roots: roots.to_vec(), ..Self::default() }
     }
 
     pub fn of_artifact_keys(keys: Vec<PublicKey>) -> Self {
@@ -50,58 +64,33 @@ impl TrustStore {
         Self { controller: vec![key.clone()], ..Self::default() }
     }
 
-    /// Returns a copy of the trust store, updated with the signed key list in `envelope`.
-    ///
-    /// The keyring must be signed by a root key and must not be older than the current one. Applying the same keyring
-    /// again changes nothing. The stored keyring also passes through here at startup, so it is rejected if the local
-    /// configuration has since revoked its root key.
-    pub fn with_keyring(&self, envelope: Envelope) -> Result<Self, Rejection> {
-        let keyring = Keyring::of(&self.verify(envelope, PayloadKind::Keyring)?)?;
-        let version = keyring.version;
-        match &self.keyring {
-            Some(before) if version < before.version => {
-                Err(Rejection::KeyringOlder { version, accepted: before.version })
-            }
-            Some(before) if version == before.version && keyring != *before => {
-                Err(Rejection::KeyringReused { version })
-            }
-            Some(before) if keyring.epoch < before.epoch => {
-                Err(Rejection::KeyringEpoch { version, epoch: keyring.epoch, accepted: before.epoch })
-            }
-            _ => Ok(Self { keyring: Some(keyring), ..self.clone() }),
-        }
+    /// Returns the [`TrustBundle::full_version`] of the bundle that the keys are from.
+    pub fn bundle_version(&self) -> Option<&str> {
+        self.bundle_version.as_deref()
     }
 
-    /// Returns the version of the current keyring, or 0 if there is none.
-    pub fn keyring_version(&self) -> u64 {
-        self.keyring.as_ref().map_or(0, |keyring| keyring.version)
-    }
-
-    /// Returns the epoch, a counter that an operator raises to invalidate all previously signed configuration
-    /// assignments. Only those with this epoch are accepted.
+    /// Returns the only epoch whose assignments are accepted.
     pub fn epoch(&self) -> u64 {
-        self.keyring.as_ref().map_or(0, |keyring| keyring.epoch)
+        self.epoch
     }
 
     /// Returns the keys of `role`, including revoked ones.
     pub fn keys(&self, role: Role) -> impl Iterator<Item = &PublicKey> {
-        let added = self.keyring.as_ref().map(|keyring| match role {
-            Role::Root => &[],
-            Role::Artifact => keyring.artifact_keys.as_slice(),
-            Role::Controller => keyring.controller_keys.as_slice(),
-            Role::Release => keyring.release_keys.as_slice(),
-        });
-        let configured = match role {
-            Role::Root => &self.roots,
-            Role::Artifact => &self.artifact,
-            Role::Controller => &self.controller,
-            Role::Release => &self.release,
-        };
-        configured.iter().chain(added.unwrap_or_default())
+        match role {
+            Role::Root => self.roots.iter(),
+            Role::Artifact => self.artifact.iter(),
+            Role::Controller => self.controller.iter(),
+            Role::Release => self.release.iter(),
+        }
     }
 
     pub fn is_revoked(&self, id: KeyId) -> bool {
-        self.revoked.contains(&id) || self.keyring.as_ref().is_some_and(|keyring| keyring.revoked.contains(&id))
+        self.revoked.contains(&id)
+    }
+
+    /// Returns whether the key `id` may sign for `role`.
+    pub fn trusts(&self, role: Role, id: KeyId) -> bool {
+        !self.is_revoked(id) && self.keys(role).any(|key| key.id() == id)
     }
 
     /// Returns the payload if a key that may sign `kind` has signed it.
@@ -138,6 +127,9 @@ impl TrustStore {
     /// failure per key tried, in key order.
     pub(crate) fn try_keys(&self, signed: &[u8], signature: &Signature, role: Role) -> Result<KeyId, Vec<Failure>> {
         let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
+        if let Some(id) = hint.flatten().filter(|id| self.is_revoked(*id)) {
+            return Err(vec![Failure::Revoked(id)]);
+        }
         let mut failures = Vec::new();
         for key in self.keys(role).filter(|key| hint.is_none_or(|hint| hint == Some(key.id()))) {
             if self.is_revoked(key.id()) {
@@ -161,11 +153,7 @@ impl TrustStore {
             && failure == Failure::Unknown
         {
             let other = Role::ALL.into_iter().find(|role| self.keys(*role).any(|key| key.id() == id));
-            return Err(match other {
-                _ if self.is_revoked(id) => Failure::Revoked(id),
-                Some(role) => Failure::OtherRole(role, id),
-                None => failure,
-            });
+            return Err(other.map_or(failure, |role| Failure::OtherRole(role, id)));
         }
         Err(failure)
     }

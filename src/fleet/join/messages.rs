@@ -10,7 +10,7 @@ use crate::artifact::{Envelope, PublicKey, SecretKey, json};
 /// The path of both requests.
 pub const PATH: &str = "/v1/join";
 
-/// Maximum size of a request or response in bytes. The largest is a [`Greeting`] with a full trust bundle.
+/// Maximum size of a request or response in bytes. The largest is a [`Greeting`] with a full chain of trust bundles.
 pub const MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// The DSSE payload type of a [`JoinRequest`].
@@ -24,7 +24,7 @@ const HARDWARE_BYTES_MAX: usize = 64;
 pub struct Greeting {
     /// A value for the next request. The cloud accepts it for a few minutes, so a recorded request is useless later.
     pub challenge: String,
-    /// The DSSE envelope of the trust bundle as text, unless the client already has that version or a newer one.
+    /// The chain of trust bundles, one DSSE envelope per line, unless the client has the version of its newest one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! gateway                                                       cloud
 //!   GET  /v1/join?bundle=VERSION   ─────────────────────────►
-//!        ◄── Greeting: a challenge, and the trust bundle if it is newer
+//!        ◄── Greeting: a challenge, and the chain of trust bundles unless VERSION is the newest
 //!   verifies the bundle with a root key, and only then the TLS certificate with the bundle's CAs
 //!   POST /v1/join   JoinRequest, signed with the gateway's key ─►
 //!        ◄── JoinReply: credentials, or why not

@@ -1,25 +1,15 @@
 //! Tests the formats of joining.
 
 use super::*;
-use crate::artifact::{BrokerAccess, CaCertificate, Envelope, Rejection, SecretKey, TrustBundle};
+use crate::artifact::{CaCertificate, Envelope, Rejection, SecretKey, TrustBundle};
 
 fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }
 
 fn bundle(root: u8, ca: &[u8]) -> TrustBundle {
-    let (tenant, cluster) = ("tidegate".into(), "standalone".into());
-    TrustBundle {
-        version: 1,
-        addresses: vec!["cloud.example:443".into()],
-        cas: vec![CaCertificate(ca.to_vec())],
-        former_cas: Vec::new(),
-        broker: BrokerAccess { pulsar: vec!["pulsar://b".into()], tenant, cluster, standby: vec![], cas: vec![] },
-        root_keys: vec![key(root).public().clone()],
-        artifact_keys: vec![key(8).public().clone()],
-        controller_keys: vec![key(9).public().clone()],
-        release_keys: Vec::new(),
-    }
+    let (cas, root_keys) = (vec![CaCertificate(ca.to_vec())], vec![key(root).public().clone()]);
+    TrustBundle { cas, root_keys, ..TrustBundle::example() }
 }
 
 fn token(address: &str, node: Option<&str>) -> JoinToken {
@@ -51,7 +41,8 @@ fn join_token_round_trips_and_any_cut_or_change_is_rejected() {
 #[test]
 fn join_token_accepts_only_bundles_of_its_root_that_list_its_ca() {
     let token = token("cloud.example:443", None);
-    let verify = |bundle: &TrustBundle, signer| token.verify(&bundle.to_envelope().signed_by(&key(signer)));
+    let verify =
+        |bundle: &TrustBundle, signer| token.verify(&vec![bundle.to_envelope().signed_by(&key(signer))].into());
     let first = bundle(1, b"first CA");
     assert_eq!(verify(&first, 1), Ok(first.clone()));
     assert!(matches!(verify(&first, 9), Err(TokenError::Bundle(Rejection::UnknownKey { .. }))));

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::secret::{SECRET_BYTES, SharedSecret};
 use crate::artifact::bundle::{TrustBundle, split_address};
-use crate::artifact::{Envelope, Fingerprint, PayloadKind, Rejection, TrustStore};
+use crate::artifact::{BundleChain, Fingerprint, Rejection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
@@ -92,14 +92,15 @@ impl JoinToken {
         format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))
     }
 
-    /// Returns the trust bundle in `envelope` if it belongs to the fleet that made this token.
+    /// Returns the newest trust bundle in `chain` if it belongs to the fleet that made this token.
     ///
-    /// The token's root key must have signed it, and it must list the token's CA as a current or a former one.
-    pub fn verify(&self, envelope: &Envelope) -> Result<TrustBundle, TokenError> {
-        let wrong_root = || TokenError::WrongRoot(self.address.clone());
-        let claimed = TrustBundle::unverified(envelope)?;
-        let root = claimed.root_keys.iter().find(|key| Fingerprint::of_key(key) == self.root).ok_or_else(wrong_root)?;
-        let bundle = TrustBundle::of(&TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle)?)?;
+    /// It must follow from a bundle that the token's root key has signed, and list the token's CA as a current or a
+    /// former one.
+    pub fn verify(&self, chain: &BundleChain) -> Result<TrustBundle, TokenError> {
+        let claimed = chain.envelopes().iter().filter_map(|envelope| TrustBundle::unverified(envelope).ok());
+        let root = claimed.flat_map(|bundle| bundle.root_keys).find(|key| Fingerprint::of_key(key) == self.root);
+        let root = root.ok_or_else(|| TokenError::WrongRoot(self.address.clone()))?;
+        let bundle = chain.last_signed_by(&[root])?.follow(chain).bundle;
         self.check_ca(&bundle).map(|()| bundle)
     }
 

@@ -5,6 +5,7 @@ mod diagnosis;
 mod interruptions;
 mod layers;
 mod modbus;
+mod trust;
 mod upgrades;
 
 use std::fs;

@@ -11,7 +11,7 @@ use crate::support::BINARY;
 use crate::support::gateway::Gateway;
 use crate::support::process::{program, run};
 
-const INSTALLED: &str = env!("CARGO_PKG_VERSION");
+pub(super) const INSTALLED: &str = env!("CARGO_PKG_VERSION");
 const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
 
 /// Returns a program that runs the shell commands `before`, and then the gateway.

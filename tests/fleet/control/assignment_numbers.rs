@@ -75,7 +75,7 @@ async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_los
     assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!("log"), &json!(2)), "{node:#}");
 
     let (code, out, err) = site.cli(0, &["rollout", "raise-numbers", "--to", &(NUMBER_MAX - 1).to_string()]);
-    assert!(code == 64 && err.contains("keyring with a higher epoch"), "{out}{err}");
+    assert!(code == 64 && err.contains("bundle with a higher epoch"), "{out}{err}");
     let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
     assert!(code == 0 && out.contains("numbers now continue above"), "{out}{err}");
     let node = runs(&site, 3);
@@ -84,7 +84,7 @@ async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_los
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_theft() {
+async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_theft() {
     let mut site = start_site("numbers-stolen", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
@@ -106,21 +106,18 @@ async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_t
         labels: Default::default(),
     };
     let assignment = stolen.to_envelope().signed_by(&key(CONTROLLER));
-    let message = InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode();
+    let message = InboxMessage { assignment, documents: Vec::new() }.encode();
     let pulsar = client(&site.broker.service_url()).await;
     let topic = names::Shard::FIRST.inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;
     let text = problem(&site, "which no rollout log can reach");
-    assert!(text.contains("tidegate config keyring --epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
+    assert!(text.contains("tidegate keys bundle --epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
     assert_eq!(site.cli(0, &["rollout", "raise-numbers"]).0, 64);
 
-    let (old, next) = (key(CONTROLLER).public().id().to_string(), key(NEXT).public().to_string());
-    let [root, out] = ["root.key", "keyring.signed"].map(|name| site.path(name).display().to_string());
-    let keyring = ["config", "keyring", "--version", "1", "--epoch", "1", "--controller-key", &next, "--revoke", &old];
-    let (code, out, err) = site.cli(0, &[&keyring[..], &["--key", &root, "--out", &out, "--push"]].concat());
-    assert!(code == 0 && err.contains("uploaded keyring 1, epoch 1"), "{out}{err}");
-    site.clouds[0].terminate(STOP);
     write_key(&site.path("controller.key"), NEXT);
+    assert!(site.sign_bundle(&[]).contains("Restart every cloud process"));
+    problem(&site, "the controller key of this process");
+    site.clouds[0].terminate(STOP);
     site.clouds[0].restart();
     site.wait_ready(0);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
@@ -128,5 +125,5 @@ async fn keyring_with_higher_epoch_restores_config_pushes_after_controller_key_t
     let node = runs(&site, 2);
     assert_eq!((&node["accepted"]["epoch"], &node["ahead"]), (&json!(1), &json!(null)), "{node:#}");
     let status = site.get(0, "/v1/status")["control"].clone();
-    assert_eq!((&status["keyring_epoch"], &status["problems"]), (&json!(1), &json!([])), "{status:#}");
+    assert_eq!((&status["bundle_epoch"], &status["problems"]), (&json!(1), &json!([])), "{status:#}");
 }

@@ -49,7 +49,7 @@ pub struct CommittedConfig {
 
 pub struct FakeGateways {
     tasks: Tasks,
-    trust: TrustStore,
+    trust: Arc<Mutex<TrustStore>>,
     tenant: String,
     gateways: Arc<Mutex<BTreeMap<String, FakeGateway>>>,
     reports: mpsc::UnboundedSender<GatewayReport>,
@@ -66,7 +66,8 @@ pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
 
 impl FakeGateways {
     pub fn start(site: &Site) -> Self {
-        let (cluster, tenant, trust) = (site.cluster(), &site.tenant, Keys::usual().trust_store());
+        let (cluster, tenant, trust) =
+            (site.cluster(), &site.tenant, Arc::new(Mutex::new(Keys::usual().trust_store())));
         let tasks = Tasks::new();
         let topic = names::Shard::FIRST.reports_topic(tenant);
         let (writer, work) = Writer::new(cluster.clone(), topic, Clock::system(), tasks.stopping().clone());
@@ -109,7 +110,7 @@ impl FakeGateways {
             let mut gateways = gateways.lock().unwrap();
             let gateway = gateways.get_mut(&of).unwrap();
             gateway.waiting = entry.payload;
-            take(gateway, &of, &trust, &reports);
+            take(gateway, &of, &trust.lock().unwrap(), &reports);
         };
         let topic = names::Shard::FIRST.inbox_topic(&self.tenant, &name);
         let inbox = tail(self.cluster.clone(), topic, self.tasks.stopping().clone(), heard);
@@ -139,13 +140,18 @@ impl FakeGateways {
         for name in names {
             let gateway = gateways.get_mut(*name).unwrap();
             gateway.online = online;
-            take(gateway, name, &self.trust, &self.reports);
+            take(gateway, name, &self.trust.lock().unwrap(), &self.reports);
         }
     }
 
     /// Simulates a disk replacement, which gives the gateway a new key.
     pub fn replace_disk(&self, name: &str) {
         self.replaced.lock().unwrap().insert(name.to_owned());
+    }
+
+    /// Gives all gateways the keys of a new trust bundle.
+    pub fn set_trust(&self, trust: TrustStore) {
+        *self.trust.lock().unwrap() = trust;
     }
 
     /// Makes this gateway trust none of the cloud's keys.
@@ -177,7 +183,7 @@ fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mps
     let nobody = TrustStore::default();
     let trust = if gateway.distrusts { &nobody } else { trust };
     let situation = VerifyContext { node: name, trust, accepted: gateway.accepted, now: None };
-    let offer = match verify_inbox_message(&bytes, &situation).state {
+    let offer = match verify_inbox_message(&bytes, &situation) {
         Ok(offer) => offer,
         Err(refusal) => {
             gateway.refused.push(refusal.code().to_owned());

@@ -121,12 +121,11 @@ impl Campaign {
         swallows: bool,
     ) -> (String, AcknowledgedEvents, bool) {
         let name = name_of(n);
-        // The retired key is both trusted and revoked.
         let token = fake_token_with(&self.fake_cloud.keys, &[retired().public().clone()]);
         let builder = Gateway::builder().name(&name).mqtt("").join(&token);
         let builder = builder
             .trial_timeout(&format!("{}ms", self.confirm.as_millis()))
-            .sections(&format!("{}revoked = [\"{}\"]", self.endpoints.allowed_files(), retired().public().id()))
+            .sections(&self.endpoints.allowed_files())
             .uplink(&self.endpoints.broker.service_url(), &self.tenant);
         let turn = self.starting.acquire().await.unwrap();
         let node = tokio::task::spawn_blocking(move || builder.start()).await.unwrap();
@@ -378,7 +377,7 @@ fn verdict(wanted: Becomes, number: u64, reports: &[GatewayReport]) -> Option<Re
     reports.iter().find_map(|report| match &report.what {
         ReportBody::Refused { reason, .. } => match wanted {
             Becomes::Refused(code) if code == reason => Some(Ok(())),
-            // This rejects the first of two messages, or a keyring sent with a valid assignment.
+            // This rejects the first of two messages.
             Becomes::Tried(_) => None,
             _ => Some(Err(format!("refused as {reason}"))),
         },

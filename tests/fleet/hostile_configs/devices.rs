@@ -13,7 +13,7 @@ use crate::support::mqtt_devices::{self, MqttDevices};
 use crate::support::witness::WitnessedMessage;
 
 /// Every file whose change is a step of a trial.
-const FILES: [&str; 5] = ["accepted", "keyring", "slot-a", "slot-b", "trial"];
+const FILES: [&str; 4] = ["accepted", "slot-a", "slot-b", "trial"];
 
 /// Events per second for each of HTTP and MQTT; low because many gateways share this machine.
 const RATE: u64 = 8;

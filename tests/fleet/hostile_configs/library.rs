@@ -4,7 +4,7 @@ use super::endpoints::Endpoints;
 use crate::support::broker::Broker;
 use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
 use crate::support::keys::{Keys, key};
-use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, PayloadKind, SecretKey};
+use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, PayloadKind, SecretKey};
 
 /// The payload of a push.
 pub enum Push {
@@ -109,7 +109,7 @@ impl Maker<'_> {
 }
 
 fn with(assignment: Envelope, document: Option<Envelope>) -> String {
-    InboxMessage { keyring: None, assignment, documents: document.into_iter().collect() }.encode()
+    InboxMessage { assignment, documents: document.into_iter().collect() }.encode()
 }
 
 fn uplink(url: &str) -> String {
@@ -527,7 +527,7 @@ fn signatures() -> Vec<Entry> {
             |m| with(m.document(&m.text()), Some(m.document(&m.text()))),
             Becomes::Refused("wrong-type"),
         ),
-        message("keyring-by-a-stranger", keyring_by_a_stranger, COMMITTED),
+        message("bundle-by-a-stranger", bundle_by_a_stranger, COMMITTED),
     ]
 }
 
@@ -541,24 +541,11 @@ fn altered(m: &Maker<'_>) -> String {
     message.to_string()
 }
 
-/// Returns a valid message with an untrusted keyring that would revoke the controller's key.
-fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
-    let keyring = Keyring {
-        version: m.number,
-        epoch: 0,
-        issued_at: in_seconds(0),
-        artifact_keys: Vec::new(),
-        controller_keys: Vec::new(),
-        revoked: vec![m.keys.controller.public().id()],
-        release_keys: Vec::new(),
-    };
-    let (assignment, document) = (m.sign(&m.assigned(&m.text())), Some(m.document(&m.text())));
-    InboxMessage {
-        keyring: Some(keyring.to_envelope().signed_by(&key(9))),
-        assignment,
-        documents: document.into_iter().collect(),
-    }
-    .encode()
+/// Returns a valid message that also has a stranger's trust bundle, which would revoke the controller's key.
+fn bundle_by_a_stranger(m: &Maker<'_>) -> String {
+    let bundle = serde_json::json!({ "version": m.number, "revoked": [m.keys.controller.public()] });
+    let bundle = Envelope::new(PayloadKind::TrustBundle, bundle.to_string().into_bytes()).signed_by(&key(9));
+    m.message(&m.text()).replacen('{', &format!("{{\"bundle\":{},", bundle.encode()), 1)
 }
 
 /// Assignments for another gateway, or with a stale number or time.

@@ -120,10 +120,10 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
         ("command send sensor-1 reboot --node press-7", "-"),
         (&format!("model publish anomaly {file}"), "is published"),
         ("model list", "anomaly"),
-        ("config keyring --version 1 --push", "payload"),
+        ("keys bundle", "Signed trust bundle"),
         ("rollout list", ""),
         ("config history", ""),
-        ("operator-log", "POST /v1/keyrings"),
+        ("operator-log", "POST /v1/join-tokens"),
         (&format!("support-bundle --out {archive}"), "metrics.txt"),
     ] {
         let out = server.succeed(&words(line));
@@ -224,7 +224,10 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     let late = Gateway::builder().name("late").join(&token).start();
     [&online, &off, &late].into_iter().for_each(|gateway| post(gateway, 1));
     server.wait_delivered(4);
+    // The gateway that was online may first have got a bundle with two CAs.
+    let newest = server.get("/v1/status").unwrap()["control"]["bundle"].take();
     for gateway in [&online, &off, &late] {
+        server.wait_until(&format!("/v1/nodes/{}", gateway.name), |node| node["health"]["bundle"] == newest);
         let trusted = fs::read_to_string(gateway.data_dir().join("broker-ca.pem")).unwrap();
         assert_eq!(trusted, fs::read_to_string(server.ca_file()).unwrap(), "{}", gateway.name);
     }
@@ -253,7 +256,9 @@ fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
     server.set("control.root_keys", &toml::Value::from([roots(&server), roots(&thief)].concat()).to_string());
     let key = thief.path("root-2.key");
     fs::write(&key, thief.spare_root_key()).unwrap();
-    server.succeed(&words(&format!("keys bundle --yes --pulsar pulsar://thief.example:6650 --key {}", key.display())));
+    fs::write(server.path("bundle.json"), "").unwrap();
+    let planted = "keys bundle --yes --address new.example:6651 --pulsar pulsar://thief.example:6650";
+    server.succeed(&words(&format!("{planted} --key {}", key.display())));
     asks("keys bundle --new-ca", "thief.example");
     fs::write(server.path("bundle.json"), "").unwrap();
     asks("keys bundle --address new.example:6651", "artifact keys");

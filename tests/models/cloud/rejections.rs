@@ -1,7 +1,5 @@
 //! Tests that invalid model uploads are rejected with a reason and stay invisible.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
@@ -74,19 +72,16 @@ fn unsigned_incomplete_or_outdated_model_upload_is_rejected_with_reason() {
 
 #[test]
 fn model_with_revoked_key_can_be_republished_under_higher_version() {
-    let mut site = start_site("models-revoked", "");
+    let site = start_site("models-revoked", "");
     let file = weights(300_000, 1);
     assert_eq!(site.upload("press", &signed("press", 5, &file), &file).0, 201);
-    // Revoke the key that signed it and trust the other one.
+    // Replace the key that signed it.
     let path = site.path("cloud-0/cloud.toml");
-    let [trusted, revoked] = [ARTIFACT, REVOKED].map(|n| key(n).public().id().to_string());
-    let config = std::fs::read_to_string(&path).unwrap();
-    site.clouds[0].terminate(Duration::from_secs(60));
-    std::fs::write(&path, config.replace(&revoked, &trusted)).unwrap();
-    site.clouds[0].restart();
-    site.wait_catalog();
+    let [old, new] = [ARTIFACT, STRANGER].map(|n| key(n).public().to_string());
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace(&old, &new)).unwrap();
+    site.sign_bundle(&[]);
 
-    let anew = |version| manifest("press", version, &file).sign(&key(REVOKED)).unwrap().encode();
+    let anew = |version| manifest("press", version, &file).sign(&key(STRANGER)).unwrap().encode();
     let answer = site.upload("press", &anew(5), &file);
     assert!(answer.1["detail"].as_str().unwrap_or_default().contains("with a higher version"), "{}", answer.1);
     expect(answer, 409, "revoked-key");

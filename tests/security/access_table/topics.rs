@@ -146,7 +146,7 @@ pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
 
 pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> bool {
     let assignment = assignment("press-7", unique(), None).to_envelope().signed_by(&key(9));
-    let message = InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode();
+    let message = InboxMessage { assignment, documents: Vec::new() }.encode();
     is_obeyed(installation, actor, "control/inbox-press-7", &message).await
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tidegate_common::sys::file_watch::{FileWatcher, ReloadTrigger};
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::{Envelope, PayloadKind, TrustBundle, TrustStore};
+use tidegate_fleet::artifact::{BundleChain, TrustBundle};
 use tidegate_fleet::join::{Fingerprint, JoinToken, MESSAGE_BYTES_MAX, SharedSecret, TokenKind};
 
 pub struct BundleFile {
@@ -14,12 +14,10 @@ pub struct BundleFile {
 }
 
 pub struct SignedBundle {
-    /// The DSSE envelope.
-    pub text: String,
-    pub version: u64,
-    address: String,
-    ca: Fingerprint,
-    /// A root key that has signed it.
+    pub chain: BundleChain,
+    /// The newest bundle of the chain.
+    pub bundle: TrustBundle,
+    /// The root key that new tokens name.
     root: Fingerprint,
 }
 
@@ -37,7 +35,7 @@ impl BundleFile {
             let is_news = watcher.record_result(loaded.as_ref().err().map(String::as_str));
             match loaded {
                 Ok(new) => {
-                    tracing::info!(version = new.version, "loaded the trust bundle");
+                    tracing::info!(version = new.bundle.full_version(), "loaded the trust bundle");
                     *bundle = Arc::new(new);
                 }
                 Err(reason) if is_news => tracing::error!(reason, "cannot use join.bundle_file; keeping the last one"),
@@ -52,8 +50,9 @@ impl SignedBundle {
     pub fn token(&self, secret: SharedSecret, node: Option<String>) -> JoinToken {
         JoinToken {
             kind: TokenKind::Gateway,
-            address: self.address.clone(),
-            ca: self.ca,
+            // A valid bundle has an address.
+            address: self.bundle.addresses[0].clone(),
+            ca: self.bundle.ca(),
             root: self.root,
             secret,
             node,
@@ -63,38 +62,20 @@ impl SignedBundle {
 
 fn read(path: &Path) -> Result<SignedBundle, String> {
     let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX as u64).map_err(|e| e.to_string())?;
-    let envelope = Envelope::decode(&bytes).map_err(|e| e.to_string())?;
-    let claimed = TrustBundle::unverified(&envelope).map_err(|e| e.to_string())?;
-    let signed = claimed.root_keys.iter().find_map(|root| {
-        Some((root, TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle).ok()?))
-    });
-    let (root, verified) = signed.ok_or("none of its root keys has signed it")?;
-    // A valid bundle has an address.
-    let bundle = TrustBundle::of(&verified).map_err(|e| e.to_string())?;
-    let (address, ca, root) = (bundle.addresses[0].clone(), bundle.ca(), Fingerprint::of_key(root));
-    Ok(SignedBundle { text: envelope.encode(), version: bundle.version, address, ca, root })
+    let chain = BundleChain::decode(&String::from_utf8_lossy(&bytes)).map_err(|e| e.to_string())?;
+    let (bundle, root) = chain.newest().map_err(|e| e.to_string())?;
+    Ok(SignedBundle { chain, bundle, root: Fingerprint::of_key(&root) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_fleet::artifact::{BrokerAccess, CaCertificate, SecretKey};
+    use tidegate_fleet::artifact::{Envelope, SecretKey};
 
     fn signed(version: u64, signer: u8) -> Envelope {
         let key = |n| SecretKey::from_seed(&[n; 32]).unwrap();
-        let keys = || vec![key(1).public().clone(), key(2).public().clone()];
-        let (tenant, cluster) = ("tidegate".into(), "standalone".into());
-        let bundle = TrustBundle {
-            version,
-            addresses: vec!["cloud.example:443".into()],
-            cas: vec![CaCertificate(b"CA".to_vec())],
-            former_cas: Vec::new(),
-            broker: BrokerAccess { pulsar: vec!["pulsar://b".into()], tenant, cluster, standby: vec![], cas: vec![] },
-            root_keys: keys(),
-            artifact_keys: keys(),
-            controller_keys: keys(),
-            release_keys: Vec::new(),
-        };
+        let root_keys = vec![key(1).public().clone(), key(2).public().clone()];
+        let bundle = TrustBundle { version, root_keys, ..TrustBundle::example() };
         bundle.to_envelope().signed_by(&key(signer))
     }
 
@@ -106,10 +87,10 @@ mod tests {
         write(1, 1);
         let file = BundleFile::open(&path).unwrap();
         write(20, 2);
-        assert_eq!(file.current().version, 20);
-        file.current().token(SharedSecret::new([7; 32]), None).verify(&signed(20, 2)).unwrap();
+        assert_eq!(file.current().bundle.version, 20);
+        file.current().token(SharedSecret::new([7; 32]), None).verify(&vec![signed(20, 2)].into()).unwrap();
         write(300_000, 9);
-        assert_eq!(file.current().version, 20);
+        assert_eq!(file.current().bundle.version, 20);
         assert!(BundleFile::open(&path).is_err());
     }
 }

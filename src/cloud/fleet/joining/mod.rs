@@ -13,11 +13,12 @@ mod unknown_keys;
 use std::hash::RandomState;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use self::broker_tokens::BrokerTokens;
 use self::bundle_file::BundleFile;
+pub(super) use self::bundle_file::SignedBundle;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
 use self::unknown_keys::{UnknownKey, UnknownKeys};
@@ -106,6 +107,11 @@ impl Joining {
         }))
     }
 
+    /// Returns the last valid content of `join.bundle_file`.
+    pub(super) fn bundle(&self) -> Arc<SignedBundle> {
+        self.bundle.current()
+    }
+
     pub fn has_broker_tokens(&self) -> bool {
         self.tokens.is_some()
     }
@@ -162,10 +168,10 @@ impl Joining {
 
 impl Control {
     /// Answers `GET /v1/join` from a client that has version `known` of the trust bundle.
-    pub fn greet(&self, known: u64) -> Result<Greeting, JoinError> {
+    pub fn greet(&self, known: &str) -> Result<Greeting, JoinError> {
         let joining = self.0.joining.as_ref().ok_or(JoinError::Off)?;
-        let bundle = joining.bundle.current();
-        let bundle = (bundle.version > known).then(|| bundle.text.clone());
+        let signed = joining.bundle();
+        let bundle = (signed.bundle.full_version() != known).then(|| signed.chain.encode());
         Ok(Greeting { challenge: joining.seal.challenge(self.now_ms()), bundle })
     }
 

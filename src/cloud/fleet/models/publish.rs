@@ -49,7 +49,7 @@ impl Models {
         manifest: &[u8],
     ) -> Result<(SignedManifest, Option<PublishResult>), PublishError> {
         self.require_read()?;
-        let trust = self.0.control.trust().map_err(PublishError::Catalog)?;
+        let trust = self.0.control.trust();
         let signed = SignedManifest::verify(manifest, &trust)?;
         let Manifest { name, version, size, .. } = signed.manifest();
         if *size > self.0.config.max_bytes {
@@ -224,7 +224,7 @@ impl Models {
         layout: PackLayout,
         topic: &str,
     ) -> Result<PartialPack, PublishError> {
-        let trust: TrustStore = self.0.control.trust().map_err(PublishError::Catalog)?;
+        let trust: TrustStore = self.0.control.trust();
         let Manifest { name, version, .. } = signed.manifest();
         let published: BTreeSet<u64> = {
             let shared = self.lock();

@@ -22,11 +22,7 @@ impl Models {
         version: Option<u64>,
         mode: Mode,
     ) -> Result<ModelAssignment, RequestError> {
-        let trust = self
-            .0
-            .control
-            .trust()
-            .map_err(|why| RequestError::Unavailable(format!("the model catalog is unavailable: {why}")))?;
+        let trust = self.0.control.trust();
         if name == release::FILES || name == release::NAME && mode != Mode::Active {
             return Err(RequestError::Invalid(format!("{name} holds releases; use \"tidegate upgrade\"")));
         }

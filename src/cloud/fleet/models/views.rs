@@ -83,7 +83,7 @@ impl Models {
     fn view(&self, version: &Version) -> VersionView {
         let Version { manifest, self_test_rows, digest, signer, by, at_ms, pack } = version;
         let id = KeyId::parse(signer).ok();
-        let revoked = id.is_some_and(|id| self.0.control.trust().is_ok_and(|trust| trust.is_revoked(id)));
+        let revoked = id.is_some_and(|id| self.0.control.trust().is_revoked(id));
         VersionView {
             name: manifest.name.clone(),
             version: manifest.version,

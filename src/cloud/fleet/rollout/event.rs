@@ -286,7 +286,7 @@ pub enum InvalidEventError {
     Groups(usize),
     #[error(
         "cannot raise the configuration sequence number to {0} because the maximum is {RAISED_MAX}; to restart the \
-         numbering, sign a new keyring with a higher epoch (its generation number)"
+         numbering, sign a trust bundle with a higher epoch"
     )]
     Raised(u64),
     #[error("{0}")]

@@ -32,7 +32,7 @@
 //! outdated. Each log starts with [`EventKind::Begun`], which distinguishes a new log from a trimmed one. A log without
 //! that event (a trimmed one) is used as it is, with a warning at startup. If nodes report
 //! numbers above [`Rollouts::index`], an operator raises the numbers ([`EventKind::Raised`]), or a root key raises the
-//! keyring epoch, which takes precedence (see `AssignmentNumber`).
+//! trust bundle's epoch, which takes precedence (see `AssignmentNumber`).
 //!
 //! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
@@ -138,7 +138,7 @@ pub const STANDING_MAX: usize = 1024;
 pub const BATCH_MAX: usize = 1_000;
 
 /// Maximum value to which assignment numbers can be raised, equal to 30 years at 1,000 events per second. A higher
-/// number was chosen deliberately, possibly to exhaust the range, and needs a new keyring epoch.
+/// number was chosen deliberately, possibly to exhaust the range, and needs a new epoch.
 pub const RAISED_MAX: u64 = 1 << 40;
 
 /// Maximum length of a node or rollout ID, in bytes.

@@ -213,28 +213,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     fn apply_local_changes(&mut self, changes: &Changes) {
+        self.set_trust(TrustStore::new(&self.local.config().downlink));
         if changes.downlink {
-            let keyring = self.store.as_ref().and_then(|store| store.keyring());
-            match self.inbox.set_local_keys(&self.local.config().downlink, keyring) {
-                Ok(None) => {}
-                Ok(Some(refusal)) => {
-                    tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid because the \
-                         configured root keys changed")
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot load the keys of the trust bundle; keeping the previous keys")
-                }
-            }
-            self.publish_trust(self.inbox.trust().clone());
             self.machine.set_policy(policy(self.local.config()));
         }
         if changes.uplink && self.fallback_search.is_none() {
             self.connect(self.running.generation);
         }
-    }
-
-    /// Shares updated signing keys with the tasks that verify device commands and models.
-    pub(super) fn publish_trust(&self, trust: TrustStore) {
-        self.trust.send_replace(trust.into());
     }
 }

@@ -120,18 +120,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return;
         }
         let settled = self.machine.record().settled;
-        let InboxOutcome { keyring, request, rejections } =
+        let InboxOutcome { request, rejections } =
             self.inbox.read(&message.bytes, settled, Some(expiry_now(&self.clock)));
-        if let Some((envelope, trust)) = keyring {
-            let version = trust.keyring_version();
-            if let Err(reason) = self.write_to_store("the keyring", move |store| store.save_keyring(&envelope)).await {
-                // The rest of the message may depend on this keyring, so it must wait too.
-                return self.retry_later(message, format!("keyring {version}: {reason}"));
-            }
-            tracing::info!(version, "switched to a newer keyring (the list of trusted signing keys)");
-            self.publish_trust(trust.clone());
-            self.inbox.set_trust(trust);
-        }
+        self.rejected_message = matches!(request, InboxRequest::Nothing).then(|| message.clone());
         rejections.into_iter().for_each(|refusal| self.report_rejection(refusal.code(), refusal.to_string()));
         // Record the address first, so that a new trial starts with the link known to be up.
         self.verify_address(message.generation, message.address.clone(), request.number()).await;

@@ -47,12 +47,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// started.
     async fn resume(&mut self, startup: StartupConfig, store: ConfigStore) -> Result<(), String> {
         let settled = startup.machine.record().settled;
-        let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
+        let mut inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
         tracing::info!(dir = %store.dir().display(), "the configuration directory is usable again; the gateway can now accept configuration from the cloud");
         let store = Arc::new(store);
         self.jobs = disk_jobs::start(&self.tasks, Some(store.clone()), self.inputs.clone());
+        // A trust bundle may have arrived that the local configuration does not have yet.
+        inbox.set_trust(self.inbox.trust().clone());
         (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);
-        self.publish_trust(self.inbox.trust().clone());
         let StartupConfig { machine, source, generation, inputs, actions, decided_from, .. } = startup;
         (self.machine, self.next_decision) = (machine, decided_from);
         debug_assert_eq!(trial_of(&self.machine, source).is_some(), startup.on_trial);

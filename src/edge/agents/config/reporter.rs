@@ -16,6 +16,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
+use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
@@ -193,7 +194,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
         let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
         let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
-        let health = (self.health)().bounded();
+        let bundle = self.inbox.trust().bundle_version().map(str::to_owned);
+        let health = Health { bundle, ..(self.health)() }.bounded();
         if self.reporter.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
             let health = Some(Box::new(health));
             let report =

@@ -21,6 +21,7 @@ use tidegate_downlink::link::Settings;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::hash::Hash;
+use tidegate_fleet::manifest::SignedManifest;
 use tidegate_fleet::release::{self, Release, Version};
 use tidegate_fleet::report::ModelStatus;
 use tidegate_models::desired::{DesiredVersion, Step};
@@ -236,15 +237,20 @@ impl StepContext {
             self.download(assigned, source.clone()).await?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let release = Release::parse(text.as_bytes()).map_err(rejected(BAD_PROGRAM))?;
         let (state, number, version) = (self.upgrades.state().await, assigned.version, release.version);
-        let current = state.committed.map_or_else(running_version, |own| own.version);
+        let trust = Arc::clone(&self.trust.borrow());
+        let signed = SignedManifest::verify(manifest.as_bytes(), &trust);
+        let signer = signed.map_err(|error| rejected(BAD_PROGRAM)(error.to_string()))?.signer();
+        // The version of a thief must not keep the owner's releases out.
+        let committed = state.committed.filter(|own| own.is_trusted(&trust));
+        let current = committed.map_or_else(running_version, |own| own.version);
         release.check_follows(current, number, state.number_max).map_err(rejected("older"))?;
         let installed = version_of(&installed_program()).await.map_err(|detail| FetchError::Transient { detail })?;
-        let blake3 = match state.committed {
+        let blake3 = match committed {
             _ if version == installed => None,
             Some(own) if own.version == version && version == running_version() => own.blake3,
             _ => Some(self.obtain_program(&release, &state, source).await?),
         };
-        let program = Program { number, version, blake3 };
+        let program = Program { number, version, blake3, signer: Some(signer) };
         let candidate = Candidate {
             program,
             manifest,

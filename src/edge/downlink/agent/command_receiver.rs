@@ -1,5 +1,6 @@
 //! Receives device commands from the cloud. Each one is verified and written to the journal before it is acknowledged
-//! to Pulsar. Requests for the gateway itself arrive in the same queue, and are verified and passed on.
+//! to Pulsar. Requests for the gateway itself arrive in the same queue, and are verified and passed on. So do
+//! trust bundles, which need no controller key: the membership verifies them with its root keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +31,7 @@ type Refusal = (&'static str, String);
 enum Message {
     Command(Command),
     Request(GatewayRequest),
+    Bundle(Envelope),
 }
 
 /// A command from the cloud that was permanently rejected.
@@ -49,6 +51,8 @@ pub struct CommandReceiver {
     /// Passes rejected commands to the task that reports them to the cloud.
     pub rejected: mpsc::Sender<RejectedCommand>,
     pub requests: mpsc::Sender<GatewayRequest>,
+    /// Takes a trust bundle that is not verified yet.
+    pub offer_bundle: Box<dyn Fn(Envelope) + Send + Sync>,
 }
 
 impl CommandReceiver {
@@ -92,7 +96,7 @@ impl CommandReceiver {
                     Ok(())
                 }
                 Ok(Message::Command(command)) => self.store(command).await,
-                Ok(Message::Request(_)) => Ok(()),
+                Ok(Message::Request(_) | Message::Bundle(_)) => Ok(()),
                 Err(refusal) => Err(refusal.clone()),
             };
             if let Err((reason, detail)) = done {
@@ -107,6 +111,7 @@ impl CommandReceiver {
                 Ok(Message::Request(request)) if expiry_now(&self.clock) < request.expires_at => {
                     let _ = self.requests.send(request).await;
                 }
+                Ok(Message::Bundle(envelope)) => (self.offer_bundle)(envelope),
                 _ => {}
             }
         }
@@ -160,6 +165,9 @@ impl CommandReceiver {
         let describe = |refusal: Rejection| (refusal.code(), refusal.to_string());
         let unreadable = |why: String| describe(Rejection::Malformed { what: PayloadKind::Command, why });
         let envelope = Envelope::decode(bytes).map_err(|e| unreadable(e.to_string()))?;
+        if envelope.kind() == Some(PayloadKind::TrustBundle) {
+            return Ok(Message::Bundle(envelope));
+        }
         let trust = self.trust.borrow().clone();
         if envelope.kind() == Some(PayloadKind::Request) {
             let verified = trust.verify(envelope, PayloadKind::Request);
@@ -237,6 +245,7 @@ mod tests {
         let told = ids.iter().map(order).collect();
         let orders = CommandReceiver {
             requests: mpsc::channel(1).0,
+            offer_bundle: Box::new(drop),
             commands: commands.clone(),
             node: "press-7".to_owned(),
             clock: clock.clone(),
@@ -279,6 +288,7 @@ mod tests {
         let (dir, key) = (tempfile::tempdir().unwrap(), SecretKey::from_seed(&[3; 32]).unwrap());
         let receiver = CommandReceiver {
             requests: mpsc::channel(1).0,
+            offer_bundle: Box::new(drop),
             commands: open(dir.path()),
             node: "press-7".to_owned(),
             clock: Clock::set_to(0).0,

@@ -3,10 +3,8 @@
 use std::collections::VecDeque;
 
 use tidegate_common::event::time::Timestamp;
-use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::{
-    DesiredState, Envelope, InboxVerdict, KeyError, KeyId, LastAccepted, Rejection, Role, Sha256Digest, TrustStore,
-    VerifyContext, verify_inbox_message,
+    DesiredState, KeyId, LastAccepted, Rejection, Role, Sha256Digest, TrustStore, VerifyContext, verify_inbox_message,
 };
 use tidegate_fleet::assignment_number::AssignmentNumber;
 
@@ -24,11 +22,9 @@ pub struct Inbox {
 }
 
 /// The result of verifying a control message from the cloud. To apply it, the caller saves it to disk, then calls
-/// [`Inbox::set_trust`] or [`Inbox::set_accepted`].
+/// [`Inbox::set_accepted`].
 #[derive(Debug)]
 pub struct InboxOutcome {
-    /// The updated list of trusted keys, if the message contains one, in signed and in parsed form.
-    pub keyring: Option<(Envelope, TrustStore)>,
     pub request: InboxRequest,
     /// Rejections that have not been reported yet.
     pub rejections: Vec<Rejection>,
@@ -57,30 +53,8 @@ impl InboxRequest {
 }
 
 impl Inbox {
-    /// Creates the verifier from the local signing keys and the key list last received from the cloud.
-    ///
-    /// Also returns an error to report if that list is no longer valid.
-    pub fn new(
-        node: &str,
-        local: &Downlink,
-        keyring: Option<Envelope>,
-        accepted: LastAccepted,
-    ) -> Result<(Self, Option<Rejection>), KeyError> {
-        let (trust, refused) = with_keyring(TrustStore::new(local)?, keyring);
-        Ok((Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }, refused))
-    }
-
-    /// Replaces the locally configured signing keys.
-    ///
-    /// Returns an error to report if this invalidates the key list received from the cloud.
-    pub fn set_local_keys(
-        &mut self,
-        local: &Downlink,
-        keyring: Option<Envelope>,
-    ) -> Result<Option<Rejection>, KeyError> {
-        let (trust, refused) = with_keyring(TrustStore::new(local)?, keyring);
-        self.trust = trust;
-        Ok(refused)
+    pub fn new(node: &str, trust: TrustStore, accepted: LastAccepted) -> Self {
+        Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }
     }
 
     /// Returns whether any signing key is trusted. Without one, the gateway does not read control messages from the
@@ -116,18 +90,15 @@ impl Inbox {
             false => last,
         };
         let context = VerifyContext { node: &self.node, trust: &self.trust, accepted, now };
-        let InboxVerdict { keyring, state } = verify_inbox_message(bytes, &context);
+        let state = verify_inbox_message(bytes, &context);
         let mut rejections = Vec::new();
-        let keyring = keyring.and_then(|keyring| keyring.map_err(|refusal| rejections.push(refusal)).ok());
         // An assignment that was accepted before it expired is not rejected when it is redelivered later.
         let state = match state {
             Err(Rejection::Expired { what, expires_at, now }) => {
                 match verify_inbox_message(
                     bytes,
                     &VerifyContext { now: None, trust: &self.trust, node: &self.node, accepted },
-                )
-                .state
-                {
+                ) {
                     Err(replayed @ Rejection::Replayed { .. }) => Err(replayed),
                     _ => Err(Rejection::Expired { what, expires_at, now }),
                 }
@@ -151,7 +122,7 @@ impl Inbox {
             }
         };
         rejections.retain(|refusal| refusal.should_report() && self.should_report(bytes, refusal.code()));
-        InboxOutcome { keyring, request, rejections }
+        InboxOutcome { request, rejections }
     }
 
     /// Returns whether to report a rejected message to the cloud. This is `true` only the first time that the same
@@ -168,7 +139,7 @@ impl Inbox {
         true
     }
 
-    /// Replaces the trusted signing keys. Call this only after the new key list has been written to disk.
+    /// Replaces the trusted signing keys. Call this only after their trust bundle has been written to disk.
     pub fn set_trust(&mut self, trust: TrustStore) {
         self.trust = trust;
     }
@@ -177,14 +148,6 @@ impl Inbox {
     /// written to disk.
     pub fn set_accepted(&mut self, accepted: LastAccepted) {
         self.accepted = accepted;
-    }
-}
-
-fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
-    match keyring.map(|keyring| local.with_keyring(keyring)) {
-        None => (local, None),
-        Some(Ok(trust)) => (trust, None),
-        Some(Err(refusal)) => (local, Some(refusal)),
     }
 }
 
@@ -204,8 +167,7 @@ mod tests {
     }
 
     fn inbox(accepted: LastAccepted) -> Inbox {
-        let own = Downlink { controller_keys: vec![key(1).public().to_string()], ..Downlink::default() };
-        Inbox::new("press-7", &own, None, accepted).unwrap().0
+        Inbox::new("press-7", TrustStore::of_controller(key(1).public()), accepted)
     }
 
     fn message(number: u64, reason: &str, by: u8) -> Vec<u8> {
@@ -222,7 +184,7 @@ mod tests {
             labels: Default::default(),
         };
         let assignment = assignment.to_envelope().signed_by(&key(by));
-        InboxMessage { keyring: None, assignment, documents: Vec::new() }.encode().into_bytes()
+        InboxMessage { assignment, documents: Vec::new() }.encode().into_bytes()
     }
 
     fn codes(reading: &InboxOutcome) -> Vec<&'static str> {
@@ -274,7 +236,7 @@ mod tests {
 
     #[test]
     fn gateway_with_no_trusted_keys_does_not_read_its_inbox() {
-        let (inbox, _) = Inbox::new("press-7", &Downlink::default(), None, LastAccepted::default()).unwrap();
+        let inbox = Inbox::new("press-7", TrustStore::default(), LastAccepted::default());
         assert!(!inbox.is_open());
         assert!(self::inbox(LastAccepted::default()).is_open());
         assert_eq!(Role::of(PayloadKind::Assignment), Role::Controller);

@@ -7,7 +7,7 @@ use super::inbox::{Inbox, accepted_after_loss};
 use super::store::{self, ConfigStore};
 use crate::trial::{Action, AssignmentNumber, ConfigSource, Input, Machine, TrialPolicy};
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};
-use tidegate_fleet::artifact::KeyError;
+use tidegate_fleet::artifact::{KeyError, TrustStore};
 
 /// The configuration chosen at startup, along with the state needed to resume testing a pushed configuration after a
 /// restart.
@@ -140,20 +140,10 @@ fn committed(
     })
 }
 
-/// Builds the verifier for control messages from the cloud, restoring its trusted keys and replay protection state from
-/// disk.
+/// Builds the verifier for control messages from the cloud, restoring its replay protection state from disk.
 pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
-    let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
-    let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
-    let (inbox, refused) = Inbox::new(&local.node.id, &local.downlink, keyring, accepted)?;
-    if let Some(refusal) = refused {
-        tracing::warn!(
-            %refusal,
-            "the stored keyring (the list of trusted signing keys) is no longer valid and is ignored; push a new one \
-             with `tidegate config keyring`"
-        );
-    }
-    Ok(inbox)
+    let accepted = store.and_then(ConfigStore::accepted).unwrap_or_else(|| accepted_after_loss(settled));
+    Ok(Inbox::new(&local.node.id, TrustStore::new(&local.downlink)?, accepted))
 }
 
 #[cfg(test)]

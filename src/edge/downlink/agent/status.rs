@@ -38,9 +38,9 @@ pub struct Snapshot {
     pub refused: Option<RejectionStatus>,
     /// IDs of the trusted keys, by role.
     pub keys: BTreeMap<&'static str, Vec<String>>,
-    /// Version of the list of trusted signing keys (keyring) received from the cloud, or 0 if there is none.
-    pub keyring_version: u64,
-    /// Counter from the signed key list, which an operator increases to revoke all earlier configuration messages.
+    /// Version of the trust bundle in effect, or null if there is none.
+    pub bundle_version: Option<String>,
+    /// Counter from the trust bundle, which an operator increases to revoke all earlier configuration messages.
     /// Messages with a different value are rejected.
     pub epoch: u64,
     /// Sequence number of the last configuration message accepted from the cloud, even if that configuration was later
@@ -190,7 +190,7 @@ pub fn of(
         models_wait_for: None,
         refused: None,
         keys: keys.collect(),
-        keyring_version: inbox.trust().keyring_version(),
+        bundle_version: inbox.trust().bundle_version().map(str::to_owned),
         epoch: inbox.trust().epoch(),
         accepted: inbox.accepted(),
         link: LinkStatus::default(),

@@ -7,7 +7,6 @@
 //! downlink/proven                   addresses at which each document's assignment was found (JSON)
 //! downlink/restarts                 the IDs of the last requests to restart (JSON)
 //! downlink/reserve                  space reserved for the files above, for when the disk is full
-//! downlink/keyring                  the newest keyring, as received (a DSSE envelope)
 //! downlink/lock                     held by the process that uses this directory
 //! ```
 //! Deleting the directory while the gateway is stopped discards all pushed configuration. The cloud's current
@@ -27,8 +26,7 @@ use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument};
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::assignment::ASSIGNMENT_BYTES_MAX;
-use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
-use tidegate_fleet::artifact::{Envelope, LastAccepted, ModelAssignment, Sha256Digest};
+use tidegate_fleet::artifact::{LastAccepted, ModelAssignment, Sha256Digest};
 use tidegate_pulsar::wire::Address;
 
 pub const DIR: &str = "downlink";
@@ -228,16 +226,6 @@ impl ConfigStore {
         serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("proven")).unwrap_or_default()
     }
 
-    /// Reads the list of trusted keys last received from the cloud, without verifying its signature.
-    pub fn keyring(&self) -> Option<Envelope> {
-        let bytes = self.read("keyring", ENVELOPE_BYTES_MAX)?;
-        Envelope::decode(&bytes).inspect_err(|_| self.log_damaged("keyring")).ok()
-    }
-
-    pub fn save_keyring(&self, keyring: &Envelope) -> io::Result<()> {
-        self.replace("keyring", keyring.encode().as_bytes())
-    }
-
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.with_reserve(|| files::replace(&self.dir.join(name), bytes))
     }
@@ -277,11 +265,6 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
     Ok(Some((slots, found)))
 }
 
-/// Reads the keyring without locking the store, and without verifying it.
-pub fn peek_keyring(data_dir: &Path) -> Option<Envelope> {
-    Envelope::decode(&files::read_prefix(&data_dir.join(DIR).join("keyring"), ENVELOPE_BYTES_MAX as u64).ok()?).ok()
-}
-
 /// Reads a pushed configuration from disk and overlays it on the local one. Errors are single-line messages.
 pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };
@@ -301,11 +284,6 @@ pub fn one_line(text: &str) -> String {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
-/// Reads the stored keyring without opening the store.
-pub fn read_keyring(data_dir: &Path) -> Option<Envelope> {
-    Envelope::decode(&files::read_regular(&data_dir.join(DIR).join("keyring"), ENVELOPE_BYTES_MAX as u64).ok()?).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,7 +296,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(peek(dir.path()).unwrap().is_none());
         let store = ConfigStore::open(dir.path()).unwrap();
-        assert_eq!((store.accepted(), store.keyring()), (None, None));
+        assert_eq!(store.accepted(), None);
         let accepted = LastAccepted::new(AssignmentNumber::new(1, 7), Some(Sha256Digest::of(b"x")));
         store.save_accepted(&accepted).unwrap();
         assert_eq!(store.accepted(), Some(accepted));

@@ -59,6 +59,8 @@ pub struct Settings {
     pub addresses: Vec<Address>,
     /// Credentials, CA certificates and connect timeout.
     pub connector: Connector,
+    /// The fingerprints of the trust bundle's CAs. Other ones make these other settings, which ends the connection.
+    pub broker_cas: Vec<String>,
     pub tenant: String,
     pub node: String,
     pub shard: Shard,
@@ -87,6 +89,7 @@ impl Settings {
                 connect_timeout: uplink.connect_timeout.min(CONNECT_MAX),
                 ..Connector::from(uplink)
             },
+            broker_cas: config.joined.as_ref().map(|joined| joined.broker_cas.clone()).unwrap_or_default(),
             tenant: uplink.tenant.clone(),
             node: config.node.id.clone(),
             shard: Shard(config.joined.as_ref().map_or(0, |joined| joined.shard)),

@@ -153,6 +153,8 @@ pub fn check(gateway: &HttpContext) -> Health {
         certificate_expiry_s: certificates.iter().map(|(_, expires_s)| *expires_s).min(),
         restarts: vitals.restarts,
         is_open: gateway.authenticator.status().mode == "open",
+        // The config agent knows which one it has applied.
+        bundle: None,
         device_lists: lists.filter_map(|(owner, version)| Some((ListOwner::try_from(owner).ok()?, version))).collect(),
     }
 }

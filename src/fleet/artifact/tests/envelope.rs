@@ -129,7 +129,7 @@ fn oversized_or_malformed_dsse_envelope_is_rejected_with_the_reason() {
     assert!(Envelope::decode(long_id.as_bytes()).unwrap_err().to_string().contains("key id"));
 }
 
-/// Two full envelopes and an assignment fit within the size limit of an inbox message.
+/// A full envelope and an assignment fit within the size limit of an inbox message.
 #[test]
 fn largest_document_fits_into_an_inbox_message() {
     let text = format!("{}\n[document]\nversion = 1\n", "#".repeat(DOCUMENT_BYTES_MAX - 30));
@@ -138,23 +138,12 @@ fn largest_document_fits_into_an_inbox_message() {
     assigned.reason = "\u{10ffff}".repeat(128);
     largest.assignment = assigned.to_envelope().signed_by(&key(CONTROLLER));
     largest.documents = vec![signed_document(&text, ARTIFACT)];
-    let keyring = Keyring {
-        version: 1,
-        epoch: 0,
-        issued_at: at(0),
-        artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX],
-        controller_keys: vec![key(5).public().clone(); keyring::KEYS_MAX],
-        revoked: vec![key(6).public().id(); keyring::REVOKED_MAX],
-        release_keys: Vec::new(),
-    };
-    largest.keyring = Some(keyring.to_envelope().signed_by(&key(ROOT)));
     let bytes = largest.encode();
     assert!(bytes.len() <= message::MESSAGE_BYTES_MAX, "{}", bytes.len());
     let judged = verify_inbox_message(bytes.as_bytes(), &situation(&trust()));
-    assert!(matches!(judged.keyring, Some(Ok(_))), "{judged:?}");
-    assert_eq!(judged.state.unwrap().documents[0].text, text);
+    assert_eq!(judged.unwrap().documents[0].text, text);
     let over = " ".repeat(message::MESSAGE_BYTES_MAX + 1);
-    let refusal = verify_inbox_message(over.as_bytes(), &situation(&trust())).state.unwrap_err();
+    let refusal = verify_inbox_message(over.as_bytes(), &situation(&trust())).unwrap_err();
     assert_eq!(refusal.code(), "too-large");
 }
 
@@ -186,7 +175,7 @@ proptest! {
                 prop_assert!(error.to_string().len() < 200);
             }
             let judged = verify_inbox_message(bytes, &situation(&trust()));
-            prop_assert!(judged.state.is_err() && judged.keyring.is_none());
+            prop_assert!(judged.is_err());
             prop_assert!(PayloadKind::of_media_type(&media).is_none());
         }
     }

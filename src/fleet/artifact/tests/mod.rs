@@ -74,7 +74,6 @@ fn signed_document(text: &str, by: u8) -> Envelope {
 fn message(number: u64) -> InboxMessage {
     let text = document(number);
     InboxMessage {
-        keyring: None,
         assignment: assignment(number, Some(&text), number).to_envelope().signed_by(&key(CONTROLLER)),
         documents: vec![signed_document(&text, ARTIFACT)],
     }
@@ -85,5 +84,5 @@ fn situation(trust: &TrustStore) -> VerifyContext<'_> {
 }
 
 fn judged(message: &InboxMessage, situation: &VerifyContext<'_>) -> Result<DesiredState, Rejection> {
-    verify_inbox_message(message.encode().as_bytes(), situation).state
+    verify_inbox_message(message.encode().as_bytes(), situation)
 }

@@ -11,7 +11,7 @@ fn model(name: &str, version: u64, mode: Mode) -> ModelAssignment {
 fn assigned(models: Vec<ModelAssignment>) -> Result<DesiredState, Rejection> {
     let assignment = Assignment { models, ..assignment(1, None, 0) };
     let assignment = assignment.to_envelope().signed_by(&key(CONTROLLER));
-    let message = InboxMessage { keyring: None, assignment, documents: Vec::new() };
+    let message = InboxMessage { assignment, documents: Vec::new() };
     judged(&message, &situation(&trust()))
 }
 

@@ -36,7 +36,6 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
     let with_document = |text: &str, by: u8, version: u64| InboxMessage {
         assignment: assignment(4, Some(text), version).to_envelope().signed_by(&key(CONTROLLER)),
         documents: vec![signed_document(text, by)],
-        keyring: None,
     };
     let (own, revoking) = (
         key(ARTIFACT).public().id(),
@@ -138,7 +137,7 @@ fn validly_signed_but_malformed_assignment_is_rejected() {
         edit(&mut json);
         let envelope =
             Envelope::new(PayloadKind::Assignment, serde_json::to_vec(&json).unwrap()).signed_by(&key(CONTROLLER));
-        judged(&InboxMessage { keyring: None, assignment: envelope, documents: Vec::new() }, &situation(&trust))
+        judged(&InboxMessage { assignment: envelope, documents: Vec::new() }, &situation(&trust))
     };
     assert!(with(&|_| {}).is_ok());
     for edit in [
@@ -200,7 +199,6 @@ impl PushScenario {
         assigned.expires_at = self.expires.map(at);
         let sent = if self.changed { document(99) } else { text };
         InboxMessage {
-            keyring: None,
             assignment: assigned.to_envelope().signed_by(&key(self.assigned_by)),
             documents: vec![signed_document(&sent, self.signed_by)],
         }

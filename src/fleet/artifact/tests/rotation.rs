@@ -1,212 +1,187 @@
-//! Tests key rotation with random keyring histories against a set-based reference model.
-
-use std::collections::BTreeSet;
+//! Tests which trust bundle may follow which, with examples and with seeded histories of an owner and a thief.
 
 use proptest::prelude::*;
 
+use super::assignment::NUMBER_MAX;
+use super::chain::EPOCHS_PER_SPARE;
 use super::*;
 
-/// Root keys in the local configuration. Key 20 is not a root.
-const ROOTS: [u8; 2] = [1, 11];
-/// Keys that keyrings add and remove. In the local configuration, 2 is an artifact key and 3 is a controller key.
-const KEYS: [u8; 6] = [1, 2, 3, 4, 5, 6];
+const SPARE: u8 = 11;
 
-#[derive(Clone, Debug)]
-struct KeyringSpec {
-    version: u64,
-    epoch: u64,
-    root: u8,
-    artifact: BTreeSet<u8>,
-    controller: BTreeSet<u8>,
-    revoked: BTreeSet<u8>,
+fn public(seeds: &[u8]) -> Vec<PublicKey> {
+    seeds.iter().map(|seed| key(*seed).public().clone()).collect()
 }
 
-impl KeyringSpec {
-    fn envelope(&self) -> Envelope {
-        let public = |keys: &BTreeSet<u8>| keys.iter().map(|n| key(*n).public().clone()).collect();
-        let keyring = Keyring {
-            version: self.version,
-            epoch: self.epoch,
-            issued_at: at(0),
-            artifact_keys: public(&self.artifact),
-            controller_keys: public(&self.controller),
-            revoked: self.revoked.iter().map(|n| key(*n).public().id()).collect(),
-            release_keys: Vec::new(),
-        };
-        keyring.to_envelope().signed_by(&key(self.root))
+fn signed(bundle: &TrustBundle, by: u8) -> Envelope {
+    bundle.to_envelope().signed_by(&key(by))
+}
+
+#[test]
+fn only_the_spare_root_changes_roots_or_takes_back() {
+    let current = TrustBundle { version: 5, epoch: 7, revoked: public(&[4]), ..TrustBundle::example() };
+    let changes: [fn(&mut TrustBundle); 7] = [
+        |next| next.root_keys = public(&[ROOT, STRANGER]),
+        |next| next.root_keys.reverse(),
+        |next| next.spare_addresses.clear(),
+        |next| (next.cas, next.addresses) = (Vec::new(), vec!["127.0.0.1:1".to_owned()]),
+        |next| next.epoch = 6,
+        |next| next.epoch = EPOCHS_PER_SPARE,
+        |next| next.revoked.clear(),
+    ];
+    for change in changes {
+        let mut next = TrustBundle { version: 6, ..current.clone() };
+        assert_eq!(current.successor(&signed(&next, ROOT)), Ok(next.clone()));
+        change(&mut next);
+        assert_eq!(current.successor(&signed(&next, ROOT)).unwrap_err().code(), "bundle-needs-spare");
+        (next.spare_version, next.version) = (1, 1);
+        assert_eq!(current.successor(&signed(&next, ROOT)).unwrap_err().code(), "bundle-needs-spare");
+        assert_eq!(current.successor(&signed(&next, STRANGER)).unwrap_err().code(), "unknown-key");
+        assert_eq!(current.successor(&signed(&next, SPARE)), Ok(next));
     }
 }
 
-fn ring() -> impl Strategy<Value = KeyringSpec> {
-    let some = || prop::collection::btree_set(prop::sample::select(KEYS.to_vec()), 0..3);
-    let root = prop_oneof![4 => Just(ROOTS[0]), 4 => Just(ROOTS[1]), 1 => Just(20), 1 => Just(ARTIFACT)];
-    let revoked = prop::collection::btree_set(prop::sample::select(vec![1, 2, 3, 4, 5, 6, 11]), 0..3);
-    (1_u64..6, 0_u64..3, root, some(), some(), revoked).prop_map(
-        |(version, epoch, root, artifact, controller, revoked)| KeyringSpec {
-            version,
-            epoch,
-            root,
-            artifact,
-            controller,
-            revoked,
-        },
-    )
+#[test]
+fn bundle_is_rejected_if_it_is_not_newer_or_revokes_its_own_key() {
+    let current = TrustBundle { version: 5, ..TrustBundle::example() };
+    let code = |next: TrustBundle| current.successor(&signed(&next, ROOT)).unwrap_err().code();
+    assert_eq!(code(TrustBundle { version: 4, ..current.clone() }), "bundle-older");
+    assert_eq!(code(TrustBundle { epoch: 1, ..current.clone() }), "bundle-older");
+    assert_eq!(code(TrustBundle { version: 6, revoked: public(&[SPARE]), ..current.clone() }), "malformed");
+    assert_eq!(current.follow(&vec![signed(&current, ROOT)].into()).rejection, None);
 }
 
-/// Reference model of the trusted keys.
-struct Model {
-    revoked_here: BTreeSet<u8>,
-    ring: Option<KeyringSpec>,
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// The owner replaces the artifact key with the everyday root.
+    Rotate,
+    /// The owner replaces the everyday root with the spare, and perhaps the spare too.
+    Recover { replaces_spare: bool },
+    /// A thief with an everyday root of any age offers a gateway a bundle. The bits of `changes` say what is in it.
+    Forge { gateway: usize, root: prop::sample::Index, changes: u8 },
+    /// Somebody offers a gateway a bundle that was signed before.
+    Replay { gateway: usize, which: prop::sample::Index },
+    /// A gateway gets the owner's chain.
+    Contact { gateway: usize },
 }
 
-impl Model {
-    fn is_revoked(&self, n: u8) -> bool {
-        self.revoked_here.contains(&n) || self.ring.as_ref().is_some_and(|ring| ring.revoked.contains(&n))
+const GATEWAYS: usize = 3;
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        Just(Step::Rotate),
+        any::<bool>().prop_map(|replaces_spare| Step::Recover { replaces_spare }),
+        (0..GATEWAYS, any::<prop::sample::Index>(), prop_oneof![0..4_u8, any::<u8>()])
+            .prop_map(|(gateway, root, changes)| Step::Forge { gateway, root, changes }),
+        (0..GATEWAYS, any::<prop::sample::Index>()).prop_map(|(gateway, which)| Step::Replay { gateway, which }),
+        (0..GATEWAYS).prop_map(|gateway| Step::Contact { gateway }),
+    ]
+}
+
+struct Owner {
+    bundle: TrustBundle,
+    chain: BundleChain,
+    /// The seeds of all everyday roots, the current one last.
+    roots: Vec<u8>,
+    spare: u8,
+    next_seed: u8,
+}
+
+impl Owner {
+    fn new_key(&mut self) -> u8 {
+        self.next_seed += 1;
+        self.next_seed
     }
 
-    fn may_sign(&self, n: u8, kind: PayloadKind) -> bool {
-        let added =
-            |keys: fn(&KeyringSpec) -> &BTreeSet<u8>| self.ring.as_ref().is_some_and(|ring| keys(ring).contains(&n));
-        let listed = match kind {
-            PayloadKind::Keyring | PayloadKind::TrustBundle => ROOTS.contains(&n),
-            PayloadKind::Config | PayloadKind::DeviceList => n == ARTIFACT || added(|ring| &ring.artifact),
-            PayloadKind::Assignment | PayloadKind::Command | PayloadKind::Request => {
-                n == CONTROLLER || added(|ring| &ring.controller)
-            }
-        };
-        listed && !self.is_revoked(n)
+    fn rotate(&mut self) -> Envelope {
+        let new = public(&[self.new_key()]);
+        self.bundle.revoked.extend(std::mem::replace(&mut self.bundle.artifact_keys, new));
+        self.bundle.version += 1;
+        signed(&self.bundle, self.roots[self.roots.len() - 1])
     }
 
-    fn takes(&self, ring: &KeyringSpec) -> bool {
-        self.may_sign(ring.root, PayloadKind::Keyring)
-            && !ring.revoked.contains(&ring.root)
-            && self.ring.as_ref().is_none_or(|before| ring.version > before.version && ring.epoch >= before.epoch)
+    fn recover(&mut self, replaces_spare: bool) -> Envelope {
+        let (root, signer) = (self.new_key(), self.spare);
+        self.roots.push(root);
+        if replaces_spare {
+            self.spare = self.new_key();
+        }
+        self.bundle.root_keys = public(&[root, self.spare]);
+        self.bundle.spare_version += 1;
+        self.bundle.version = 1;
+        self.bundle.epoch += EPOCHS_PER_SPARE;
+        signed(&self.bundle, signer).signed_by(&key(root))
     }
+}
+
+fn forge(known: &TrustBundle, changes: u8) -> TrustBundle {
+    let edits: [fn(&mut TrustBundle); 7] = [
+        |bundle| bundle.version = NUMBER_MAX,
+        |bundle| bundle.epoch += EPOCHS_PER_SPARE - 1,
+        |bundle| bundle.epoch = NUMBER_MAX,
+        |bundle| bundle.spare_version = NUMBER_MAX,
+        |bundle| bundle.spare_addresses = vec!["thief.example:443".to_owned()],
+        |bundle| bundle.root_keys[1] = key(STRANGER).public().clone(),
+        |bundle| bundle.revoked.clear(),
+    ];
+    let mut forged = TrustBundle { version: known.version + 1, release_keys: public(&[STRANGER]), ..known.clone() };
+    for (bit, edit) in edits.into_iter().enumerate() {
+        if changes & (1 << bit) != 0 {
+            edit(&mut forged);
+        }
+    }
+    forged
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #![proptest_config(ProptestConfig::with_cases(300))]
 
+    /// However long a gateway was away and whatever it took from a thief, it ends with the owner's bundle.
     #[test]
-    fn keyring_rotation_matches_reference_model(
-        history in prop::collection::vec(ring(), 1..6),
-        revoked_here in prop::collection::btree_set(prop::sample::select(vec![2_u8, 4, 11]), 0..2),
-        asked in prop::sample::select(KEYS.to_vec()),
-    ) {
-        let revoked = revoked_here.iter().map(|n| key(*n).public().id().to_string()).collect();
-        let own = Downlink { root_keys: vec![text(ROOTS[0]), text(ROOTS[1])], revoked, ..downlink() };
-        let mut trust = TrustStore::new(&own).unwrap();
-        let mut model = Model { revoked_here, ring: None };
-        for ring in history {
-            let takes = model.takes(&ring);
-            match trust.with_keyring(ring.envelope()) {
-                Ok(newer) if takes => {
-                    trust = newer;
-                    model.ring = Some(ring.clone());
-                    // Applying the same keyring again changes nothing.
-                    prop_assert_eq!(trust.with_keyring(ring.envelope()), Ok(trust.clone()));
+    fn spare_root_wins_every_gateway_back_from_a_thief(history in prop::collection::vec(step(), 0..24)) {
+        let first = TrustBundle::example();
+        let mut published = vec![signed(&first, ROOT)];
+        let chain = published.clone().into();
+        let mut owner = Owner { bundle: first.clone(), chain, roots: vec![ROOT], spare: SPARE, next_seed: 20 };
+        let mut gateways = vec![first.clone(); GATEWAYS];
+        // The last spare version at which a gateway has taken something from the thief.
+        let mut misled_at = [None; GATEWAYS];
+        let ending = (0..GATEWAYS).map(|gateway| Step::Contact { gateway });
+        for step in history.into_iter().chain([Step::Recover { replaces_spare: false }]).chain(ending) {
+            let (at, offer) = match step {
+                Step::Rotate | Step::Recover { .. } => {
+                    let envelope = match step {
+                        Step::Recover { replaces_spare } => owner.recover(replaces_spare),
+                        _ => owner.rotate(),
+                    };
+                    owner.chain.push(envelope.clone());
+                    published.push(envelope);
+                    prop_assert_eq!(&owner.chain.newest().unwrap().0, &owner.bundle);
+                    prop_assert!(owner.chain.envelopes().len() <= 2 * owner.roots.len());
+                    continue;
                 }
-                // The keyring is identical to the current one.
-                Ok(same) => prop_assert_eq!(&same, &trust),
-                Err(refusal) => prop_assert!(!takes, "{:?} {}", ring, refusal),
+                Step::Forge { gateway, root, changes } => {
+                    published.push(signed(&forge(&gateways[gateway], changes), *root.get(&owner.roots)));
+                    (gateway, published[published.len() - 1..].to_vec().into())
+                }
+                Step::Replay { gateway, which } => (gateway, vec![which.get(&published).clone()].into()),
+                Step::Contact { gateway } => (gateway, BundleChain::decode(&owner.chain.encode()).unwrap()),
+            };
+            let before = gateways[at].clone();
+            let after = before.follow(&offer).bundle;
+            prop_assert!(after.spare_version >= before.spare_version && after.epoch >= before.epoch);
+            prop_assert_eq!(&after.spare_addresses, &first.spare_addresses);
+            prop_assert!(after.epoch < owner.bundle.epoch + EPOCHS_PER_SPARE, "the next epoch of the spare is free");
+            if !after.release_keys.is_empty() {
+                misled_at[at] = Some(after.spare_version);
             }
-            prop_assert_eq!(trust.keyring_version(), model.ring.as_ref().map_or(0, |ring| ring.version));
-            prop_assert_eq!(trust.epoch(), model.ring.as_ref().map_or(0, |ring| ring.epoch));
-            for kind in PayloadKind::ALL {
-                let envelope = Envelope::new(kind, vec![]).signed_by(&key(asked));
-                let got = trust.verify(envelope, kind);
-                prop_assert_eq!(got.is_ok(), model.may_sign(asked, kind), "{} {:?}", asked, got);
+            if matches!(step, Step::Contact { .. }) && misled_at[at] != Some(owner.bundle.spare_version) {
+                prop_assert_eq!(&after, &owner.bundle);
             }
+            gateways[at] = after;
         }
-        // After a restart, the local configuration and the stored keyring yield the same trust.
-        if let Some(ring) = model.ring {
-            prop_assert_eq!(TrustStore::new(&own).unwrap().with_keyring(ring.envelope()), Ok(trust));
+        for gateway in &gateways {
+            prop_assert_eq!(gateway, &owner.bundle);
+            prop_assert_eq!(&gateway.follow(&published.clone().into()).bundle, gateway);
         }
     }
-}
-
-fn keyring(version: u64) -> Keyring {
-    Keyring {
-        version,
-        epoch: 0,
-        issued_at: at(0),
-        artifact_keys: vec![],
-        controller_keys: vec![],
-        revoked: vec![],
-        release_keys: Vec::new(),
-    }
-}
-
-/// A keyring that replaces a stolen controller key takes effect immediately, even if it arrives with an assignment
-/// signed by that key.
-#[test]
-fn keyring_is_applied_before_the_assignment_it_accompanies() {
-    let trust = trust();
-    let ring = Keyring {
-        controller_keys: vec![key(13).public().clone()],
-        revoked: vec![key(CONTROLLER).public().id()],
-        ..keyring(1)
-    };
-    let ring = ring.to_envelope().signed_by(&key(ROOT));
-    let stolen = InboxMessage { keyring: Some(ring.clone()), ..message(4) };
-    let judged = verify_inbox_message(stolen.encode().as_bytes(), &situation(&trust));
-    assert_eq!(judged.state.unwrap_err().code(), "revoked-key");
-    let (kept, newer) = judged.keyring.unwrap().unwrap();
-    assert_eq!(kept, ring);
-    let replaced = assignment(4, Some(&document(4)), 4).to_envelope().signed_by(&key(13));
-    let replaced = InboxMessage { keyring: Some(ring), assignment: replaced, ..message(4) };
-    assert!(super::judged(&replaced, &situation(&trust)).is_ok());
-    // An older keyring in a message is ignored.
-    let older = keyring(1).to_envelope().signed_by(&key(ROOT));
-    let newest = newer.with_keyring(Keyring { version: 2, ..keyring(2) }.to_envelope().signed_by(&key(ROOT))).unwrap();
-    let judged = verify_inbox_message(
-        InboxMessage { keyring: Some(older), ..message(4) }.encode().as_bytes(),
-        &situation(&newest),
-    );
-    assert!(judged.keyring.is_none() && judged.state.is_ok(), "{judged:?}");
-    // An invalid keyring is reported, and the rest of the message is checked without it.
-    let wrong = keyring(9).to_envelope().signed_by(&key(STRANGER));
-    let judged = verify_inbox_message(
-        InboxMessage { keyring: Some(wrong), ..message(4) }.encode().as_bytes(),
-        &situation(&trust),
-    );
-    assert_eq!(judged.keyring.unwrap().unwrap_err().code(), "unknown-key");
-    assert!(judged.state.is_ok());
-}
-
-#[test]
-fn keyring_of_an_unreleased_build_still_revokes_its_keys() {
-    let revoked = key(4).public().id();
-    let ring = Keyring { revoked: vec![revoked], ..keyring(1) };
-    let payload = serde_json::to_string(&ring).unwrap().replace("artifact_keys", "artefact_keys");
-    let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));
-    assert!(trust().with_keyring(envelope).unwrap().is_revoked(revoked));
-}
-
-#[test]
-fn keyring_with_an_unknown_field_is_rejected() {
-    let payload = serde_json::to_string(&keyring(1)).unwrap().replace("artifact_keys", "other_keys");
-    let envelope = Envelope::new(PayloadKind::Keyring, payload.into_bytes()).signed_by(&key(ROOT));
-    assert!(matches!(trust().with_keyring(envelope), Err(Rejection::Malformed { .. })));
-}
-
-#[test]
-fn keyring_rejects_oversized_lists_and_revoking_its_own_signer() {
-    let refused =
-        |ring: Keyring| trust().with_keyring(ring.to_envelope().signed_by(&key(ROOT))).unwrap_err().to_string();
-    let many = Keyring { artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };
-    assert!(refused(many).contains("artifact_keys list has 65 entries, the limit is 64"));
-    assert!(refused(keyring(0)).contains("version is 0"));
-    let own = Keyring { revoked: vec![key(ROOT).public().id()], ..keyring(1) };
-    assert!(refused(own).contains("revokes the key that signed it"));
-    let same = trust().with_keyring(keyring(1).to_envelope().signed_by(&key(ROOT))).unwrap();
-    let other = Keyring { revoked: vec![key(4).public().id()], ..keyring(1) };
-    assert_eq!(
-        same.with_keyring(other.to_envelope().signed_by(&key(ROOT))),
-        Err(Rejection::KeyringReused { version: 1 })
-    );
-    // Revoking the root in the local configuration also invalidates the stored keyring that it signed.
-    let revoking = Downlink { revoked: vec![key(ROOT).public().id().to_string()], ..downlink() };
-    let stored = keyring(1).to_envelope().signed_by(&key(ROOT));
-    assert_eq!(TrustStore::new(&revoking).unwrap().with_keyring(stored).unwrap_err().code(), "revoked-key");
 }

@@ -4,55 +4,50 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Returns an encoded message with every optional part, and the expected results.
-fn whole() -> (Vec<u8>, TrustStore, DesiredState, TrustStore) {
-    let trust = trust();
-    let ring = Keyring {
-        version: 5,
-        epoch: 0,
-        issued_at: at(1_800_000_000),
-        artifact_keys: vec![key(12).public().clone()],
-        controller_keys: vec![key(13).public().clone()],
-        revoked: vec![key(14).public().id()],
-        release_keys: Vec::new(),
-    };
-    let mut message = message(4);
-    message.keyring = Some(ring.to_envelope().signed_by(&key(ROOT)));
-    let bytes = message.encode().into_bytes();
-    let judged = verify_inbox_message(&bytes, &situation(&trust));
-    let newer = judged.keyring.unwrap().unwrap().1;
-    (bytes, trust, judged.state.unwrap(), newer)
+/// Returns an encoded message, and the expected result.
+fn whole() -> (Vec<u8>, TrustStore, DesiredState) {
+    let (trust, bytes) = (trust(), message(4).encode().into_bytes());
+    let offer = verify_inbox_message(&bytes, &situation(&trust)).unwrap();
+    (bytes, trust, offer)
 }
 
-/// Asserts that the state and the keyring are each rejected or unchanged, and returns whether each was accepted.
-fn unharmed(bytes: &[u8], trust: &TrustStore, offer: &DesiredState, newer: &TrustStore) -> (bool, bool) {
+/// Asserts that the state is rejected or unchanged, and returns whether it was accepted.
+fn unharmed(bytes: &[u8], trust: &TrustStore, offer: &DesiredState) -> bool {
     let judged = verify_inbox_message(bytes, &situation(trust));
-    if let Ok(state) = &judged.state {
+    if let Ok(state) = &judged {
         assert_eq!(state, offer);
     }
-    if let Some(Ok((_, trust))) = &judged.keyring {
-        assert_eq!(trust, newer);
+    judged.is_ok()
+}
+
+#[test]
+fn flipped_byte_in_trust_bundle_is_rejected_or_harmless() {
+    let (first, second) = (TrustBundle::example(), TrustBundle { version: 2, ..TrustBundle::example() });
+    let mut bytes = second.to_envelope().signed_by(&key(ROOT)).encode().into_bytes();
+    for i in 0..bytes.len() {
+        bytes[i] ^= 1 << (i % 8);
+        let accepted = Envelope::decode(&bytes).ok().and_then(|envelope| first.successor(&envelope).ok());
+        assert!(accepted.is_none_or(|accepted| accepted == second), "byte {i}");
+        bytes[i] ^= 1 << (i % 8);
     }
-    (judged.state.is_ok(), matches!(judged.keyring, Some(Ok(_))))
 }
 
 /// Flips one bit, and then all bits, of every byte of a message.
 #[test]
 fn flipped_byte_in_signed_message_is_rejected_or_harmless() {
-    let (mut bytes, trust, offer, newer) = whole();
-    assert_eq!(unharmed(&bytes, &trust, &offer, &newer), (true, true));
+    let (mut bytes, trust, offer) = whole();
+    assert!(unharmed(&bytes, &trust, &offer));
     let (mut tried, mut as_before) = (0, 0);
     for i in 0..bytes.len() {
         for mask in [1 << (i % 8), 0xff] {
             bytes[i] ^= mask;
-            let taken = unharmed(&bytes, &trust, &offer, &newer);
-            as_before += usize::from(taken == (true, true));
+            let taken = unharmed(&bytes, &trust, &offer);
+            as_before += usize::from(taken);
             tried += 1;
             bytes[i] ^= mask;
         }
     }
-    // A flip in one envelope leaves the others intact, so part of the message may be accepted. The whole is accepted
-    // only where base64 has two encodings for the same bytes.
+    // The message is accepted only where base64 has two encodings for the same bytes.
     assert!(tried == 2 * bytes.len() && as_before * 500 < tried, "{as_before} of {tried}");
 }
 
@@ -67,7 +62,7 @@ proptest! {
         to in any::<prop::sample::Index>(),
         moves: bool,
     ) {
-        let (bytes, trust, offer, newer) = whole();
+        let (bytes, trust, offer) = whole();
         let from = from.index(bytes.len());
         let end = (from + length).min(bytes.len());
         let mut changed = [&bytes[..from], &put, &bytes[end..]].concat();
@@ -75,7 +70,7 @@ proptest! {
             let to = to.index(changed.len().max(1));
             changed.splice(to..to, bytes[from..end].iter().copied());
         }
-        unharmed(&changed, &trust, &offer, &newer);
+        unharmed(&changed, &trust, &offer);
     }
 
     /// A signature by another key, or over another payload or type, is rejected.
@@ -87,8 +82,8 @@ proptest! {
         hinted: bool,
         kind in 0_usize..3,
     ) {
-        let kind = PayloadKind::ALL[kind];
-        let right = [ARTIFACT, CONTROLLER, ROOT][PayloadKind::ALL.iter().position(|k| *k == kind).unwrap()];
+        let signers = [(PayloadKind::Config, ARTIFACT), (PayloadKind::Assignment, CONTROLLER), (PayloadKind::TrustBundle, ROOT)];
+        let (kind, right) = signers[kind];
         let good = Envelope::new(kind, payload.clone()).signed_by(&key(right));
         prop_assert!(trust().verify(good.clone(), kind).is_ok());
         for wrong in PayloadKind::ALL.into_iter().filter(|wrong| *wrong != kind) {

@@ -486,7 +486,7 @@ fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers
     assert_eq!(operator(&mut state, EventKind::Raised { index: 5_001 }), Ok(1));
     assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_003, 5_002, 5_003));
     let too_far = operator(&mut state, EventKind::Raised { index: RAISED_MAX + 1 }).unwrap_err();
-    assert!(too_far.to_string().contains("keyring with a higher epoch"), "{too_far}");
+    assert!(too_far.to_string().contains("bundle with a higher epoch"), "{too_far}");
 }
 
 /// A trimmed log has no start marker.

@@ -76,6 +76,7 @@ fn address(broker: usize) -> Address {
 
 fn settings(seed: u64, now: Instant) -> Settings {
     Settings {
+        broker_cas: Vec::new(),
         addresses: vec![address(0), address(1)],
         connector: tidegate_pulsar::wire::Connector::default(),
         tenant: "t".to_owned(),

@@ -1,0 +1,176 @@
+//! New trust bundles: how they reach gateways, and how they end the theft of a key or of the server.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::upgrades::{INSTALLED, script};
+use super::{PATIENCE, Site, post};
+use crate::support::gateway::Gateway;
+use crate::support::keys::{key, write_key};
+use crate::support::proxy::Proxy;
+use crate::support::server::Server;
+
+/// Seeds of the keys that replace those from `tidegate init`.
+const NEW_ROOT: u8 = 21;
+const NEW_CONTROLLER: u8 = 22;
+const NEW_RELEASE: u8 = 23;
+
+fn id(seed: u8) -> String {
+    key(seed).public().id().to_string()
+}
+
+impl Site {
+    /// Returns the path of a file with the key of this `seed`.
+    fn key_file(&self, seed: u8) -> String {
+        let file = self.file(&format!("{seed}.key"), "");
+        fs::remove_file(&file).unwrap();
+        write_key(Path::new(&file), seed);
+        file
+    }
+
+    /// Replaces the first key in a list of `[control]`.
+    fn replace_first(&self, list: &str, seed: u8) {
+        let config: toml::Table = fs::read_to_string(self.server.config()).unwrap().parse().unwrap();
+        let mut keys = config["control"][list].clone();
+        keys[0] = key(seed).public().to_string().into();
+        self.server.set(&format!("control.{list}"), &keys.to_string());
+    }
+
+    fn spare(&self) -> String {
+        self.file("spare.key", self.server.spare_root_key())
+    }
+
+    fn wait_trusts(&mut self, gateway: usize, role: &str, seed: u8) {
+        self.gateways[gateway].wait_status("the new key", |status| status["downlink"]["keys"][role][0] == id(seed));
+    }
+
+    fn state_of(&self, name: &str) -> String {
+        self.ok("nodes").lines().find(|line| line.starts_with(name)).unwrap().to_owned()
+    }
+}
+
+#[test]
+fn new_controller_key_reaches_an_idle_gateway_and_the_list_shows_who_lacks_it() {
+    let mut site = Site::start(2, "");
+    site.gateways[1].signal("STOP");
+    let controller = site.server.path("cloud/controller.key");
+    fs::remove_file(&controller).unwrap();
+    write_key(&controller, NEW_CONTROLLER);
+    site.ok("keys bundle --yes");
+    site.wait_trusts(0, "controller_keys", NEW_CONTROLLER);
+    site.wait_node("gw-0", |node| node["lacks_trust_bundle"] == false);
+    assert!(site.state_of("gw-0").ends_with("  ok"));
+    let state = site.state_of("gw-1");
+    assert!(state.contains("lacks the newest trust bundle"), "{state}");
+    site.fails("logs --node gw-0", 75, "restart it with the new key");
+
+    site.gateways[1].signal("CONT");
+    site.wait_node("gw-1", |node| node["lacks_trust_bundle"] == false);
+    site.server.stop();
+    site.server.restart();
+    assert!(site.ok("logs --node gw-1").contains("applied the trusted signing keys"));
+}
+
+#[test]
+fn gateway_that_was_away_follows_the_chain_to_a_new_root() {
+    let mut site = Site::start(1, "");
+    let old_token = site.server.join_token(&[]);
+    site.gateways[0].stop();
+    site.replace_first("root_keys", NEW_ROOT);
+    site.fails("keys bundle --yes", 64, "only the spare root key may");
+    site.ok(&format!("keys bundle --yes --key {}", site.spare()));
+    site.fails("keys bundle --yes", 64, "not in control.root_keys");
+    site.replace_first("release_keys", NEW_RELEASE);
+    site.ok(&format!("keys bundle --yes --new-ca --key {}", site.key_file(NEW_ROOT)));
+
+    site.gateways[0].start_again();
+    site.wait_trusts(0, "root_keys", NEW_ROOT);
+    site.wait_trusts(0, "release_keys", NEW_RELEASE);
+    site.gateways.push(Gateway::builder().name("gw-1").join(&old_token).start());
+    site.wait_trusts(1, "root_keys", NEW_ROOT);
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+}
+
+/// Posts events until the audit of `server` has one.
+fn wait_for_event(gateway: &Gateway, server: &Server) {
+    let begun = Instant::now();
+    while server.get("/v1/audit").unwrap()["totals"]["delivered"].as_u64() <= Some(0) {
+        assert!(begun.elapsed() < PATIENCE, "no event arrives\n{}", gateway.log_tail());
+        assert_eq!(post(&gateway.url(), "pump", None, "{}"), Some(202));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// The short lifetime of the thief's tokens stands in for the day after which a gateway asks in any case.
+#[test]
+fn gateway_leaves_a_stolen_server_when_it_next_asks_the_old_address() {
+    let mut site = Site::start(1, "");
+    site.gateways[0].stop();
+    site.server.stop();
+    let thief = site.server.stolen_copy(&[("join.token_lifetime", "\"15s\"")]);
+    let old_address = Proxy::start(site.server.port, thief.port);
+    site.gateways[0].start_again();
+    wait_for_event(&site.gateways[0], &thief);
+
+    site.ok("keys bundle --new-ca");
+    drop(old_address);
+    site.server.restart();
+    wait_for_event(&site.gateways[0], &site.server);
+    assert!(site.ok("logs --node gw-0").contains("renewed the credentials"));
+}
+
+#[test]
+fn spare_root_wins_a_gateway_back_from_the_thief_of_server_and_everyday_root() {
+    let mut site = Site::start(1, "");
+    site.gateways[0].stop();
+    site.server.stop();
+    let mut thief = site.server.stolen_copy(&[("join.token_lifetime", "\"15s\"")]);
+    let old_address = Proxy::start(site.server.port, thief.port);
+    site.gateways[0].start_again();
+    // The owner signs first, so that the thief's version is the higher one.
+    site.replace_first("root_keys", NEW_ROOT);
+    site.ok(&format!("keys bundle --yes --new-ca --key {}", site.spare()));
+    thief.succeed(&["keys", "bundle", "--yes", "--epoch", "999", "--address", &format!("localhost:{}", thief.port)]);
+    thief.wait_until("/v1/nodes/gw-0", |node| node["lacks_trust_bundle"] == false && node["present"] == true);
+    site.gateways[0].wait_status("the thief's bundle", |status| status["downlink"]["epoch"] == 999);
+
+    drop(old_address);
+    site.server.restart();
+    site.wait_trusts(0, "root_keys", NEW_ROOT);
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+}
+
+#[test]
+fn program_of_a_revoked_release_key_never_starts() {
+    let mut site = Site::start(1, "upgrade_trial = \"1s\"\nupgrades = true");
+    let starts = site.server.path("starts");
+    let count = || fs::read_to_string(&starts).unwrap().lines().count();
+    site.publish("9.0.1", script("9.0.1", &format!("echo >> {}", starts.display())), "");
+    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+
+    site.gateways[0].stop();
+    let before = count();
+    site.gateways[0].edit_config("upgrades = true", "upgrades = false");
+    site.gateways[0].start_again();
+    assert_eq!(count(), before, "upgrades are off");
+    site.gateways[0].stop();
+    site.gateways[0].edit_config("upgrades = false", "upgrades = true");
+    site.gateways[0].start_again();
+    assert_eq!(count(), before + 1);
+
+    site.replace_first("release_keys", NEW_RELEASE);
+    site.ok("keys bundle --yes");
+    site.wait_node("gw-0", |node| {
+        node["software"] == INSTALLED
+            && node["lacks_trust_bundle"] == false
+            && node["problems"][0]["code"] == "upgrade-fallback"
+    });
+    site.gateways[0].kill_and_restart();
+    assert_eq!(count(), before + 1, "the key is revoked");
+
+    // The version of the revoked program keeps no lower one out.
+    site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
+    site.ok("upgrade 8.0.0 --node gw-0 --wait");
+    site.wait_version("gw-0", "8.0.0");
+}
