@@ -20,7 +20,6 @@ fn gateway_starts_and_quarantines_the_state_that_it_cannot_read() {
     let unknown = [
         "link-usage.json",
         "device-lists",
-        "gateway.key",
         "downlink/trial",
         "downlink/slot-a",
         "models/assigned.json",

@@ -15,7 +15,8 @@ use super::BINARY;
 use super::broker::Broker;
 use super::fake_cloud::FakeCloud;
 use super::gateway::{Gateway, GatewayBuilder};
-use super::keys::{ARTIFACT, CONTROLLER, Keys, ROOT, key, signed_document, write_key};
+use super::joining::{Admission, fake_token, start_cloud_revoking};
+use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
 
@@ -74,7 +75,7 @@ impl Site {
         let mut site = Self::new(broker, tenant);
         site.fake_cloud = Some(FakeCloud::start(&site.broker, tenant, &[tenant]).await);
         let gateway = site.new_gateway(tenant).mqtt("").sections(uplink);
-        site.gateways.push(gateway.sections(&(Keys::usual().trusted(trial_timeout) + downlink)).start());
+        site.gateways.push(gateway.managed().trial_timeout(trial_timeout).sections(downlink).start());
         site
     }
 
@@ -82,22 +83,22 @@ impl Site {
     pub fn add_cloud(&mut self, CloudOptions { sink, control, models, revoked }: CloudOptions<'_>) {
         let dir = self.path(&format!("cloud-{}", self.clouds.len()));
         let public = |seed| key(seed).public().to_string();
-        let artifact_keys: Vec<_> = [ARTIFACT].into_iter().chain(revoked).map(public).collect();
-        let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().id().to_string()).collect();
+        let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().clone()).collect();
         let toml = format!(
             "[pulsar]\nservice = {:?}\nadmin = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n{sink}\n\n\
-             [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = {artifact_keys:?}\n\
-             revoked = {revoked:?}\n{control}\n\n[models]\ndir = {:?}\n{models}\n",
+             [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = [{:?}]\n\
+             {control}\n\n[models]\ndir = {:?}\n{models}\n",
             self.broker.service_url(),
             self.broker.admin_url(),
             self.tenant,
             dir.join("events"),
             self.path("controller.key"),
             public(ROOT),
+            public(ARTIFACT),
             dir.join("models"),
         );
-        self.clouds.push(Tidegate::start(Path::new(BINARY), "cloud", &dir, &toml));
+        self.clouds.push(start_cloud_revoking(&dir, &toml, &revoked));
     }
 
     /// Prepares a gateway in the directory `name`. Its configuration ends within the `[uplink]` to this site.
@@ -105,25 +106,25 @@ impl Site {
         Gateway::builder_in(&self.path(name)).name(name).uplink(&self.broker.service_url(), &self.tenant)
     }
 
-    /// Starts a gateway in the group `plant-7` that trusts the site's keys. `downlink` is as in
+    /// Starts a gateway that joins the group `plant-7`, or else a fake cloud. `downlink` is as in
     /// [`Site::with_fake_cloud`].
     pub fn add_gateway(&mut self, name: &str, trial_timeout: &str, downlink: &str) {
-        let downlink = Keys::usual().trusted(trial_timeout) + downlink;
-        if !self.clouds.is_empty() {
-            self.group_setter()(name, "plant-7");
-        }
-        self.gateways.push(self.new_gateway(name).sections(&downlink).start());
+        let token = if self.clouds.is_empty() { fake_token() } else { self.admission().token(&["plant-7"]) };
+        self.gateways.push(self.new_gateway(name).join(&token).trial_timeout(trial_timeout).sections(downlink).start());
     }
 
-    /// Returns a function that puts a gateway into a group through the first cloud process, once that is ready.
-    pub fn group_setter(&self) -> impl Fn(&str, &str) + Send + Sync + use<> {
-        self.wait_ready(0);
-        let (url, bearer) = (self.clouds[0].url(), self.clouds[0].bearer());
-        move |node, group| {
-            let (url, body) = (format!("{url}/v1/nodes/{node}/set"), format!("{{\"groups\":[{group:?}]}}"));
-            let (status, answer) = operator_request("POST", &url, &bearer, "application/json", body.as_bytes());
-            assert_eq!(status, 200, "{answer:#}");
-        }
+    /// Runs `tidegate keys bundle` for the first cloud process, and expects success. Returns what it printed.
+    pub fn sign_bundle(&self, more: &[&str]) -> String {
+        let root = self.path("root.key").display().to_string();
+        let args = ["keys", "bundle", "--yes", "--key", &root, "--config", self.clouds[0].config()];
+        let (code, out, err) = run(Path::new(BINARY), &[&args[..], more].concat());
+        assert_eq!(code, 0, "{out}{err}");
+        out
+    }
+
+    /// Returns the way in through the first cloud process, once that is ready.
+    pub fn admission(&self) -> Admission {
+        Admission::of(&self.clouds[0])
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

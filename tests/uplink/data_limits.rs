@@ -10,6 +10,7 @@ use tidegate_fleet::report::Outcome;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::gateway::{Gateway, zone_far_from_midnight};
+use crate::support::joining::{fake_token, join};
 use crate::support::models::noise;
 use crate::support::namespace::is_in_namespace;
 use crate::support::provision::{config_for, provision};
@@ -40,11 +41,15 @@ fn overfill(gateway: &Gateway) {
 }
 
 /// Gives a gateway with a backlog the `uplink` and the limit, and compares the counts once it has logged all `lines`.
-fn assert_limit_holds(uplink: &str, lines: &[&str]) {
+/// With a `join_token`, it also has a control link.
+fn assert_limit_holds(uplink: &str, join_token: Option<&str>, lines: &[&str]) {
     let mut gateway = Gateway::builder().sections("#uplink").start();
     overfill(&gateway);
     gateway.stop();
     gateway.edit_config("#uplink", &format!("[uplink]\n{uplink}\n{LIMIT_KEY}"));
+    if let Some(token) = join_token {
+        join(gateway.config_file(), token);
+    }
     gateway.env.push(("TZ", zone_far_from_midnight()));
     // From here on, the test causes no traffic of its own.
     let before = carried();
@@ -66,7 +71,7 @@ fn daily_limit_holds_for_ip_bytes_of_a_backlog() {
     if is_in_namespace() {
         let broker = Broker::embedded();
         provision(&config_for(&broker, "limited"), false).unwrap();
-        assert_limit_holds(&format!("pulsar = [{:?}]\ntenant = \"limited\"", broker.service_url()), &[USED_UP]);
+        assert_limit_holds(&format!("pulsar = [{:?}]\ntenant = \"limited\"", broker.service_url()), None, &[USED_UP]);
     }
 }
 
@@ -79,7 +84,7 @@ fn daily_limit_holds_for_ip_bytes_of_failed_attempts() {
         let broker = Broker::embedded_with(Options { tls, ..Options::default() });
         let [.., wrong_ca] = certificates(other.path(), &["localhost"]);
         let uplink = format!("pulsar = [{:?}]\nca_file = {wrong_ca:?}\nretry_max = \"10ms\"", broker.tls_url());
-        assert_limit_holds(&uplink, &[USED_UP, "control link is paused"]);
+        assert_limit_holds(&uplink, Some(&fake_token()), &[USED_UP, "control link is paused"]);
     }
 }
 

@@ -12,7 +12,7 @@ Each key has one of three roles:
   artifact    signs documents; an operator keeps it, and the cloud must not have it
   controller  signs assignments, which say which gateway runs which document; the cloud keeps it
   release     signs the programs of an upgrade; the cloud must not have it
-  root        signs keyrings, which add and revoke the other keys; keep it in a safe
+  root        signs the trust bundle, which lists and revokes the other keys; keep it in a safe
 
 Configure two root keys on every gateway from the start, so that one can revoke the other remotely.
 
@@ -30,7 +30,7 @@ enum Role {
     Controller,
     /// Signs releases of Tidegate for `tidegate upgrade`
     Release,
-    /// Signs keyrings, which add and revoke the other keys
+    /// Signs the trust bundle, which lists and revokes the other keys
     Root,
 }
 
@@ -47,14 +47,14 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let key = create_secret_key(&args.file)?;
     let public = key.public();
     let (setting, signs) = match args.role {
-        Role::Artifact => ("artifact_keys", "documents"),
-        Role::Controller => ("controller_keys", "assignments"),
-        Role::Release => ("release_keys", "releases"),
-        Role::Root => ("root_keys", "keyrings"),
+        Role::Artifact => (format!("artifact_keys = [\"{public}\"]"), "documents"),
+        Role::Controller => (format!("controller_key = {:?}", args.file), "assignments"),
+        Role::Release => (format!("release_keys = [\"{public}\"]"), "releases"),
+        Role::Root => (format!("root_keys = [\"{public}\"]"), "trust bundles"),
     };
     Ok(format!(
         "Created {}, which signs {signs}. Keep it secret, and back it up.\n\npublic key  {public}\nkey id      {}\n\n\
-         To make a gateway trust it, set in edge.toml:\n\n[downlink]\n{setting} = [\"{public}\"]\n",
+         To make gateways trust it, set this in cloud.toml, and run \"tidegate keys bundle\":\n\n[control]\n{setting}\n",
         args.file.display(),
         public.id(),
     ))

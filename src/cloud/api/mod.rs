@@ -336,7 +336,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
         ["models", ..] => shared.models.is_starting() || shared.control.is_starting(),
-        ["join-tokens" | "nodes" | "device-lists" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+        ["join-tokens" | "nodes" | "device-lists" | "documents" | "rollouts" | "history" | "log", ..] => {
             shared.control.is_starting()
         }
         _ => false,
@@ -375,14 +375,14 @@ async fn dispatch<B: Buf>(
         ["models", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
         ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
         ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
-        ["join" | "join-tokens", ..] => {
+        ["join" | "join-tokens" | "unknown-keys", ..] => {
             Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
         }
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
-        ["nodes" | "device-lists" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
+        ["nodes" | "device-lists" | "documents" | "rollouts" | "history" | "log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
         }
         _ => get(shared, request, authorized),

@@ -14,10 +14,11 @@ use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
 use crate::alerts::AlertsView;
 use crate::fleet::commands::{ActionOrder, CommandRequest};
+use crate::fleet::joining::approval::UnknownKeyList;
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
 use crate::fleet::node_requests::{
-    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenView,
+    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
 };
 use crate::fleet::node_view::NodeView;
 use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
@@ -101,7 +102,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("POST /v1/nodes/{node}/set", "Changes a gateway's groups and labels", "SetRequest", "200 NodeChange"),
     (
         "GET /v1/join",
-        "Returns a challenge, and the trust bundle if it is newer than the given version",
+        "Returns a challenge, and the trust bundles unless the newest has the given version",
         "",
         "200 Greeting, 404",
     ),
@@ -113,7 +114,13 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     ("GET /v1/join-tokens", "Lists the join tokens, newest first", "", "200 JoinTokenList"),
     ("POST /v1/join-tokens", "Creates a join token", "JoinTokenRequest", "201 JoinToken"),
-    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 JoinToken"),
+    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 TokenRevocation"),
+    (
+        "GET /v1/unknown-keys",
+        "Lists the keys that have asked this process, and are not registered",
+        "",
+        "200 UnknownKeyList",
+    ),
     (
         "POST /v1/nodes/{node}/devices/{device}/commands",
         "Sends a command to a device",
@@ -153,7 +160,6 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "Envelope",
         "200 StoredDocument, 201 StoredDocument",
     ),
-    ("POST /v1/keyrings", "Stores a signed keyring", "Envelope", "200 StoredKeyring, 201 StoredKeyring"),
     ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 RolloutList"),
     ("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress", "", "200 Rollout"),
     (
@@ -220,7 +226,6 @@ untyped_bodies! {
     Answer { parts: Vec<AnswerPart> }
     AnswerText { text: Option<String>, error: Option<String> }
     StoredDeviceList { version: u64 }
-    StoredKeyring { version: u64, warnings: Vec<String> }
     RolloutList { items: Vec<RolloutView> }
     CreatedRollout { rollout: Option<RolloutView>, warnings: Vec<String> }
     RolloutActionResult { rollout: Option<RolloutView> }
@@ -241,8 +246,9 @@ fn schemas() -> Map<String, Value> {
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
-        StoredKeyring, RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
+        RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
+        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList,
+        Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
         ReceiverList, crate::export::Progress,
     };
     openapi::schemas(requests, responses)
@@ -276,6 +282,7 @@ fn parameters(route: &Route) -> Vec<Value> {
             "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
+        "gateways" => json!({ "type": "boolean" }),
         "partition" | "offset" | "bundle" => {
             json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } })
         }

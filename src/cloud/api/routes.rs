@@ -96,7 +96,8 @@ pub static ROUTES: &[Route] = &[
     change(Guest, "POST", join::PATH, BodyKind::Json(JOIN_BYTES_MAX)),
     Route { role: Admin, ..view("/v1/join-tokens", &[]) },
     change(Admin, "POST", "/v1/join-tokens", BodyKind::Json(ACTION_BYTES_MAX)),
-    change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing),
+    Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
+    view("/v1/unknown-keys", &[]),
     view("/v1/nodes", &["group", "name", "state", "after", "limit"]),
     view("/v1/nodes/{node}", &[]),
     change(Admin, "DELETE", "/v1/nodes/{node}", BodyKind::Nothing),
@@ -116,7 +117,6 @@ pub static ROUTES: &[Route] = &[
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },
     post("/v1/documents", ENVELOPE_BYTES_MAX),
-    change(Admin, "POST", "/v1/keyrings", BodyKind::Json(ENVELOPE_BYTES_MAX)),
     view("/v1/rollouts", &[]),
     view("/v1/rollouts/{rollout}", &[]),
     post("/v1/rollouts", NODE_LIST_BYTES_MAX),
@@ -207,7 +207,7 @@ mod tests {
             (Method::GET, "/v1/nodes/", 404),
             (Method::GET, "/v1/nodes/a/b", 404),
             (Method::GET, "/v2/nodes", 404),
-            (Method::GET, "/v1/keyrings", 405),
+            (Method::GET, "/v1/log/raise", 405),
             (Method::PUT, "/v1/rollouts", 405),
             (Method::GET, "/v1/nodes/%ff", 400),
         ] {

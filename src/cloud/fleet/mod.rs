@@ -25,6 +25,7 @@
 //!   The leader acts on reports only after it has read them all.
 
 mod answers;
+mod bundles;
 pub(crate) mod commands;
 mod controller;
 mod device_lists;
@@ -33,8 +34,7 @@ pub mod documents;
 mod gate_monitor;
 pub mod history;
 mod inbox_retries;
-pub(crate) mod joining;
-mod key_pinning;
+pub mod joining;
 pub mod keys;
 mod layers;
 mod log_snapshot;
@@ -101,9 +101,6 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
-/// Message property with the ID of a mark in the reports topic. See [`keys`].
-const RELEASE_MARK: &str = "tg_release";
-
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot use {key} {}: {why}", path.display())]
@@ -143,7 +140,6 @@ struct Inner {
     is_join_required: bool,
     lane_topics: Vec<String>,
     permissions: Permissions,
-    release_marks: Writer,
     /// Publishes to each gateway's own Pulsar topics: one for its desired state and one for device commands.
     inboxes: FanoutWriter,
     /// Locks that allow one command at a time per gateway. Several gateways share each lock.
@@ -225,7 +221,6 @@ impl Control {
             release_keys: control.release_keys.clone(),
             // Listed only to give a precise error for a document that was signed with the controller key.
             controller_keys: key.iter().map(|key| key.public().to_string()).collect(),
-            revoked: control.revoked.clone(),
             ..Downlink::default()
         })?;
         if let Some(path) = &control.policy {
@@ -238,12 +233,10 @@ impl Control {
         let (log, log_work) = writer(names::rollouts_topic(&tenant));
         let (documents, documents_work) = writer(names::documents_topic(&tenant));
         let (keys, keys_work) = writer(names::keys_topic(&tenant));
-        let (release_marks, marks_work) = writer(names::Shard::FIRST.reports_topic(&tenant));
         tasks.spawn_contained("control keys", keys_work);
-        tasks.spawn_contained("control release marks", marks_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = SharedState::new(&trust, config.join.required);
+        let shared = SharedState::new(&trust);
         let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),
@@ -265,12 +258,12 @@ impl Control {
             permissions: Permissions::new(config, joining.as_ref().is_some_and(Joining::has_broker_tokens)),
             joining,
             is_join_required: config.join.required,
-            release_marks,
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
         tasks.spawn_contained("control readers", this.clone().read_topics(trust, tasks.stopping().clone()));
         this.spawn_leader_tasks(tasks);
+        tasks.spawn_contained("control trust bundle", bundles::run(this.clone(), tasks.stopping().clone()));
         metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
@@ -327,7 +320,6 @@ impl Control {
         };
         tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
-        tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control device lists", device_lists::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control log snapshots", log_snapshot::run(self.clone(), tasks.clone()));
         tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
@@ -360,16 +352,10 @@ impl Control {
         }
     }
 
-    /// Returns the keys trusted to sign configurations and models. Fails until the latest key changes have been read
-    /// from Pulsar.
-    ///
-    /// The error text gives only the cause. The caller must say what is unavailable.
-    pub(crate) fn trust(&self) -> Result<TrustStore, String> {
-        match self.topic_state(DOCUMENTS) {
-            TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
-            TopicState::Reading => Err("it depends on the keyrings, which are still being read".to_owned()),
-            TopicState::Problem(why) => Err(format!("it depends on the keyrings, which cannot be read: {why}")),
-        }
+    /// Returns the trusted keys: those of the trust bundle, or those of `[control]` if there is no bundle.
+    pub(crate) fn trust(&self) -> TrustStore {
+        self.follow_bundle();
+        self.with(|state| state.documents.trust().clone())
     }
 
     fn now_ms(&self) -> u64 {
@@ -397,9 +383,8 @@ impl Control {
 }
 
 impl SharedState {
-    fn new(trust: &TrustStore, is_join_required: bool) -> Self {
-        let mut state = ControlState::new(trust.clone());
-        state.keys.is_join_required = is_join_required;
+    fn new(trust: &TrustStore) -> Self {
+        let state = ControlState::new(trust.clone());
         Self { state, topics: vec![TopicProgress::default(); REPORTS + 1], ..Self::default() }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::Control;
+use super::membership::record::token_id;
 use super::membership::{Gateway, Machine, Standing};
 use super::number_conflicts::NumberConflict;
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
@@ -33,6 +34,8 @@ pub struct NodeView {
     standing: Standing,
     groups: Vec<String>,
     labels: BTreeMap<String, String>,
+    /// ID of the join token with which the gateway's machine came into the fleet.
+    join_token: Option<String>,
     /// The machines that have used the key of a joined gateway. All but the first are clones.
     machines: Vec<MachineView>,
     /// ID of another key that has shown a receipt for this name. Approval gives it the name.
@@ -51,6 +54,8 @@ pub struct NodeView {
     clock_offset_ms: Option<i64>,
     /// Whether the gateway has not confirmed the newest device lists yet.
     lacks_device_lists: bool,
+    /// Whether the gateway last reported another trust bundle than the cloud has.
+    lacks_trust_bundle: bool,
     /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
@@ -229,6 +234,7 @@ impl NodeView {
             standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
             groups: state.members.groups(node).to_vec(),
             labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
+            join_token: gateway.and_then(|gateway| gateway.token.as_ref()).map(token_id),
             machines: MachineView::all(state, gateway, now_ms),
             claimed_by: gateway.and_then(|gateway| Some(gateway.claim.as_ref()?.join.key.id().to_string())),
             software: text(|seen| &seen.software),
@@ -240,6 +246,7 @@ impl NodeView {
             health: seen.and_then(|seen| seen.health.clone()),
             clock_offset_ms: seen.and_then(|seen| seen.clock_offset_ms),
             lacks_device_lists: state.lacks_device_lists(node),
+            lacks_trust_bundle: seen.is_some_and(|seen| state.lacks_trust_bundle(seen)),
             committed: seen.map(|seen| running(&seen.committed)),
             trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),
             models: ModelsView::of(assigned.as_ref(), seen),
@@ -267,7 +274,7 @@ impl NodeView {
             }),
             refused: current_rejection(state, node)
                 .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
-            key: state.keys.of(&state.members, node).map(|key| key.id().to_string()),
+            key: state.members.key(node).map(|key| key.id().to_string()),
             last_seen_at,
             stopped,
             duplicate_identity,

@@ -6,19 +6,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{Connection, ContactError, TrustedConnection};
-use super::state::{Outcome, State};
+use super::exchange::{Connection, ContactError, InProcessCloud, TrustedConnection};
+use super::state::{BundleError, Outcome, PREDECESSORS_MAX, State};
 use super::store::{Store, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::agent::store::peek_keyring;
+use tidegate_fleet::artifact::BundleChain;
 use tidegate_fleet::join::{Credentials, JoinReply};
 
-/// Maximum number of requests in one contact: a revoked old key, a name that is taken, a rename, and its new key.
-const REQUESTS_MAX: usize = 4;
+/// Maximum number of requests in one contact: the gateway's key, each former one, and the new key of a rename.
+const REQUESTS_MAX: usize = PREDECESSORS_MAX + 3;
 
-/// How long a request waits for the lanes of a gateway that was set up by hand to stop. A trial delays that.
+/// How long a request waits for the lanes of a gateway that was on its own to stop. A trial delays that.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const PAUSE_POLL: Duration = Duration::from_millis(50);
 
@@ -29,6 +29,7 @@ pub struct Contact<'a> {
     pub traffic: &'a ByteCounter,
     /// Within a gateway: the signal that applies the saved settings, and the state of its lanes.
     pub gateway: Option<(&'a Notify, &'a Links)>,
+    pub own_cloud: Option<Arc<dyn InProcessCloud>>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,
 }
@@ -36,14 +37,31 @@ pub struct Contact<'a> {
 impl Contact<'_> {
     /// Joins or renews. After an error, `state` may have changes that are not saved, such as a new bundle.
     pub async fn run(&mut self, state: &mut State) -> Result<Outcome, ContactError> {
+        let mut answered = None;
+        let result = self.exchange(state, &mut answered).await;
+        let known = state.bundle_version();
+        // Without an answer, all addresses have been asked.
+        for address in answered.map(|answered| state.spare_addresses(&answered)).unwrap_or_default() {
+            if let Err(error) = self.connect_to(&address, state).await {
+                tracing::debug!(address, error = error.text, "cannot ask an address of the spare root");
+            }
+        }
+        if state.bundle_version() == known {
+            return result;
+        }
+        self.exchange(state, &mut None).await
+    }
+
+    /// Sets `answered` to the address of the server that gets the requests.
+    async fn exchange(&mut self, state: &mut State, answered: &mut Option<String>) -> Result<Outcome, ContactError> {
         for _ in 0..REQUESTS_MAX {
-            let (connection, challenge) = self.connect(state).await?;
+            let (connection, challenge) = self.connect(state, answered).await?;
             let registers_key = state.registers_key();
             if registers_key {
                 state.ask();
                 self.save(state).await?;
             }
-            if state.is_manual() {
+            if state.was_on_its_own() {
                 self.pause_lanes().await?;
             }
             self.has_sent = true;
@@ -81,11 +99,18 @@ impl Contact<'_> {
     }
 
     /// Returns a connection to the first address that works, and its challenge. The error is that of the first address.
-    async fn connect(&self, state: &mut State) -> Result<(TrustedConnection, String), ContactError> {
+    async fn connect(
+        &self,
+        state: &mut State,
+        answered: &mut Option<String>,
+    ) -> Result<(TrustedConnection, String), ContactError> {
         let mut failure = None;
         for address in state.addresses() {
             match self.connect_to(&address, state).await {
-                Ok(connected) => return Ok(connected),
+                Ok(connected) => {
+                    *answered = Some(address);
+                    return Ok(connected);
+                }
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
@@ -94,16 +119,19 @@ impl Contact<'_> {
 
     async fn connect_to(&self, address: &str, state: &mut State) -> Result<(TrustedConnection, String), ContactError> {
         self.traffic.available(1)?;
-        let mut connection = Connection::open(address, &self.config.uplink, self.traffic).await?;
-        let greeting = connection.greet(state.bundle_version()).await?;
+        let mut connection = match &self.own_cloud {
+            Some(cloud) => Connection::InProcess(cloud.clone()),
+            None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,
+            None => Connection::open_loopback(address, &self.config.uplink).await?,
+        };
+        let greeting = connection.greet(&state.bundle_version()).await?;
         let mut offered = state.clone();
         if let Some(bundle) = &greeting.bundle {
-            let dir = self.config.node.data_dir.clone();
-            let keyring = blocking(move || Ok(peek_keyring(&dir))).await?;
-            match offered.accept_bundle(bundle, address, (&self.config.downlink, keyring)) {
+            let chain = BundleChain::decode(bundle).map_err(BundleError::from);
+            match chain.and_then(|chain| offered.accept_bundles(&chain, Some(address))) {
                 Ok(()) => {}
-                Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error)),
-                Err(error) => tracing::warn!(address, error, "rejected a trust bundle; keeping the previous one"),
+                Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error.to_string())),
+                Err(error) => tracing::warn!(address, %error, "rejected a trust bundle; keeping the previous one"),
             }
         }
         let trusted = connection.verify(offered.trusted_cas(address).map_err(ContactError::untrusted)?);

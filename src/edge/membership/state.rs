@@ -9,14 +9,15 @@ use tidegate_common::observe::status::MembershipStatus;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
-use tidegate_config::edge::{Downlink, RETRY_MIN_MAX, Uplink};
+use tidegate_config::edge::{RETRY_MIN_MAX, Uplink};
 use tidegate_config::joined::{Joined, LocalNames};
 use tidegate_config::{node_id, to_node_id};
+use tidegate_fleet::artifact::chain::ChainVerdict;
 use tidegate_fleet::artifact::{
-    CaCertificate, Envelope, PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustBundle, TrustStore,
+    BundleChain, CaCertificate, PublicKey, Rejection, SecretKey, Sha256Digest, TrustBundle,
 };
 use tidegate_fleet::join::{
-    Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
+    Credentials, Fingerprint, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenError, TokenKind,
 };
 
 /// Number of addresses that are kept besides those of the newest bundle. Each costs an attempt while the cloud is down.
@@ -24,6 +25,9 @@ const FALLBACKS_MAX: usize = 3;
 
 /// Number of tokens that are remembered, so that a token file that cannot be deleted is used only once.
 const TOKENS_MAX: usize = 8;
+
+/// Number of former keys that are kept. Later ones are dropped, so that a stolen server cannot push the owner's out.
+pub const PREDECESSORS_MAX: usize = 4;
 
 /// Maximum length of the cloud's explanation of a refusal, in bytes.
 const DETAIL_BYTES_MAX: usize = 512;
@@ -40,6 +44,12 @@ pub struct State {
     application: Option<Application>,
     /// The identity that replaces this one after a rename, with its one-use secret, until the cloud has granted it.
     successor: Option<(Identity, SharedSecret)>,
+    /// The identities from before renames, oldest first.
+    #[serde(default)]
+    predecessors: Vec<Predecessor>,
+    /// The index of the predecessor that asks in this contact, because the cloud does not know the later keys.
+    #[serde(skip)]
+    fallback: Option<usize>,
     /// The tag secrets of earlier names whose events may still wait.
     former: BTreeMap<String, SharedSecret>,
     /// The digests of the latest tokens, oldest first.
@@ -53,6 +63,17 @@ pub struct Identity {
     /// The gateway key in PEM format.
     pub key: String,
     grant: Option<Grant>,
+}
+
+/// An identity that a rename has replaced.
+///
+/// A stolen server can rename a gateway, and grant the new key too. That key has therefore only proved to work once a
+/// server with another CA has granted it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Predecessor {
+    identity: Identity,
+    /// The CA at the time of the rename.
+    ca: Option<Fingerprint>,
 }
 
 /// The lasting part of [`Credentials`]. The broker token has a file of its own.
@@ -84,13 +105,11 @@ struct Application {
     hardware: String,
     name: NameChoice,
     host: String,
-    /// Whether the key is older than the token, and may have been revoked.
-    is_key_adopted: bool,
     /// Whether a request was sent and not refused, so that the cloud may have registered the key.
     #[serde(default)]
     has_asked: bool,
     /// The name under which the gateway has delivered without ever joining.
-    manual_name: Option<String>,
+    delivered_as: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,8 +124,6 @@ pub enum NameChoice {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fleet {
-    /// The root keys of the bundle with which the gateway got its first credentials. Later bundles cannot change them.
-    roots: Vec<PublicKey>,
     pub bundle: TrustBundle,
     /// Earlier addresses, in case those of the bundle do not work here.
     fallbacks: Vec<String>,
@@ -118,8 +135,6 @@ pub struct Applicant<'a> {
     pub names: &'a LocalNames,
     pub hardware: &'a str,
     pub delivered_as: Option<String>,
-    /// The key with which a gateway that was set up by hand has reported. The cloud has pinned it.
-    pub used_key: Option<String>,
     pub new_key: String,
 }
 
@@ -132,64 +147,75 @@ pub enum Outcome {
     Refused(String),
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BundleError {
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error("the gateway has no root key; join again")]
+    NoRoot,
+    #[error("the trust bundle is unusable: {0}")]
+    Unusable(String),
+}
+
 impl State {
     /// Starts to join with `token`. The key of `before` is kept if it is still waiting for its first credentials,
     /// because the cloud may have registered it.
     pub fn apply(before: Option<Self>, token: &JoinToken, applicant: Applicant<'_>) -> Self {
-        let Applicant { name, names, hardware, delivered_as, used_key, new_key } = applicant;
-        let (key, is_key_adopted, has_asked) = match &before {
-            None => used_key.map(|key| (key, true, false)),
-            Some(before) => before.reusable_key(hardware),
-        }
-        .unwrap_or((new_key, false, false));
-        let manual_name =
-            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.manual_name.clone());
+        let Applicant { name, names, hardware, delivered_as, new_key } = applicant;
+        let (key, has_asked) =
+            before.as_ref().and_then(|before| before.reusable_key(hardware)).unwrap_or((new_key, false));
+        let delivered_as =
+            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.delivered_as.clone());
         let (host, hardware) = (names.host.clone().unwrap_or_else(|| "edge".to_owned()), hardware.to_owned());
-        let application =
-            Application { token: token.reveal(), hardware, name, host, is_key_adopted, has_asked, manual_name };
+        let application = Application { token: token.reveal(), hardware, name, host, has_asked, delivered_as };
         // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new name.
         let (mut tokens, fleet) = before.map(|before| (before.tokens, before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
         tokens.push(token.secret.digest());
         tokens.drain(..tokens.len().saturating_sub(TOKENS_MAX));
-        let fleet = fleet.filter(|fleet| fleet.roots.iter().any(|root| Fingerprint::of_key(root) == token.root));
+        let fleet =
+            fleet.filter(|fleet| fleet.bundle.root_keys.iter().any(|root| Fingerprint::of_key(root) == token.root));
         let (identity, standing) = (application.identity(key), Standing::Joining);
         Self {
             identity,
             standing,
             application: Some(application),
             successor: None,
+            predecessors: Vec::new(),
+            fallback: None,
             former: BTreeMap::new(),
             tokens,
             fleet,
         }
     }
 
-    fn reusable_key(&self, hardware: &str) -> Option<(String, bool, bool)> {
+    fn reusable_key(&self, hardware: &str) -> Option<(String, bool)> {
         let application = self.application.as_ref().filter(|application| application.is_for(hardware))?;
         let is_revoked = matches!(self.standing, Standing::Refused { reason: JoinRefusal::Revoked, .. });
-        (!is_revoked).then(|| (self.identity.key.clone(), application.is_key_adopted, application.has_asked))
+        (!is_revoked).then(|| (self.identity.key.clone(), application.has_asked))
     }
 
     /// Replaces a key that has not joined yet if it was made on another machine.
     pub fn move_to(&mut self, hardware: &str, new_key: String) {
         let Some(application) = self.application.as_mut().filter(|_| !hardware.is_empty()) else { return };
         if !application.is_for(hardware) {
-            (application.is_key_adopted, application.has_asked) = (false, false);
+            application.has_asked = false;
             (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
         }
         hardware.clone_into(&mut application.hardware);
     }
 
-    /// Returns whether the gateway was set up by hand, still has that name, and has never joined.
-    pub fn is_manual(&self) -> bool {
-        self.application.as_ref().is_some_and(|own| own.manual_name.as_ref() == Some(&self.identity.node))
+    /// Returns whether the gateway has delivered on its own, still has that name, and has never joined.
+    pub fn was_on_its_own(&self) -> bool {
+        self.application.as_ref().is_some_and(|own| own.delivered_as.as_ref() == Some(&self.identity.node))
     }
 
     /// Returns whether the gateway delivers as it did before it got a token. That ends with a request, because the
     /// cloud may ask for tags from then on, and starts again with a refusal.
     pub fn delivers_untagged(&self) -> bool {
-        self.is_manual() && self.application.as_ref().is_some_and(|application| !application.has_asked)
+        self.was_on_its_own() && self.application.as_ref().is_some_and(|application| !application.has_asked)
     }
 
     /// Records that a request is about to be sent.
@@ -221,40 +247,49 @@ impl State {
 
     /// Returns the addresses of the cloud in the order in which they are tried.
     pub fn addresses(&self) -> Vec<String> {
-        let known = self.fleet.iter().flat_map(|fleet| fleet.bundle.addresses.iter().chain(&fleet.fallbacks)).cloned();
+        let lists =
+            self.fleet.iter().flat_map(|own| [&own.bundle.addresses, &own.bundle.spare_addresses, &own.fallbacks]);
+        let known = lists.flatten().cloned();
         without_repeats(self.token().map(|token| token.address).into_iter().chain(known))
     }
 
-    pub fn bundle_version(&self) -> u64 {
-        self.fleet.as_ref().map_or(0, |fleet| fleet.bundle.version)
+    /// Returns where to ask for a bundle of the spare root after `answered` has answered. That server may belong to a
+    /// thief of the everyday root, unless the spare root has named it.
+    pub fn spare_addresses(&self, answered: &str) -> Vec<String> {
+        let addresses = self.fleet.as_ref().map(|fleet| fleet.bundle.spare_addresses.clone()).unwrap_or_default();
+        if addresses.iter().any(|address| address == answered) { Vec::new() } else { addresses }
     }
 
-    /// Verifies the bundle that `address` has sent, and keeps it if it is newer. `local` and `keyring` may revoke root
-    /// keys.
-    pub fn accept_bundle(
-        &mut self,
-        text: &str,
-        address: &str,
-        (local, keyring): (&Downlink, Option<Envelope>),
-    ) -> Result<(), String> {
-        let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
-        let known = self.fleet.as_ref().map(|fleet| fleet.verify(envelope.clone(), local, keyring)).transpose()?;
-        let (roots, bundle) = match (self.token(), self.fleet.as_ref().zip(known)) {
-            (Some(token), _) => token.verify(&envelope).map(|b| (b.root_keys.clone(), b)).map_err(|e| e.to_string())?,
-            (None, Some((fleet, bundle))) => (fleet.roots.clone(), bundle),
-            (None, None) => return Err("the gateway has no root key; join again".to_owned()),
+    pub fn bundle_version(&self) -> String {
+        self.fleet.as_ref().map_or_else(|| "0".to_owned(), |fleet| fleet.bundle.full_version())
+    }
+
+    /// Keeps the newest bundle of `chain` that follows from the known one, or else from the token. `sender` is the
+    /// address that has sent it. After an error, an earlier bundle of the chain may have been kept.
+    pub fn accept_bundles(&mut self, chain: &BundleChain, sender: Option<&str>) -> Result<(), BundleError> {
+        let ChainVerdict { bundle, rejection } = match (&self.fleet, self.token()) {
+            (Some(fleet), _) => fleet.bundle.follow(chain),
+            (None, Some(token)) => ChainVerdict { bundle: token.verify(chain)?, rejection: None },
+            (None, None) => return Err(BundleError::NoRoot),
         };
-        if bundle.version <= self.bundle_version() {
-            return Ok(());
+        if self.fleet.as_ref().is_none_or(|fleet| fleet.bundle != bundle) {
+            let earlier = sender.map(str::to_owned).into_iter().chain(self.addresses());
+            let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
+            fallbacks.truncate(FALLBACKS_MAX);
+            let fleet = Fleet { bundle, fallbacks };
+            Joined { node: self.identity.node.clone(), ..fleet.settings() }.check().map_err(BundleError::Unusable)?;
+            self.fleet = Some(fleet);
         }
-        let earlier = std::iter::once(address.to_owned()).chain(self.addresses());
-        let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
-        fallbacks.truncate(FALLBACKS_MAX);
-        let fleet = Fleet { roots, bundle, fallbacks };
-        let settings = Joined { node: self.identity.node.clone(), ..fleet.settings() };
-        settings.check().map_err(|problem| format!("the trust bundle is unusable: {problem}"))?;
-        self.fleet = Some(fleet);
-        Ok(())
+        rejection.map_or(Ok(()), |why| Err(why.into()))
+    }
+
+    /// Returns `false` if the token, or else the trust bundle, is from a cloud without TLS.
+    pub fn expects_tls(&self) -> bool {
+        self.token().map(|token| token.ca).or_else(|| self.ca()) != Some(Fingerprint::NO_CA)
+    }
+
+    fn ca(&self) -> Option<Fingerprint> {
+        self.fleet.as_ref().map(|fleet| fleet.bundle.ca())
     }
 
     /// Returns the CAs that may vouch for the server at `address`.
@@ -269,11 +304,21 @@ impl State {
         self.application.is_some() || self.successor.is_some()
     }
 
+    /// Returns the identity that signs the next request.
+    fn asker(&self) -> &Identity {
+        match (&self.successor, self.fallback) {
+            (Some((successor, _)), _) => successor,
+            (None, Some(index)) => &self.predecessors[index].identity,
+            (None, None) => &self.identity,
+        }
+    }
+
     /// Returns the signed body of the next request.
     pub fn request(&self, challenge: String, hardware: &str) -> Result<String, String> {
-        let (identity, secret) = match &self.successor {
-            Some((successor, secret)) => (successor, Some(secret.clone())),
-            None => (&self.identity, self.token().map(|token| token.secret)),
+        let identity = self.asker();
+        let secret = match &self.successor {
+            Some((_, secret)) => Some(secret.clone()),
+            None => self.token().map(|token| token.secret),
         };
         let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
         let (node, receipt) = (identity.node.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
@@ -291,26 +336,28 @@ impl State {
             }
             JoinReply::Granted(credentials) => Some(self.granted(credentials)),
             JoinReply::Pending { retry_in_s } => {
-                if self.successor.is_none() {
+                if self.successor.is_none() && self.fallback.is_none() {
                     self.standing = Standing::Pending;
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
             JoinReply::Renamed { node, secret, retires_key } => {
-                let asker = self.successor.as_ref().map_or(&self.identity, |(successor, _)| successor);
-                let key = if retires_key { successor_key(&asker.key, &secret) } else { new_key };
+                let key = if retires_key { successor_key(&self.asker().key, &secret) } else { new_key };
                 self.successor = Some((Identity { node, key, grant: None }, secret));
                 None
             }
-            JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX), new_key),
+            JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX)),
         }
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
         let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone, shard, retry_min_ms } = credentials;
-        self.former = self.tag_secrets();
+        // A cloud that did not know the key does not know its tags either. The outbox gives such events the new name.
+        let was_unknown = matches!(self.standing, Standing::Refused { reason: JoinRefusal::UnknownKey, .. });
+        self.former = if was_unknown { BTreeMap::new() } else { self.tag_secrets() };
         self.former.remove(&node);
-        let key = self.successor.take().map_or_else(|| self.identity.key.clone(), |(successor, _)| successor.key);
+        let key = self.asker().key.clone();
+        self.update_predecessors();
         // A value outside the key's range would make the configuration invalid.
         let (min, max) = (millis(Uplink::default().retry_min), millis(RETRY_MIN_MAX));
         let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
@@ -319,9 +366,35 @@ impl State {
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
-    fn refused(&mut self, reason: JoinRefusal, detail: &str, new_key: String) -> Option<Outcome> {
+    /// Records that the cloud has granted the identity that asked.
+    fn update_predecessors(&mut self) {
+        let (ca, was_renamed) = (self.ca(), self.successor.take().is_some());
+        let fallback = self.fallback.take();
+        self.predecessors.truncate(fallback.unwrap_or(PREDECESSORS_MAX));
+        self.predecessors.retain(|predecessor| predecessor.ca == ca);
+        if was_renamed && fallback.is_none() && self.predecessors.len() < PREDECESSORS_MAX {
+            self.predecessors.push(Predecessor { identity: self.identity.clone(), ca });
+        }
+    }
+
+    /// Lets the next older key ask. After the oldest, returns the refusal of the current key.
+    fn fall_back(&mut self, detail: &str) -> Option<Outcome> {
+        if self.fallback.is_none() {
+            self.standing = Standing::Refused { reason: JoinRefusal::UnknownKey, detail: detail.to_owned() };
+        }
+        self.fallback = self.fallback.unwrap_or(self.predecessors.len()).checked_sub(1);
+        match (&self.standing, self.fallback) {
+            (Standing::Refused { detail, .. }, None) => Some(Outcome::Refused(detail.clone())),
+            _ => None,
+        }
+    }
+
+    fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         // After a failed rename, the old key asks again.
         let was_renamed = self.successor.take().is_some();
+        if self.fallback.is_some() || reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed {
+            return self.fall_back(detail);
+        }
         self.application.iter_mut().for_each(|application| application.has_asked &= was_renamed);
         match (reason, self.application.as_mut().filter(|_| !was_renamed)) {
             // A reason of a later release does not stop delivery.
@@ -329,11 +402,6 @@ impl State {
             (JoinRefusal::NameTaken, Some(application)) if matches!(application.name, NameChoice::Preferred(_)) => {
                 application.name = NameChoice::Generated;
                 self.identity = application.identity(self.identity.key.clone());
-                None
-            }
-            (JoinRefusal::Revoked, Some(application)) if application.is_key_adopted => {
-                application.is_key_adopted = false;
-                self.identity = application.identity(new_key);
                 None
             }
             _ => {
@@ -392,8 +460,7 @@ impl Application {
     /// An empty ID matches, because a driver that loads late may hide the ID for one start. A key that was made
     /// without an ID stays if the cloud may know it.
     fn is_for(&self, hardware: &str) -> bool {
-        let may_be_known = self.has_asked || self.is_key_adopted;
-        hardware.is_empty() || self.hardware == hardware || (self.hardware.is_empty() && may_be_known)
+        hardware.is_empty() || self.hardware == hardware || (self.hardware.is_empty() && self.has_asked)
     }
 
     fn identity(&self, key: String) -> Identity {
@@ -408,23 +475,18 @@ impl Application {
 }
 
 impl Fleet {
-    fn verify(&self, envelope: Envelope, local: &Downlink, keyring: Option<Envelope>) -> Result<TrustBundle, String> {
-        let roots = Downlink { root_keys: texts(&self.roots), ..local.clone() };
-        let trust = TrustStore::new(&roots).map_err(|e| e.to_string())?;
-        let trust = keyring.and_then(|keyring| trust.with_keyring(keyring).ok()).unwrap_or(trust);
-        let verified = trust.verify(envelope, PayloadKind::TrustBundle);
-        verified.and_then(|payload| TrustBundle::of(&payload)).map_err(|e| e.to_string())
-    }
-
     fn settings(&self) -> Joined {
-        let TrustBundle { broker, artifact_keys, controller_keys, release_keys, .. } = &self.bundle;
+        let TrustBundle { broker, root_keys, artifact_keys, controller_keys, release_keys, revoked, .. } = &self.bundle;
         Joined {
             pulsar: broker.pulsar.clone(),
             tenant: broker.tenant.clone(),
             cluster: broker.cluster.clone(),
             standby: broker.standby.clone(),
-            has_ca: !broker.cas.is_empty(),
-            root_keys: texts(&self.roots),
+            broker_cas: broker.cas.iter().map(|ca| ca.fingerprint().into()).collect(),
+            bundle_version: Some(self.bundle.full_version()),
+            epoch: self.bundle.epoch,
+            revoked: revoked.iter().map(|key| key.id().to_string()).collect(),
+            root_keys: texts(root_keys),
             artifact_keys: texts(artifact_keys),
             controller_keys: texts(controller_keys),
             release_keys: texts(release_keys),

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep_until;
+use tokio::time::{sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::contact::{Contact, blocking};
-use super::exchange::ContactError;
+use super::exchange::{ContactError, InProcessCloud};
 use super::hardware;
 use super::join::choose_name;
 use super::schedule::Schedule;
-use super::state::{Applicant, Outcome, State};
+use super::state::{Applicant, BundleError, Outcome, State};
 use super::store::{self, Store, new_key};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -23,6 +23,8 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
 use tidegate_config::edge::Node;
+use tidegate_fleet::artifact::chain::CHAIN_BUNDLES_MAX;
+use tidegate_fleet::artifact::{BundleChain, Envelope, Rejection};
 use tidegate_storage::outbox::{self, Outbox};
 
 /// How long the gateway waits for a `tidegate join` that holds the lock. It tries again later.
@@ -38,6 +40,8 @@ tidegate_common::metrics! {
 #[derive(Clone, Default)]
 pub struct Membership {
     local: watch::Sender<Option<LocalConfig>>,
+    /// The last trust bundles that have arrived on the control link, oldest first.
+    offered: watch::Sender<Vec<Envelope>>,
     changed: Arc<Notify>,
     restart: CancellationToken,
 }
@@ -49,6 +53,7 @@ impl Membership {
         local: &LocalConfig,
         outbox: Outbox,
         (links, traffic): (Links, ByteCounter),
+        own_cloud: Option<Arc<dyn InProcessCloud>>,
         metrics: &Metrics,
     ) -> Self {
         let (handle, stopping) = (Self::default(), tasks.stopping().clone());
@@ -62,10 +67,11 @@ impl Membership {
             outbox,
             links,
             traffic,
+            own_cloud,
             metrics: RenewalMetrics::new(metrics),
             log_throttle: LogThrottle::default(),
         };
-        let running = task.run(handle.local.subscribe());
+        let running = task.run(handle.local.subscribe(), handle.offered.subscribe());
         tasks.spawn_contained("membership", async move { _ = stopping.run_until_cancelled(running).await });
         handle
     }
@@ -73,6 +79,15 @@ impl Membership {
     /// Makes the task read its files again, and contact the cloud.
     pub fn reloaded(&self, local: &LocalConfig) {
         self.local.send_replace(Some(local.clone()));
+    }
+
+    /// Makes the task verify and keep a trust bundle. The cloud sends it again until a heartbeat names it.
+    pub fn offer_bundle(&self, envelope: Envelope) {
+        self.offered.send_modify(|offered| {
+            offered.retain(|earlier| *earlier != envelope);
+            offered.push(envelope);
+            offered.drain(..offered.len().saturating_sub(CHAIN_BUNDLES_MAX));
+        });
     }
 
     /// Completes when the settings on disk may have changed since this last completed. Only one task may wait.
@@ -116,9 +131,7 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
         (Some(token), before) => {
             let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
             let name = choose_name(token, &names, delivered_as.clone());
-            let used_key = delivered_as.as_ref().and_then(|_| store.key());
-            let applicant =
-                Applicant { name, names: &names, hardware: &hardware, delivered_as, used_key, new_key: new_key() };
+            let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
             State::apply(before, token, applicant)
         }
         (None, Some(state)) => state,
@@ -148,17 +161,25 @@ struct Task {
     outbox: Outbox,
     links: Links,
     traffic: ByteCounter,
+    own_cloud: Option<Arc<dyn InProcessCloud>>,
     metrics: RenewalMetrics,
     log_throttle: LogThrottle,
 }
 
 impl Task {
-    async fn run(mut self, mut reloads: watch::Receiver<Option<LocalConfig>>) {
+    async fn run(
+        mut self,
+        mut reloads: watch::Receiver<Option<LocalConfig>>,
+        mut offers: watch::Receiver<Vec<Envelope>>,
+    ) {
         let mut failures = self.links.failures();
         // A power cut ends for a whole region at once. The old token usually still works.
         let config = self.local.config();
         let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
-        tokio::time::sleep(spread / 1000 * (random::bits() % 1000) as u32).await;
+        let first = Instant::now() + spread / 1000 * (random::bits() % 1000) as u32;
+        while let Ok(Ok(())) = timeout_at(first.into(), offers.changed()).await {
+            self.accept_offered(&mut offers).await;
+        }
         loop {
             self.step().await;
             // Those failures had the old credentials. A lane that still fails reports it again.
@@ -173,6 +194,7 @@ impl Task {
                         self.local = reloads.borrow_and_update().clone().unwrap_or(self.local);
                         break;
                     }
+                    Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(&mut offers).await,
                     Ok(()) = failures.changed(), if due.is_some() => {
                         let failure = *failures.borrow_and_update();
                         failure.into_iter().for_each(|failure| self.schedule.broker_failed(failure, Instant::now()));
@@ -182,6 +204,26 @@ impl Task {
                 }
             }
         }
+    }
+
+    async fn accept_offered(&self, offers: &mut watch::Receiver<Vec<Envelope>>) {
+        let chain = BundleChain::from(offers.borrow_and_update().clone());
+        let local = self.local.clone();
+        let accept = move || {
+            let Some((store, mut state)) = open(&local)?.filter(|(_, state)| state.has_joined()) else { return Ok(()) };
+            match state.accept_bundles(&chain, None) {
+                // The chain arrives in pieces, oldest first.
+                Ok(()) | Err(BundleError::Rejected(Rejection::BundleOlder { .. })) => {}
+                Err(error) => tracing::warn!(%error, "rejected a trust bundle; keeping the previous one"),
+            }
+            store.save(&state)?;
+            publish(&store, &local.config().node, &state);
+            Ok(())
+        };
+        if let Err(error) = blocking(accept).await {
+            tracing::warn!(error, "cannot save a trust bundle; the cloud will send it again");
+        }
+        self.changed.notify_one();
     }
 
     async fn step(&mut self) {
@@ -204,8 +246,15 @@ impl Task {
         let readers = self.outbox.readers();
         state.forget_former(|node| readers.iter().any(|lane| lane.has_events_of(node)));
         let gateway = Some((&*self.changed, &self.links));
-        let mut contact =
-            Contact { store: &store, config, hardware: &hardware, traffic: &self.traffic, gateway, has_sent: false };
+        let mut contact = Contact {
+            store: &store,
+            config,
+            hardware: &hardware,
+            traffic: &self.traffic,
+            gateway,
+            own_cloud: self.own_cloud.clone(),
+            has_sent: false,
+        };
         let result = contact.run(&mut state).await;
         let (node, saved) = (config.node.clone(), state.clone());
         let has_token = blocking(move || {
@@ -252,8 +301,7 @@ impl Task {
         let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
         self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
         let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
-        let is_admitted =
-            config.joined.as_ref().is_some_and(|joined| joined.is_admitted && !joined.tag_secrets.is_empty());
+        let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted && joined.is_managed());
         let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
         let known = self.links.membership().unwrap_or(unread);
         self.export(match state {

@@ -5,7 +5,7 @@ use super::envelope::PayloadKind;
 /// The role of a key, which determines what it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// A root key signs keyrings, which add and revoke other keys, and the trust bundle.
+    /// A root key signs the trust bundle, which lists and revokes the other keys.
     Root,
     /// An artifact key signs configuration documents, device lists and model manifests.
     Artifact,
@@ -23,17 +23,17 @@ impl Role {
         match kind {
             PayloadKind::Config | PayloadKind::DeviceList => Self::Artifact,
             PayloadKind::Assignment | PayloadKind::Command | PayloadKind::Request => Self::Controller,
-            PayloadKind::Keyring | PayloadKind::TrustBundle => Self::Root,
+            PayloadKind::TrustBundle => Self::Root,
         }
     }
 
-    /// Returns the name of the configuration setting that lists the keys of this role.
+    /// Returns the key of `cloud.toml` from which the trust bundle takes the keys of this role.
     pub fn key(self) -> &'static str {
         match self {
-            Self::Root => "downlink.root_keys",
-            Self::Artifact => "downlink.artifact_keys",
-            Self::Controller => "downlink.controller_keys",
-            Self::Release => "downlink.release_keys",
+            Self::Root => "control.root_keys",
+            Self::Artifact => "control.artifact_keys",
+            Self::Controller => "control.controller_key",
+            Self::Release => "control.release_keys",
         }
     }
 

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::secret::{SECRET_BYTES, SharedSecret};
 use crate::artifact::bundle::{TrustBundle, split_address};
-use crate::artifact::{Envelope, Fingerprint, PayloadKind, Rejection, TrustStore};
+use crate::artifact::{BundleChain, Fingerprint, Rejection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
@@ -21,7 +21,7 @@ pub enum TokenKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub kind: TokenKind,
-    /// The cloud's `host:port`, which speaks HTTPS.
+    /// The cloud's `host:port`, which speaks HTTPS unless `ca` is [`Fingerprint::NO_CA`].
     pub address: String,
     /// The CA that was in use when the token was made. An older trust bundle does not list it.
     pub ca: Fingerprint,
@@ -92,21 +92,26 @@ impl JoinToken {
         format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))
     }
 
-    /// Returns the trust bundle in `envelope` if it belongs to the fleet that made this token.
+    /// Returns the newest trust bundle in `chain` if it belongs to the fleet that made this token.
     ///
-    /// The token's root key must have signed it, and it must list the token's CA as a current or a former one.
-    pub fn verify(&self, envelope: &Envelope) -> Result<TrustBundle, TokenError> {
-        let wrong_root = || TokenError::WrongRoot(self.address.clone());
-        let claimed = TrustBundle::unverified(envelope)?;
-        let root = claimed.root_keys.iter().find(|key| Fingerprint::of_key(key) == self.root).ok_or_else(wrong_root)?;
-        let bundle = TrustBundle::of(&TrustStore::of_root(root).verify(envelope.clone(), PayloadKind::TrustBundle)?)?;
+    /// It must follow from a bundle that the token's root key has signed, and list the token's CA as a current or a
+    /// former one.
+    pub fn verify(&self, chain: &BundleChain) -> Result<TrustBundle, TokenError> {
+        let claimed = chain.envelopes().iter().filter_map(|envelope| TrustBundle::unverified(envelope).ok());
+        let root = claimed.flat_map(|bundle| bundle.root_keys).find(|key| Fingerprint::of_key(key) == self.root);
+        let root = root.ok_or_else(|| TokenError::WrongRoot(self.address.clone()))?;
+        let bundle = chain.last_signed_by(&[root])?.follow(chain).bundle;
         self.check_ca(&bundle).map(|()| bundle)
     }
 
     /// Fails if `bundle` does not list the token's CA. It is then older than the token, and its CAs may be stolen.
     pub fn check_ca(&self, bundle: &TrustBundle) -> Result<(), TokenError> {
         let mut listed = bundle.cas.iter().map(|ca| ca.fingerprint()).chain(bundle.former_cas.iter().copied());
-        if listed.any(|ca| ca == self.ca) { Ok(()) } else { Err(TokenError::WrongCa(self.address.clone())) }
+        if bundle.ca() == self.ca || listed.any(|ca| ca == self.ca) {
+            Ok(())
+        } else {
+            Err(TokenError::WrongCa(self.address.clone()))
+        }
     }
 }
 

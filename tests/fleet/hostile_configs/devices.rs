@@ -13,7 +13,7 @@ use crate::support::mqtt_devices::{self, MqttDevices};
 use crate::support::witness::WitnessedMessage;
 
 /// Every file whose change is a step of a trial.
-const FILES: [&str; 5] = ["accepted", "keyring", "slot-a", "slot-b", "trial"];
+const FILES: [&str; 4] = ["accepted", "slot-a", "slot-b", "trial"];
 
 /// Events per second for each of HTTP and MQTT; low because many gateways share this machine.
 const RATE: u64 = 8;
@@ -199,12 +199,4 @@ impl Poster {
         self.thread.join().expect("the device panicked");
         std::mem::take(&mut *self.accepted.lock().unwrap())
     }
-}
-
-/// Returns a local configuration that lists `retired` as both trusted and revoked.
-pub fn own_file(trusted: &str, retired: &tidegate_fleet::artifact::SecretKey, url: &str, tenant: &str) -> String {
-    let key = retired.public();
-    let artifact = format!("artifact_keys = [\"{key}\", ");
-    let trusted = trusted.replace("artifact_keys = [", &artifact);
-    format!("{trusted}revoked = [\"{}\"]\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n", key.id())
 }

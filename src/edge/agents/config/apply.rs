@@ -79,7 +79,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.edge.apply(config, allowed).await
     }
 
+    /// Returns the settings of the control link. A gateway on its own has none.
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
+        if !config.joined.as_ref().is_some_and(|joined| joined.is_managed()) {
+            return None;
+        }
         // The addresses were already parsed successfully when the configuration was checked.
         let mut settings = Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()?;
         settings.connector.traffic = self.edge.counter(LinkUser::Control);
@@ -209,26 +213,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     fn apply_local_changes(&mut self, changes: &Changes) {
+        self.set_trust(TrustStore::new(&self.local.config().downlink));
         if changes.downlink {
-            let keyring = self.store.as_ref().and_then(|store| store.keyring());
-            match self.inbox.set_local_keys(&self.local.config().downlink, keyring) {
-                Ok(None) => {}
-                Ok(Some(refusal)) => {
-                    tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid because the \
-                         configured root keys changed")
-                }
-                Err(error) => tracing::error!(%error, "cannot load the keys in [downlink]; keeping the previous keys"),
-            }
-            self.publish_trust(self.inbox.trust().clone());
             self.machine.set_policy(policy(self.local.config()));
         }
         if changes.uplink && self.fallback_search.is_none() {
             self.connect(self.running.generation);
         }
-    }
-
-    /// Shares updated signing keys with the tasks that verify device commands and models.
-    pub(super) fn publish_trust(&self, trust: TrustStore) {
-        self.trust.send_replace(trust.into());
     }
 }

@@ -13,10 +13,10 @@ use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
 use crate::upgrade;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_downlink::agent::gateway_key::gateway_key;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
+use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
@@ -194,7 +194,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
         let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
         let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
-        let health = (self.health)().bounded();
+        let bundle = self.inbox.trust().bundle_version().map(str::to_owned);
+        let health = Health { bundle, ..(self.health)() }.bounded();
         if self.reporter.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
             let health = Some(Box::new(health));
             let report =
@@ -206,7 +207,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
         self.report_models();
         self.reporter.resend_rejections();
-        self.ensure_gateway_key();
         // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
@@ -228,20 +228,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         // The cloud ignores unsigned reports.
         self.reporter.progress = self.link.has_signing_key().then_some((at, now));
         GatewayReport { progress, ..report }
-    }
-
-    /// Retries loading or creating the key that signs reports to the cloud, if it is missing. The disk may have been
-    /// full or unreadable at startup.
-    fn ensure_gateway_key(&self) {
-        if self.link.has_signing_key() {
-            return;
-        }
-        let (link, config) = (self.link.clone(), self.local.config().clone());
-        self.tasks.spawn_contained("gateway key", async move {
-            if let Ok(Some(key)) = tokio::task::spawn_blocking(move || gateway_key(&config)).await {
-                link.sign_with(key);
-            }
-        });
     }
 
     /// Handles the result of sending a report: marks it as acknowledged or arranges a retry.
