@@ -240,14 +240,14 @@ fn redelivery_is_stored_once_even_beyond_audit_stream_limit() {
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
-    // One stream more than the limit per gateway.
-    store.handle_chunk(chunk(&acks, (1..=1025).map(|n| message(&format!("a.{n}.c"), 1, n, 0, 1)).collect())).unwrap();
+    // Each run lacks its first event, and there is one run more than a stream may have with missing events.
+    store.handle_chunk(chunk(&acks, (1..=1025).map(|n| message(&format!("a.{n}.c"), 2, n, 0, 1)).collect())).unwrap();
     store.commit().unwrap();
     assert_eq!(bench.meters.unchecked.get(), 1);
     drop(store);
 
     let mut store = bench.open();
-    store.handle_chunk(chunk(&acks, vec![message("a.1025.c", 1, 1025, 0, 1)])).unwrap();
+    store.handle_chunk(chunk(&acks, vec![message("a.1025.c", 2, 1025, 0, 1)])).unwrap();
     store.commit().unwrap();
     assert_eq!(bench.stored().lines().count(), 1025);
 }
