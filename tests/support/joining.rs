@@ -155,6 +155,7 @@ pub fn fake_token() -> String {
 }
 
 /// Like [`fake_token`], with other keys. The fake serves until the test program ends.
+#[allow(clippy::disallowed_methods)] // a server of the test's own
 pub fn fake_token_with(keys: &Keys, revoked: &[PublicKey]) -> String {
     let listener = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let address = listener.local_addr().unwrap();

@@ -123,13 +123,25 @@ impl TcpFrame {
 pub fn rtu_senders(mut input: &[u8]) -> Vec<u8> {
     let mut senders = Vec::new();
     while !input.is_empty() {
-        if let [unit, 1..=4 | 0x81..=0x84, ..] | [unit @ 1..=UNIT_MAX] = input {
-            senders.push(*unit);
+        if let Some(body) = rtu_body(input) {
+            senders.push(body[0]);
+            input = &input[body.len() + CRC_BYTES..];
+            continue;
         }
-        let length = rtu_body(input).map_or(1, |body| body.len() + CRC_BYTES);
-        input = &input[length..];
+        let next_frame = (1..input.len()).find(|at| rtu_body(&input[*at..]).is_some());
+        let (damaged, rest) = input.split_at(next_frame.unwrap_or(input.len()));
+        senders.extend(damaged_sender(damaged));
+        input = rest;
     }
     senders
+}
+
+/// Returns the unit of the first thing in `bytes` that starts like a frame. Its later bytes name no other unit.
+fn damaged_sender(bytes: &[u8]) -> Option<u8> {
+    (0..bytes.len()).find_map(|at| match bytes[at..] {
+        [unit @ 1..=UNIT_MAX, 1..=4 | 0x81..=0x84, ..] | [unit @ 1..=UNIT_MAX] => Some(unit),
+        _ => None,
+    })
 }
 
 /// Returns the body of the reply to a read that `input` starts with, if it is whole and its checksum is right.
@@ -165,7 +177,7 @@ mod tests {
     fn modbus_rtu_frames_are_counted_also_if_cut_but_noise_is_not() {
         let reply = [1, 3, 2, 0, 1, 0x79, 0x84];
         assert_eq!(rtu_senders(&[&[0xff], &reply[..], &[0]].concat()), [1]);
-        for length in [1, 2, reply.len()] {
+        for length in 1..=reply.len() {
             assert_eq!(rtu_senders(&[&reply[..], &reply[..length]].concat()), [1, 1]);
         }
     }
