@@ -21,6 +21,7 @@ pub const ARTIFACT_KEY: &str = "artifact.key";
 pub const RELEASE_KEY: &str = "release.key";
 
 /// The first key is for use. The second is a spare, which can revoke the first. `init` only prints the spare.
+#[cfg(feature = "cloud")]
 pub const ROOT_KEYS: [&str; 2] = ["root-1.key", "root-2.key"];
 
 /// The file beside `control.operators_file` with the token that commands on the server use.
