@@ -43,13 +43,21 @@ pids+=($!)
 mkdir "$work/cloud"
 (cd "$work/cloud" && TIDEGATE_HTTP_LISTEN=$cloud TIDEGATE_PULSAR_SERVICE=pulsar://127.0.0.1:1 exec "$tidegate" cloud) >"$work/cloud.log" 2>&1 &
 pids+=($!)
+# A second cloud process shows the metrics of the embedded broker.
+server=127.0.0.1:$(free_port)
+mkdir "$work/server"
+printf '[http]\nlisten = "%s"\n[pulsar]\nservice = "embedded"\n[broker]\nlisten = "127.0.0.1:%s"\n' "$server" "$(free_port)" >"$work/server/cloud.toml"
+(cd "$work/server" && exec "$tidegate" cloud --config cloud.toml) >"$work/server.log" 2>&1 &
+pids+=($!)
 answers() { for _ in $(seq 100); do curl -fsS -o /dev/null "$1" 2>/dev/null && return; sleep 0.1; done; tail "$work"/*.log >&2; return 1; }
 answers "http://$edge/readyz"
 answers "http://$cloud/healthz"
+answers "http://$server/healthz"
 curl -fsS -o /dev/null -H 'content-type: application/json' -d '{"n":1}' "http://$edge/v1/devices/d/events"
 curl -sS -o /dev/null -H 'content-type: application/json' -d '{' "http://$edge/v1/devices/d/events"
 curl -fsS "http://$edge/metrics" >"$work/metrics"
 curl -fsS "http://$cloud/metrics" >>"$work/metrics"
+curl -fsS "http://$server/metrics" | grep '^tidegate_broker_' >>"$work/metrics"
 
 python3 - "$work/metrics" <<'PYTHON'
 import glob, json, re, subprocess, sys
