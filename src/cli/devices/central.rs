@@ -119,8 +119,12 @@ impl CentralList {
                  with `tidegate devices list`, pass --overwrite, and then repeat the changes that it lacks"
             )));
         }
-        let list =
-            DeviceList { owner: self.owner.clone(), version: version.max(reported) + 1, devices: change(&devices)? };
+        let list = DeviceList {
+            owner: self.owner.clone(),
+            epoch: 0,
+            version: version.max(reported) + 1,
+            devices: change(&devices)?,
+        };
         self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode()).map(drop)
     }
 

@@ -19,8 +19,7 @@ use crate::shared::{authority, embedded};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::split_address;
-use tidegate_fleet::artifact::chain::EPOCHS_PER_SPARE;
-use tidegate_fleet::artifact::{CaCertificate, KeyId, PublicKey, SecretKey, TrustBundle};
+use tidegate_fleet::artifact::{CaCertificate, KeyId, PublicKey, SecretKey, Signing, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
@@ -42,7 +41,7 @@ asks for it at each start and once a day. Keep an old address reachable until al
 The second root key is the spare. Only it changes the root keys, and its bundles win over all that the first has
 signed. Gateways keep asking the addresses in its last bundle, so sign with it when you give an address up for good.
 
-A new controller key or the spare root starts a new epoch. Gateways then accept no earlier assignment, whatever its
+A revoked key or the spare root starts a new epoch. Gateways then accept no earlier assignment, whatever its
 number, and get their current one again.";
 
 /// How long a running cloud may take to load a new certificate. It checks its files every two seconds.
@@ -74,9 +73,6 @@ pub struct Args {
     /// ID of a key to revoke, even if cloud.toml still lists it; can be repeated
     #[arg(long, value_name = "KEY ID", value_parser = KeyId::parse)]
     revoke: Vec<KeyId>,
-    /// Raise the epoch to at least this number, if "tidegate nodes" or the cloud's status asks for it
-    #[arg(long, value_name = "NUMBER")]
-    epoch: Option<u64>,
     /// Sign without asking, whatever the server's files say; not for a server that may have been broken into
     #[arg(long)]
     yes: bool,
@@ -114,17 +110,9 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
     }
     let trusted = bundle::load_signed_by(&config, &keys);
     let is_spare = keys.iter().any(|key| old.unwrap_or(&new).spare_roots().contains(key.public()));
-    // With the time as its version, a bundle is also newer than those that a restored backup has lost.
-    let now_ms = now.timestamp_millis().unsigned_abs();
-    if is_spare {
-        start_over(&mut new, trusted.as_ref(), now_ms);
-    } else {
-        new.version = new.version.max(now_ms);
-        if old.is_some_and(|old| old.controller_keys != new.controller_keys) {
-            new.epoch += 1;
-        }
-    }
-    new.epoch = new.epoch.max(args.epoch.unwrap_or(0));
+    let now_ms = u64::try_from(now.timestamp_millis()).unwrap_or(0);
+    let checked = trusted.as_ref().filter(|_| keys.len() == 1);
+    new = new.numbered(Signing { previous: old, checked, is_spare, wants_new_epoch: false, now_ms });
     if old.is_some_and(|old| new.root_keys.len() < old.root_keys.len().min(2)) {
         return Err(CliError::usage(
             "the bundle would have no spare root; list the new everyday root and then the spare in control.root_keys",
@@ -149,15 +137,6 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
     bundle::save(&config, &new, &keys)?;
     bundle::problems(&config).iter().for_each(|problem| eprintln!("tidegate: warning: {problem}"));
     Ok(describe(&new) + &next_steps(old, &new))
-}
-
-/// Makes `new` a bundle of the spare root. It counts on from `trusted` alone, because a thief may have chosen the
-/// other versions.
-fn start_over(new: &mut TrustBundle, trusted: Option<&TrustBundle>, now_ms: u64) {
-    new.spare_version = now_ms.max(trusted.map_or(0, |own| own.spare_version + 1));
-    new.version = now_ms;
-    new.spare_addresses.clone_from(&new.addresses);
-    new.epoch = (new.epoch / EPOCHS_PER_SPARE + 1) * EPOCHS_PER_SPARE;
 }
 
 /// Says what the keys that `new` revokes leave to do.
@@ -194,8 +173,7 @@ fn confirm(
         "broker" => !args.pulsar.is_empty() || config.is_embedded && !args.address.is_empty() && trusted.is_some(),
         "standby" => !args.pulsar.is_empty() || !args.standby.is_empty(),
         "broker's CAs" => config.is_embedded && args.ca_file.is_some(),
-        // The command itself raises the epoch. A file that none of the keys has signed could have any.
-        "epoch" => trusted.is_some_and(|old| args.epoch.is_some() || new.epoch <= old.epoch + EPOCHS_PER_SPARE),
+        "epoch" => true,
         _ => false,
     };
     let revoked: Vec<String> = args.revoke.iter().map(ToString::to_string).collect();

@@ -37,8 +37,8 @@ pub struct TrustBundle {
     /// The addresses in the first bundle or the last one of the spare root. Gateways keep asking them for bundles.
     #[serde(default)]
     pub spare_addresses: Vec<String>,
-    /// Gateways accept only assignments of this epoch, and all of them are newer than those of earlier epochs. A higher
-    /// one therefore undoes the numbers that a stolen controller key has used up.
+    /// Whatever is numbered in this epoch is newer than all of earlier epochs. A new epoch therefore undoes the numbers
+    /// that a thief has used up, or that a restore has lost.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Where gateways renew their credentials, as `host:port`. They are tried in turn.
@@ -146,8 +146,9 @@ impl TrustBundle {
                 return Err(format!("its {what} list has {found} entries, the limit is {max}"));
             }
         }
-        if self.epoch > NUMBER_MAX {
-            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
+        let epoch_max = self.position().min(NUMBER_MAX);
+        if self.epoch > epoch_max {
+            return Err(format!("its epoch is {}, expected 0 to {epoch_max}", self.epoch));
         }
         if let Some(key) = self.keys().find(|key| self.revoked.contains(key)) {
             return Err(format!("it both lists and revokes the key {}", key.id()));

@@ -4,7 +4,10 @@
 //! keys. Whatever its thief signs, the *spare root* can undo it:
 //! - A bundle of the spare root wins over every version of the everyday root.
 //! - Only the spare root changes the roots, and the addresses at which gateways keep asking for its bundles.
-//! - The everyday root cannot use up the epochs, and cannot take a revocation back.
+//! - The everyday root cannot take a revocation back.
+//!
+//! An *epoch* is named after the position of the bundle that starts it. So whenever a gateway accepts such a bundle,
+//! the epoch is higher than every one that the gateway has seen, whatever was stolen or restored.
 
 use super::bundle::TrustBundle;
 use super::envelope::{Envelope, PayloadKind};
@@ -12,8 +15,15 @@ use super::keys::PublicKey;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
 
-/// The everyday root raises the epoch only up to the next multiple of this. The spare root continues there.
-pub const EPOCHS_PER_SPARE: u64 = 1000;
+/// The positions from one bundle of the spare root to the next. The Unix time in milliseconds fits until 2286, and
+/// 900 bundles of the spare root fit the numbers of JSON.
+const POSITIONS_PER_SPARE: u64 = 10_000_000_000_000;
+
+/// The latest time that counts as a version, in the year 2128. A later one would leave no positions.
+const CLOCK_MS_MAX: u64 = POSITIONS_PER_SPARE / 2;
+
+/// The highest `spare_version` that a spare root believes without having signed it.
+const UNCHECKED_SPARE_VERSION_MAX: u64 = 100;
 
 /// Maximum number of bundles in a chain, which has one for each root key that has ever signed.
 pub const CHAIN_BUNDLES_MAX: usize = 32;
@@ -34,15 +44,69 @@ pub struct ChainVerdict {
     pub rejection: Option<Rejection>,
 }
 
+/// The circumstances in which a bundle is signed. See [`TrustBundle::numbered`].
+#[derive(Clone, Copy, Debug)]
+pub struct Signing<'b> {
+    /// The newest bundle in the server's file.
+    pub previous: Option<&'b TrustBundle>,
+    /// The last bundle in that file which the spare root has signed. No other key may vouch for it.
+    pub checked: Option<&'b TrustBundle>,
+    pub is_spare: bool,
+    /// Starts a new epoch. The spare root always does, and so does a bundle that drops a signing key.
+    pub wants_new_epoch: bool,
+    /// The signer's Unix time, which may be wrong.
+    pub now_ms: u64,
+}
+
 impl TrustBundle {
+    /// Returns this bundle with its `version`, `spare_version`, `spare_addresses` and `epoch` set.
+    ///
+    /// The version is at least the time, so that it is also above those that a restore has lost. If a wrong clock
+    /// defeats that, the spare root wins. Its own count ignores the clock, and so it passes a lost count after as many
+    /// bundles as were lost, or one more.
+    #[must_use]
+    pub fn numbered(mut self, signing: Signing<'_>) -> Self {
+        let Signing { previous, checked, is_spare, wants_new_epoch, now_ms } = signing;
+        self.version = now_ms.clamp(1, CLOCK_MS_MAX);
+        match previous.filter(|_| !is_spare) {
+            Some(previous) => {
+                self.version = self.version.max(previous.version.saturating_add(1));
+                self.spare_version = previous.spare_version;
+                self.spare_addresses.clone_from(&previous.spare_addresses);
+                self.epoch = previous.epoch;
+            }
+            None => {
+                self.spare_version = 0;
+                self.spare_addresses.clone_from(&self.addresses);
+                self.epoch = 0;
+            }
+        }
+        if is_spare {
+            // A thief may have chosen the versions in the file.
+            let unchecked = previous.map_or(0, |previous| previous.spare_version.min(UNCHECKED_SPARE_VERSION_MAX));
+            self.spare_version = checked.map_or(0, |own| own.spare_version).max(unchecked).saturating_add(1);
+        }
+        let drops_key = previous.is_some_and(|previous| previous.keys().any(|key| self.keys().all(|own| own != key)));
+        if is_spare || wants_new_epoch || drops_key {
+            self.epoch = self.position();
+        }
+        self
+    }
+
+    /// Returns `spare_version` and `version` as one number. The bundle's epoch is never above it.
+    pub fn position(&self) -> u64 {
+        let version = self.version.min(POSITIONS_PER_SPARE - 1);
+        self.spare_version.saturating_mul(POSITIONS_PER_SPARE).saturating_add(version)
+    }
+
     /// Returns the bundle in `envelope` if it may replace this one.
     pub fn successor(&self, envelope: &Envelope) -> Result<Self, Rejection> {
         let next = Self::signed_by(&self.root_keys, envelope)?;
-        if next.spare_version > self.spare_version && Self::signed_by(self.spare_roots(), envelope).is_ok() {
-            return Ok(next);
-        }
-        if (next.spare_version, next.version) <= (self.spare_version, self.version) {
+        if (next.spare_version, next.version) <= (self.spare_version, self.version) || next.epoch < self.epoch {
             return Err(Rejection::BundleOlder { version: next.version, accepted: self.version });
+        }
+        if Self::signed_by(self.spare_roots(), envelope).is_ok() {
+            return Ok(next);
         }
         match self.change_that_needs_spare(&next) {
             Some(change) => Err(Rejection::BundleNeedsSpare { version: next.version, change }),
@@ -80,12 +144,6 @@ impl TrustBundle {
         // Without a CA, a gateway asks only loopback addresses.
         if next.cas.is_empty() && !self.cas.is_empty() {
             return Some("removes all CAs");
-        }
-        if next.epoch < self.epoch {
-            return Some("lowers the epoch");
-        }
-        if next.epoch / EPOCHS_PER_SPARE != self.epoch / EPOCHS_PER_SPARE {
-            return Some("raises the epoch into the next thousand");
         }
         if self.revoked.iter().any(|key| !next.revoked.contains(key)) {
             return Some("takes a revocation back");

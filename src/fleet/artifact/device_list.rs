@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload};
+use crate::assignment_number::is_zero;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size of a list's JSON in bytes, enough for 2,000 devices with a token each.
@@ -43,18 +44,33 @@ impl From<ListOwner> for String {
     }
 }
 
-/// The whole list of one owner, signed with an artifact key. Only the highest version counts.
+/// The whole list of one owner, signed with an artifact key. The highest epoch counts, and in it the highest version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceList {
     pub owner: ListOwner,
-    /// Starts at 1 and increases with every change.
+    /// The epoch of the trust bundle when the list was signed.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    /// Starts at 1 in each epoch, and increases with every change.
     pub version: u64,
     /// The devices, in the format of the devices file.
     pub devices: String,
 }
 
 impl DeviceList {
+    /// Returns the list before the first one.
+    pub fn empty(owner: ListOwner) -> Self {
+        Self { owner, epoch: 0, version: 0, devices: String::new() }
+    }
+
+    /// Returns the same devices, numbered to replace this list. `epoch` is that of the newest trust bundle.
+    #[must_use]
+    pub fn next(self, epoch: u64) -> Self {
+        let version = if epoch == self.epoch { self.version.saturating_add(1) } else { 1 };
+        Self { epoch, version, ..self }
+    }
+
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
         Envelope::new(PayloadKind::DeviceList, serde_json::to_vec(self).unwrap_or_default())

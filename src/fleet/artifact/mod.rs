@@ -33,7 +33,7 @@ pub mod trust;
 pub use acceptance::{DesiredState, Document, LastAccepted, VerifyContext, verify_inbox_message};
 pub use assignment::{Assignment, DocumentRef};
 pub use bundle::{BrokerAccess, CaCertificate, TrustBundle};
-pub use chain::BundleChain;
+pub use chain::{BundleChain, Signing};
 pub use command::Command;
 pub use device_list::DeviceList;
 pub use digest::Sha256Digest;

@@ -131,9 +131,10 @@ fn spare_root_wins_a_gateway_back_from_the_thief_of_server_and_everyday_root() {
     // The owner signs first, so that the thief's version is the higher one.
     site.replace_first("root_keys", NEW_ROOT);
     site.ok(&format!("keys bundle --yes --new-ca --key {}", site.spare()));
-    thief.succeed(&["keys", "bundle", "--yes", "--epoch", "999", "--address", &format!("localhost:{}", thief.port)]);
-    thief.wait_until("/v1/nodes/gw-0", |node| node["lacks_trust_bundle"] == false && node["present"] == true);
-    site.gateways[0].wait_status("the thief's bundle", |status| status["downlink"]["epoch"] == 999);
+    let signed = thief.succeed(&["keys", "bundle", "--yes", "--address", &format!("localhost:{}", thief.port)]);
+    thief.wait_until("/v1/nodes/gw-0", |node| {
+        node["health"]["bundle"].as_str().is_some_and(|version| signed.contains(&format!("bundle {version}. ")))
+    });
 
     drop(old_address);
     site.server.restart();

@@ -123,7 +123,8 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     let node = runs(&site, 2);
-    assert_eq!((&node["accepted"]["epoch"], &node["ahead"]), (&json!(1), &json!(null)), "{node:#}");
+    let epoch = &node["accepted"]["epoch"];
+    assert!(epoch.as_u64() > Some(0) && node["ahead"].is_null(), "{node:#}");
     let status = site.get(0, "/v1/status")["control"].clone();
-    assert_eq!((&status["bundle_epoch"], &status["problems"]), (&json!(1), &json!([])), "{status:#}");
+    assert_eq!((&status["bundle_epoch"], &status["problems"]), (epoch, &json!([])), "{status:#}");
 }

@@ -223,7 +223,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let verify = |text: &str| {
             let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
             let verified = self.inbox.trust().verify(envelope, PayloadKind::DeviceList);
-            let DeviceList { owner, version, devices } =
+            let DeviceList { owner, version, devices, .. } =
                 verified.and_then(|v| DeviceList::of(&v)).map_err(|e| e.to_string())?;
             Ok::<_, String>(NewList { owner: owner.to_string(), version, devices })
         };

@@ -106,8 +106,7 @@ fn assignment_with_wrong_epoch_is_rejected_with_an_explanation() {
         "{words}"
     );
     let lower = gateway.bundle.successor(&bundle(3, 0, CONTROLLER)).unwrap_err();
-    assert_eq!(lower.code(), "bundle-needs-spare");
-    assert!(lower.to_string().contains("lowers the epoch"), "{lower}");
+    assert_eq!(lower.code(), "bundle-older");
 }
 
 #[test]

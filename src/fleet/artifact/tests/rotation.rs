@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::assignment::NUMBER_MAX;
-use super::chain::EPOCHS_PER_SPARE;
 use super::*;
 
 const SPARE: u8 = 11;
@@ -18,14 +17,12 @@ fn signed(bundle: &TrustBundle, by: u8) -> Envelope {
 
 #[test]
 fn only_the_spare_root_changes_roots_or_takes_back() {
-    let current = TrustBundle { version: 5, epoch: 7, revoked: public(&[4]), ..TrustBundle::example() };
-    let changes: [fn(&mut TrustBundle); 7] = [
+    let current = TrustBundle { version: 5, epoch: 3, revoked: public(&[4]), ..TrustBundle::example() };
+    let changes: [fn(&mut TrustBundle); 5] = [
         |next| next.root_keys = public(&[ROOT, STRANGER]),
         |next| next.root_keys.reverse(),
         |next| next.spare_addresses.clear(),
         |next| (next.cas, next.addresses) = (Vec::new(), vec!["127.0.0.1:1".to_owned()]),
-        |next| next.epoch = 6,
-        |next| next.epoch = EPOCHS_PER_SPARE,
         |next| next.revoked.clear(),
     ];
     for change in changes {
@@ -46,8 +43,61 @@ fn bundle_is_rejected_if_it_is_not_newer_or_revokes_its_own_key() {
     let code = |next: TrustBundle| current.successor(&signed(&next, ROOT)).unwrap_err().code();
     assert_eq!(code(TrustBundle { version: 4, ..current.clone() }), "bundle-older");
     assert_eq!(code(TrustBundle { epoch: 1, ..current.clone() }), "bundle-older");
+    assert_eq!(code(TrustBundle { version: 6, epoch: 7, ..current.clone() }), "malformed");
     assert_eq!(code(TrustBundle { version: 6, revoked: public(&[SPARE]), ..current.clone() }), "malformed");
     assert_eq!(current.follow(&vec![signed(&current, ROOT)].into()).rejection, None);
+}
+
+const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+
+/// Clocks that are unset, decades behind, right, decades ahead, and broken.
+const CLOCKS_MS: [u64; 5] = [0, 26 * YEAR_MS, 56 * YEAR_MS, 96 * YEAR_MS, u64::MAX];
+
+fn next_bundle(previous: &TrustBundle, by: u8, now_ms: u64) -> TrustBundle {
+    let signing =
+        Signing { previous: Some(previous), checked: None, is_spare: by == SPARE, wants_new_epoch: true, now_ms };
+    previous.clone().numbered(signing)
+}
+
+#[test]
+fn spare_root_starts_a_new_epoch_after_any_restore_with_any_clock() {
+    for (lost_ms, now_ms) in CLOCKS_MS.into_iter().flat_map(|lost_ms| CLOCKS_MS.map(|now_ms| (lost_ms, now_ms))) {
+        for lost in [&[ROOT][..], &[SPARE], &[SPARE, ROOT, SPARE, ROOT]] {
+            let mut server = TrustBundle::example();
+            let gateway = lost
+                .iter()
+                .fold(server.clone(), |old, by| old.successor(&signed(&next_bundle(&old, *by, lost_ms), *by)).unwrap());
+            for _ in 0..=gateway.spare_version {
+                server = next_bundle(&server, SPARE, now_ms);
+            }
+            assert!(gateway.successor(&signed(&server, SPARE)).unwrap().epoch > gateway.epoch);
+        }
+    }
+}
+
+#[test]
+fn one_bundle_passes_a_lost_one_if_the_clock_is_right() {
+    for by in [ROOT, SPARE] {
+        let backup = TrustBundle::example();
+        let lost = next_bundle(&backup, by, 56 * YEAR_MS);
+        let new = next_bundle(&backup, by, 57 * YEAR_MS);
+        assert!(lost.successor(&signed(&new, by)).unwrap().epoch > lost.epoch);
+    }
+}
+
+#[test]
+fn dropped_key_starts_a_new_epoch_and_added_key_does_not() {
+    let old = TrustBundle::example();
+    let signing = Signing { previous: Some(&old), checked: None, is_spare: false, wants_new_epoch: false, now_ms: 9 };
+    assert_eq!(TrustBundle { release_keys: public(&[4]), ..old.clone() }.numbered(signing).epoch, 0);
+    assert_eq!(TrustBundle { artifact_keys: public(&[4]), ..old.clone() }.numbered(signing).epoch, 9);
+}
+
+#[test]
+fn forged_file_cannot_use_up_the_versions_of_the_spare_root() {
+    let forged = TrustBundle { spare_version: NUMBER_MAX - 1, version: NUMBER_MAX, ..TrustBundle::example() };
+    let new = next_bundle(&forged, SPARE, 5);
+    assert_eq!((new.spare_version, new.version), (101, 5));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -108,7 +158,7 @@ impl Owner {
         self.bundle.root_keys = public(&[root, self.spare]);
         self.bundle.spare_version += 1;
         self.bundle.version = 1;
-        self.bundle.epoch += EPOCHS_PER_SPARE;
+        self.bundle.epoch = self.bundle.position();
         signed(&self.bundle, signer).signed_by(&key(root))
     }
 }
@@ -116,7 +166,7 @@ impl Owner {
 fn forge(known: &TrustBundle, changes: u8) -> TrustBundle {
     let edits: [fn(&mut TrustBundle); 7] = [
         |bundle| bundle.version = NUMBER_MAX,
-        |bundle| bundle.epoch += EPOCHS_PER_SPARE - 1,
+        |bundle| bundle.epoch = bundle.position(),
         |bundle| bundle.epoch = NUMBER_MAX,
         |bundle| bundle.spare_version = NUMBER_MAX,
         |bundle| bundle.spare_addresses = vec!["thief.example:443".to_owned()],
@@ -170,7 +220,8 @@ proptest! {
             let after = before.follow(&offer).bundle;
             prop_assert!(after.spare_version >= before.spare_version && after.epoch >= before.epoch);
             prop_assert_eq!(&after.spare_addresses, &first.spare_addresses);
-            prop_assert!(after.epoch < owner.bundle.epoch + EPOCHS_PER_SPARE, "the next epoch of the spare is free");
+            let next_spare = TrustBundle { spare_version: owner.bundle.spare_version + 1, ..first.clone() };
+            prop_assert!(after.epoch < next_spare.position(), "the next epoch of the spare is free");
             if !after.release_keys.is_empty() {
                 misled_at[at] = Some(after.spare_version);
             }
