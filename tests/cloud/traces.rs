@@ -113,7 +113,8 @@ fn check(spans: &[Span], messages: &BTreeMap<String, BTreeMap<String, String>>) 
             assert_eq!((&*span.trace, &*span.error), (&traceparent[3..35], ""));
             assert!(span.begun < span.ended && span.ended - span.begun < 60_000_000_000, "{span:?}");
         }
-        assert!(ingest.ended <= uplink.ended && uplink.begun <= cloud.ended);
+        // The ends have no order: the uplink can finish before the device has its answer.
+        assert!(ingest.begun <= uplink.ended && uplink.begun <= cloud.ended, "{ingest:?} {uplink:?} {cloud:?}");
         let seq = |span: &Span| span.attributes["tidegate.seq"].as_u64();
         assert!(seq(uplink).is_some() && seq(uplink) == seq(cloud));
     }

@@ -95,8 +95,13 @@ impl Proxy {
 
     /// Closes all connections and refuses new ones.
     pub fn close(&self) {
-        self.state.closed.store(true, Ordering::Relaxed);
+        self.refuse_new();
         self.cut();
+    }
+
+    /// Refuses new connections, and keeps the current ones.
+    pub fn refuse_new(&self) {
+        self.state.closed.store(true, Ordering::Relaxed);
     }
 
     /// Accepts connections again.

@@ -12,6 +12,7 @@ use tidegate_common::event::Event;
 use tidegate_common::sys::tasks::thread;
 
 use super::harness::{PATIENCE, start_bridge};
+use crate::support::gateway::Gateway;
 use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
@@ -145,7 +146,6 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     let publishers = Publishers::start(broker.port(), qos);
     let mut kills = 0;
     for round in 1..=rounds {
-        let was_connected = gateway.is_connected();
         std::thread::sleep(Duration::from_millis(100 + random.below(400)));
         match Fault::any(&mut random, kill) {
             Fault::Kill => {
@@ -161,14 +161,8 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
                 broker.restart();
                 drop(quiet);
             }
-            // mosquitto 2.0.11 republishes a message after PUBREC and PUBREL if the connection drops during session
-            // resumption, before it has resent the PUBREL (`db__message_reconnect_reset_outgoing`).
-            Fault::Cut => {
-                let stands = was_connected && gateway.is_connected();
-                if kill || stands {
-                    proxy.cut();
-                }
-            }
+            Fault::Cut if kill => proxy.cut(),
+            Fault::Cut => cut_resumed_session(&proxy, &gateway, &broker),
         }
         let published = publishers.sent.load(Ordering::Relaxed);
         println!("round {round} of {rounds}: {published} published, {} stored", gateway.stored());
@@ -187,7 +181,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
         gateway.wait_connected();
         gateway.wait_quiet();
         let (stored, connects) = (gateway.stored(), gateway.bridge_counter("connects"));
-        proxy.cut();
+        cut_resumed_session(&proxy, &gateway, &broker);
         gateway.wait_bridge_counter("connects", connects);
         gateway.wait_connected();
         gateway.wait_quiet();
@@ -209,6 +203,20 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     if qos == 2 && !kill {
         assert_eq!(verdict.doubled, 0, "seed {}", random.seed());
     }
+}
+
+/// Cuts the bridge's connection, but not while mosquitto resumes the session.
+///
+/// If the connection drops before mosquitto 2.0.11 has resent a PUBREL, it publishes that message again under a packet
+/// ID that it has released (`db__message_reconnect_reset_outgoing`). To a receiver, that is a new message.
+fn cut_resumed_session(proxy: &Proxy, gateway: &Gateway, broker: &Mosquitto) {
+    proxy.refuse_new();
+    if gateway.is_connected() {
+        // mosquitto has one thread, and resumes a session in one step. So it has finished once it answers somebody else.
+        broker.publish(&["-q", "1", "-t", "$probe", "-n"]);
+        proxy.cut();
+    }
+    proxy.open();
 }
 
 /// Comparison of published and stored messages.
