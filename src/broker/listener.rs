@@ -16,7 +16,6 @@ use crate::{admin, connection};
 use tidegate_common::listen::{self, BoundListener, Io, SharedConnection};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::observe::refusals;
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::{ClientCertificates, ServerTls, Tls};
 use tidegate_common::security::strangers::{StrangerGuard, Strangers};
@@ -126,13 +125,7 @@ impl Listeners {
             tasks.spawn("broker listener", async move {
                 let strangers = Strangers::default();
                 let on_connection = |stream, address: SocketAddr, permit: ConnectionPermit| {
-                    let stranger = strangers.add(address.ip());
-                    // Make room for the next client, which may be a gateway.
-                    if permit.free() == 0
-                        && let Some(source) = strangers.evict()
-                    {
-                        refusals::report(Limit::BrokerConnections, source);
-                    }
+                    let stranger = strangers.admit(address.ip(), &permit, Limit::BrokerConnections);
                     let stopping = group.stopping().clone();
                     let evicted = stranger.evicted();
                     let work = port.clone().serve(stream, address, permit, stranger);

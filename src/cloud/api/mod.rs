@@ -48,6 +48,7 @@ use tidegate_common::observe::metrics::{self, Metrics};
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
+use tidegate_common::security::strangers::Strangers;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::Http;
@@ -69,8 +70,8 @@ mod response;
 mod routes;
 mod stream;
 
-/// Maximum number of open API connections. Further ones wait in the kernel's accept queue. Only operators and
-/// dashboards connect, not devices, and live stream subscribers have a separate limit.
+/// Maximum number of open API connections. When they are all taken, one without a credential gives way. Live stream
+/// subscribers have a separate limit.
 const CONNECTIONS_MAX: usize = 512;
 
 /// Time limit for receiving the headers of a request.
@@ -140,9 +141,15 @@ pub(super) fn serve(Listener { own: listener, broker_port }: Listener, shared: A
     }
     group.clone().spawn("cloud api", async move {
         let stopping = group.stopping().clone();
-        let accepted = |stream, peer: SocketAddr, permit| {
-            let connected = handle_connection(stream, peer.ip(), permit, shared.clone(), group.clone());
-            group.spawn_contained("cloud connection", connected);
+        let strangers = Strangers::default();
+        let accepted = |stream, peer: SocketAddr, permit: ConnectionPermit| {
+            let stranger = strangers.admit(peer.ip(), &permit, Limit::ApiConnections);
+            let evicted = stranger.evicted();
+            let slot = ConnectionSlot::new(permit, stranger);
+            let work = handle_connection(stream, peer.ip(), slot, shared.clone(), group.clone());
+            group.spawn_contained("cloud connection", async move {
+                evicted.run_until_cancelled(work).await;
+            });
         };
         listener
             .accept(
@@ -173,14 +180,7 @@ async fn serve_broker_port(
     Ok(())
 }
 
-async fn handle_connection(
-    stream: TcpStream,
-    from: IpAddr,
-    permit: ConnectionPermit,
-    shared: ApiContext,
-    group: Tasks,
-) {
-    let slot = ConnectionSlot::new(permit);
+async fn handle_connection(stream: TcpStream, from: IpAddr, slot: ConnectionSlot, shared: ApiContext, group: Tasks) {
     let peer = Peer { from, certificate: None, is_on_broker_port: false };
     match shared.tls.clone() {
         None => serve_connection(stream, peer, shared, slot.clone()).await,
@@ -297,6 +297,9 @@ async fn respond<B: Buf + Send + 'static>(
     }
     let (route, path) = routes::find(&request.method, path)?;
     let by = shared.access.authorize(route, &request)?;
+    if route.role != operators::Role::Guest {
+        request.slot.trust();
+    }
     let query = Query::parse(&request.query)?;
     query.reject_unknown(route.query)?;
     let tasks = shared.tasks.clone();

@@ -16,7 +16,8 @@ use super::response::{Problem, Query};
 use super::{ApiContext, AuthorizedRequest, Request, SHUTDOWN_GRACE, lane_exists};
 use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, Transport, encrypted, socket};
 use tidegate_common::observe::limit::Limit;
-use tidegate_common::security::connection_limit;
+use tidegate_common::security::connection_limit::ConnectionPermit;
+use tidegate_common::security::strangers::StrangerGuard;
 use tidegate_common::sys::tasks::Tasks;
 
 /// State shared between an HTTP connection and its request handler.
@@ -27,13 +28,19 @@ pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 
 #[derive(Default)]
 struct SlotState {
-    permit: Option<connection_limit::ConnectionPermit>,
+    permit: Option<ConnectionPermit>,
+    stranger: Option<StrangerGuard>,
     upgrade: Option<(OnUpgrade, Subscription)>,
 }
 
 impl ConnectionSlot {
-    pub fn new(place: connection_limit::ConnectionPermit) -> Self {
-        Self(Arc::new(Mutex::new(SlotState { permit: Some(place), upgrade: None })))
+    pub fn new(permit: ConnectionPermit, stranger: StrangerGuard) -> Self {
+        Self(Arc::new(Mutex::new(SlotState { permit: Some(permit), stranger: Some(stranger), upgrade: None })))
+    }
+
+    /// Protects the connection from eviction, because a request on it has passed access control.
+    pub fn trust(&self) {
+        self.lock().stranger = None;
     }
 
     fn lock(&self) -> MutexGuard<'_, SlotState> {

@@ -11,7 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
+use super::connection_limit::ConnectionPermit;
 use super::login_throttle;
+use crate::observe::limit::Limit;
+use crate::observe::refusals;
 
 /// Number of the oldest connections among which one is evicted. It bounds the work for each new connection.
 const CANDIDATES_MAX: usize = 256;
@@ -42,7 +45,19 @@ struct Stranger {
 }
 
 impl Strangers {
-    pub fn add(&self, peer: IpAddr) -> StrangerGuard {
+    /// Counts a new connection. If its `permit` was the port's last one, another stranger makes room for the next client,
+    /// which is reported under `limit`.
+    pub fn admit(&self, peer: IpAddr, permit: &ConnectionPermit, limit: Limit) -> StrangerGuard {
+        let guard = self.add(peer);
+        if permit.free() == 0
+            && let Some(source) = self.evict()
+        {
+            refusals::report(limit, source);
+        }
+        guard
+    }
+
+    fn add(&self, peer: IpAddr) -> StrangerGuard {
         let source = login_throttle::source(peer);
         let evicted = CancellationToken::new();
         let mut table = self.lock();
@@ -54,7 +69,7 @@ impl Strangers {
     }
 
     /// Tells one connection to close, and returns its address. The newer half of the connections is never chosen.
-    pub fn evict(&self) -> Option<IpAddr> {
+    fn evict(&self) -> Option<IpAddr> {
         let mut table = self.lock();
         let candidates = table.by_arrival.iter().take(CANDIDATES_MAX.min(table.by_arrival.len() / 2));
         let (&arrival, _) = candidates

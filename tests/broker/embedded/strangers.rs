@@ -65,3 +65,15 @@ fn operators_and_gateways_work_while_strangers_fill_the_gateways_port() {
     let _gateway = Gateway::builder().name("press-7").join(&token).start();
     server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
 }
+
+/// With Pulsar, gateways join at the API's port.
+#[test]
+#[ignore = "needs many open files"]
+fn strangers_on_the_api_port_give_way_to_new_clients() {
+    assert!(raise_open_files(4500).unwrap() >= 4500, "see `ulimit -Hn`");
+    let mut server = Server::init();
+    let _silent = silent_connections(server.api_port, 600);
+    server.join_token(&[]);
+    // The limit has closed a stranger's connection, and has not made the operator wait for a timeout.
+    server.wait_until("/v1/status", |status| status["refused"].to_string().contains("\"127.0.1."));
+}
