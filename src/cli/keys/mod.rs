@@ -3,6 +3,10 @@
 #[cfg(feature = "cloud")]
 mod bundle;
 mod list;
+#[cfg(feature = "cloud")]
+mod recover;
+#[cfg(feature = "cloud")]
+mod signer;
 mod signing;
 
 #[cfg(test)]
@@ -70,6 +74,10 @@ pub enum KeysCommand {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = bundle::AFTER)]
     Bundle(bundle::Args),
+    /// Replace every secret of a server that was stolen or broken into
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = recover::AFTER)]
+    Recover(signer::SignerArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -128,6 +136,8 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
         KeysCommand::Outbox(args) => outbox_key(&args.file)?,
         #[cfg(feature = "cloud")]
         KeysCommand::Bundle(args) => bundle::run(args, &clock)?,
+        #[cfg(feature = "cloud")]
+        KeysCommand::Recover(args) => recover::run(args, &clock)?,
         KeysCommand::List(args) => list::list(&args.dir, clock.unix_ms() / 1000)?,
     };
     // Ignore a closed pipe; the files are already written.

@@ -26,6 +26,8 @@ pub struct Changes {
     pub standby: Vec<String>,
     /// Keys to leave out, although `cloud.toml` lists them.
     pub revoke: Vec<KeyId>,
+    /// The key that will be in `control.controller_key`.
+    pub controller: Option<PublicKey>,
 }
 
 pub struct SignedBundle {
@@ -137,9 +139,10 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         cas: broker_cas,
     };
     let keys = |texts: &[String]| texts.iter().map(|text| PublicKey::parse(text)).collect::<Result<Vec<_>, _>>();
-    let controller_keys = match &config.control.controller_key {
-        Some(file) => vec![secret_key(file)?.public().clone()],
-        None => previous.map(|old| old.controller_keys.clone()).unwrap_or_default(),
+    let controller_keys = match (&changes.controller, &config.control.controller_key) {
+        (Some(key), _) => vec![key.clone()],
+        (None, Some(file)) => vec![secret_key(file)?.public().clone()],
+        (None, None) => previous.map(|old| old.controller_keys.clone()).unwrap_or_default(),
     };
     let mut bundle = TrustBundle {
         version: previous.map_or(1, |old| old.version + 1),

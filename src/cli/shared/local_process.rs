@@ -22,6 +22,13 @@ pub fn get(listen: SocketAddr, path: &str) -> Result<String, String> {
     read(&http_agent::direct(RESPONSE_TIMEOUT).build().new_agent(), &format!("http://{listen}{path}"), None)
 }
 
+/// Returns whether a process listens at `http.listen`.
+#[cfg(feature = "cloud")]
+pub fn is_cloud_running(config: &CloudConfig) -> bool {
+    const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+    std::net::TcpStream::connect_timeout(&config.http.listen, CONNECT_TIMEOUT).is_ok()
+}
+
 /// The API of the cloud process on this machine.
 pub struct LocalCloud {
     url: String,

@@ -45,6 +45,16 @@ pub fn remove(text: &str, name: &str) -> Result<String, String> {
     if new.parse::<toml::Table>().is_ok_and(|new| new == wanted) { Ok(new) } else { Err(unsupported_format()) }
 }
 
+/// Returns `text` with each operator as a comment, which still shows who had which role.
+pub fn disable_all(text: &str) -> String {
+    let mut disabled = String::new();
+    for line in text.lines() {
+        let mark = if line.is_empty() || line.starts_with('#') { "" } else { "# " };
+        disabled += &format!("{mark}{line}\n");
+    }
+    disabled
+}
+
 fn lists(text: &str, name: &str) -> Result<bool, String> {
     let table = text.parse::<toml::Table>().map_err(|e| format!("{}; fix the file first", e.message()))?;
     Ok(table.contains_key(name))

@@ -5,6 +5,7 @@ mod diagnosis;
 mod interruptions;
 mod layers;
 mod modbus;
+mod recovery;
 mod trust;
 mod upgrades;
 

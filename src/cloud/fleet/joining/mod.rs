@@ -121,6 +121,10 @@ impl Joining {
         self.bundle.current().token(secret, node.map(NodeId::to_string))
     }
 
+    pub(super) fn secret_id(&self) -> String {
+        self.seal.id()
+    }
+
     pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
         self.seal.rename_secret(nonce)
     }
@@ -197,7 +201,7 @@ impl Control {
         }
         let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
         if let Some(secret) = &request.secret {
-            self.require_keys().map_err(unavailable)?;
+            self.catch_up_with_keys().await.map_err(unavailable)?;
             let token = name_token(secret, &request.node.as_str().into());
             drop(self.record("standalone", Change::TokenCreated(token)).await.map_err(unavailable)?);
         }

@@ -44,6 +44,7 @@ impl Members {
         match change {
             Change::TokenRevoked(_)
             | Change::GatewaysRevoked { .. }
+            | Change::JoinSecretInUse(_)
             | Change::MachineSeen { .. }
             | Change::CleanedUp(_) => Ok(()),
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),

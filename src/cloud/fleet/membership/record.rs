@@ -50,6 +50,9 @@ pub enum Change {
         token: Sha256Digest,
         cut: Cut,
     },
+    /// Names the content of `join.secret_file`. A change ends all join tokens, because the thief of a server sees those
+    /// that gateways use.
+    JoinSecretInUse(String),
     Joined(Join),
     /// A registered key was used on a machine that is not listed yet.
     MachineSeen {

@@ -1,0 +1,118 @@
+//! `tidegate keys recover`: replaces every secret that the thief of a server has.
+//!
+//! Each run replaces all of them, so an interrupted one is simply repeated.
+
+use std::fs;
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+use super::signer::{Signer, SignerArgs, describe};
+use crate::shared::bundle::{self, Changes};
+use crate::shared::error::CliError;
+use crate::shared::files::replace;
+use crate::shared::local_process::is_cloud_running;
+use crate::shared::operators;
+use crate::shared::server_certificate::ServerCertificate;
+use crate::shared::server_files::{ADMIN_TOKEN, issuer_of};
+use crate::shared::service::act_as_service;
+use tidegate_common::security::local_token;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::{files, random};
+use tidegate_config::CloudConfig;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::join::SharedSecret;
+
+pub(super) const AFTER: &str = "\
+Install a new machine under the old address, and restore /etc/tidegate and the data from before the break-in. Run this
+command there while the cloud is stopped. Never bring a root key to the old machine.
+
+  sudo tidegate keys recover --key root-1.key
+
+It replaces the CA, the server's key, the controller key, the join secret and the broker's secret, and ends all
+operators' tokens and join tokens. It shows the new trust bundle before it signs, and then prints what is left to do.
+Gateways return within a day of their running time.
+
+Use the spare root key if you have rotated a key since the backup.";
+
+pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> {
+    let mut signer = Signer::open(args, clock)?;
+    let config = signer.config.clone();
+    if is_cloud_running(&config) {
+        return Err(CliError::usage(format!("the cloud is running at {}; stop it first", config.http.listen)));
+    }
+    let (Some(controller_file), Some(join_secret)) = (&config.control.controller_key, &config.join.secret_file) else {
+        return Err(CliError::usage("control.controller_key or join.secret_file is not set; restore cloud.toml"));
+    };
+    let controller_pem = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
+    let controller = SecretKey::from_pem(controller_pem.as_bytes()).map_err(CliError::internal)?;
+    let new = signer.draft(&Changes { controller: Some(controller.public().clone()), ..Changes::default() })?;
+    let has_own_ca = ServerCertificate::all_of(&config).iter().any(|own| issuer_of(&own.0.certificate).is_some());
+    let ca = if has_own_ca { ", with a new CA in place of this one" } else { "" };
+    let plan = format!("This replaces the server's secrets, and signs this trust bundle{ca}:\n{}", describe(&new));
+    signer.confirm(&plan, &["controller keys", "revoked keys"], &new)?;
+
+    let former_operators = end_operator_tokens(&config)?;
+    let broker_secret = config.broker.secret_file.as_ref().filter(|_| config.is_embedded);
+    for file in broker_secret.into_iter().chain([join_secret]) {
+        replace(file, &random::bytes::<32>(), 0o600)?;
+    }
+    replace(controller_file, controller_pem.as_bytes(), 0o600)?;
+    let mut text = if has_own_ca { signer.save_with_new_ca(&new)? } else { signer.save(&new)? };
+    text += "\nThe server has new secrets, and no earlier join token or operator's token is valid.\n";
+    if let Some(file) = &config.control.operators_file {
+        add_admin(&config, file)?;
+        text += &format!("The new token of admin is in {}.\n", file.with_file_name(ADMIN_TOKEN).display());
+    }
+    text += "\nThe rest is up to you:";
+    for step in remaining_steps(&config, has_own_ca, &former_operators) {
+        text += &format!("\n  - {step}");
+    }
+    Ok(text)
+}
+
+/// Returns the names of the operators who have lost their token.
+fn end_operator_tokens(config: &CloudConfig) -> Result<Vec<String>, CliError> {
+    let Some(file) = &config.control.operators_file else {
+        let file = config.models.dir.join(local_token::FILE);
+        let _service = act_as_service(&config.models.dir)?;
+        files::remove_if_exists(&file).map_err(|e| CliError::cannot_write(&file, &e))?;
+        return Ok(Vec::new());
+    };
+    let text = fs::read_to_string(file).map_err(|e| CliError::cannot_read(file, &e))?;
+    let names = text.parse::<toml::Table>().unwrap_or_default().into_iter().map(|(name, _)| name);
+    replace(file, operators::disable_all(&text).as_bytes(), 0o640)?;
+    Ok(names.filter(|name| name != "admin").collect())
+}
+
+fn add_admin(config: &CloudConfig, file: &Path) -> Result<(), CliError> {
+    let secret = SharedSecret::new(random::bytes());
+    let token = bundle::load(config)?
+        .and_then(|signed| operators::login_token(&signed, config.http.listen.port(), secret))
+        .ok_or_else(|| CliError::internal("the new trust bundle has no address"))?;
+    let text = fs::read_to_string(file).map_err(|e| CliError::cannot_read(file, &e))?;
+    let text = operators::add(&text, "admin", "admin", &token).map_err(CliError::internal)?;
+    replace(&file.with_file_name(ADMIN_TOKEN), format!("{token}\n").as_bytes(), 0o600)?;
+    replace(file, text.as_bytes(), 0o640)
+}
+
+fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[String]) -> Vec<String> {
+    let mut steps = Vec::new();
+    if !has_own_ca && !ServerCertificate::all_of(config).is_empty() {
+        steps.push("Replace the server's certificate and key, which another CA has issued.".to_owned());
+    }
+    if config.is_embedded {
+        steps.push("Give gateways on their own and your programs the new CA and a new broker token.".to_owned());
+    } else {
+        steps.push("Replace Pulsar's token key, its copy on this server, and the cloud's token.".to_owned());
+    }
+    steps.push("Change the passwords and tokens of sinks and alert receivers.".to_owned());
+    steps.push("Start the cloud. Repeat each \"tidegate nodes revoke\" and \"remove\" since the backup.".to_owned());
+    steps.push("If an artifact key was on the old server, run \"tidegate keys rotate artifact\".".to_owned());
+    if !former_operators.is_empty() {
+        let names = former_operators.join(", ");
+        steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
+    }
+    steps.push("Check \"tidegate nodes\", and remove the gateways that you do not know.".to_owned());
+    steps
+}
