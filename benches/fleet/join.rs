@@ -57,7 +57,16 @@ async fn attempt(
         let Greeting { challenge, .. } = serde_json::from_slice(&call("GET", String::new()).await?)?;
         let secret = Some(JoinToken::parse(&settings.join_token, TokenKind::Gateway)?.secret);
         let (node, hardware) = (format!("gw-{number:06}"), format!("machine-{number}"));
-        let request = JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt: None };
+        let request = JoinRequest {
+            challenge,
+            key: key.public().clone(),
+            node,
+            hardware,
+            secret,
+            receipt: None,
+            cas: Vec::new(),
+            tag_generation: String::new(),
+        };
         let reply = call("POST", request.signed_by(key)).await?;
         match serde_json::from_slice(&reply) {
             Ok(JoinReply::Granted(credentials)) => Ok(credentials),

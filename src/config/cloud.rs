@@ -349,7 +349,8 @@ section! {
         /// by a root key, and reread when it changes. If not set, no gateway can join.
         bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
         /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored from
-        /// a backup recognizes the gateways that joined later. Required with `bundle_file`.
+        /// a backup recognizes the gateways that joined later. A new one replaces all tag secrets. Required with
+        /// `bundle_file`.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
         /// Whether only joined gateways may deliver events. Everything else is then dead-lettered,
         /// including the events of gateways on their own and of your own producers.

@@ -37,6 +37,8 @@ pub struct Joined {
     pub is_admitted: bool,
     /// The secrets that tag batches in hexadecimal, by the gateway's current and former names.
     pub tag_secrets: BTreeMap<String, String>,
+    /// Changes whenever the cloud replaces all tag secrets.
+    pub tag_generation: String,
     pub pulsar: Vec<String>,
     pub tenant: String,
     pub cluster: String,
@@ -80,9 +82,11 @@ impl Joined {
         super::node_id(&settings.node).is_ok().then_some(settings)
     }
 
-    /// Returns whether `other` has the same name and key. A running gateway cannot change them.
+    /// Returns whether `other` has the same name and key, and keeps the tag secrets of former names valid. A running
+    /// gateway cannot change them, because the outbox renames events only at its start.
     pub fn has_identity_of(&self, other: &Self) -> bool {
-        (&self.node, &self.key) == (&other.node, &other.key)
+        let loses_former_names = self.tag_secrets.len() > 1 && self.tag_generation != other.tag_generation;
+        (&self.node, &self.key) == (&other.node, &other.key) && !loses_former_names
     }
 
     /// Returns whether the cloud has granted credentials. Only then does the gateway report and take instructions.

@@ -60,6 +60,15 @@ impl SigningKey {
         Self(Algorithm::Hmac(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
 
+    /// Returns bytes that tell this key from others, whatever the format of its file. They are no secret.
+    pub fn id(&self) -> Vec<u8> {
+        match &self.0 {
+            Algorithm::Hmac(key) => hmac::sign(key, b"key ID").as_ref().to_vec(),
+            Algorithm::Rsa(key) => key.public().as_ref().to_vec(),
+            Algorithm::Ecdsa(key, _) => signature::KeyPair::public_key(key).as_ref().to_vec(),
+        }
+    }
+
     /// Returns a token for `role`. `expires` is a time since 1970; without it, the token never expires.
     pub fn sign(&self, role: &str, expires: Option<Duration>) -> Result<String, String> {
         let algorithm = match &self.0 {

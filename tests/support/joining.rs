@@ -120,7 +120,16 @@ impl Admission {
         let challenge = self.request("GET", "/v1/join", "")["challenge"].as_str().unwrap().to_owned();
         let secret = Some(JoinToken::parse(token, TokenKind::Gateway).unwrap().secret);
         let (name, hardware) = (node.to_owned(), String::new());
-        let request = JoinRequest { challenge, key: key.public().clone(), node: name, hardware, secret, receipt: None };
+        let request = JoinRequest {
+            challenge,
+            key: key.public().clone(),
+            node: name,
+            hardware,
+            secret,
+            receipt: None,
+            cas: Vec::new(),
+            tag_generation: String::new(),
+        };
         if self.request("POST", "/v1/join", &request.signed_by(key))["result"] == "pending" {
             self.approve(node);
         }
@@ -188,6 +197,7 @@ fn serve(stream: &TcpStream, bundle: &str) -> io::Result<()> {
         node: request.node,
         token: None,
         tag_secret: SharedSecret::new([2; 32]),
+        tag_generation: String::new(),
         receipt: String::new(),
         renew_in_s: 86_400,
         is_clone: false,

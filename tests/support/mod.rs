@@ -42,6 +42,7 @@ pub mod python;
 pub mod random;
 pub mod raw_producer;
 pub mod resource_usage;
+pub mod running_time;
 pub mod s3;
 pub mod server;
 pub mod setup;

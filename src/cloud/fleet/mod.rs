@@ -65,7 +65,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::joining::Joining;
@@ -136,6 +136,8 @@ struct Inner {
     log: ReadBackWriter<ApplyResult>,
     documents: ReadBackWriter<Result<(), String>>,
     keys: ReadBackWriter<Result<(), Refused>>,
+    /// Notified when the keys topic has been read, or has a new record.
+    keys_changed: Notify,
     joining: Option<Joining>,
     is_join_required: bool,
     lane_topics: Vec<String>,
@@ -255,6 +257,7 @@ impl Control {
             log: ReadBackWriter::new(log),
             documents: ReadBackWriter::new(documents),
             keys: ReadBackWriter::new(keys),
+            keys_changed: Notify::new(),
             permissions: Permissions::new(config, joining.as_ref().is_some_and(Joining::has_broker_tokens)),
             joining,
             is_join_required: config.join.required,
@@ -266,6 +269,7 @@ impl Control {
         tasks.spawn_contained("control trust bundle", bundles::run(this.clone(), tasks.stopping().clone()));
         metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control tag secrets", joining::tag_secrets::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)

@@ -38,6 +38,7 @@ impl Session {
         });
         let keys = self.follow(names::keys_topic(tenant), KEYS, None, |entry| {
             entry.map_or_else(|| control.0.permissions.changed.notify_one(), |entry| control.handle_keys(entry));
+            control.0.keys_changed.notify_one();
             self.changed.notify_one();
         });
         tokio::join!(Box::pin(keys), Box::pin(self.read_log()), Box::pin(documents), Box::pin(self.read_reports()));
@@ -224,6 +225,9 @@ impl Control {
                         Some(sender) => self.0.senders.set(node.as_str(), sender),
                         None => self.0.senders.remove(node.as_str()),
                     }
+                }
+                if let Some(joining) = &self.0.joining {
+                    self.0.senders.set_lacks_generation(joining.has_to_replace_tag_secrets(&state.members));
                 }
                 if !state.members.cleanups().is_empty() {
                     self.0.permissions.changed.notify_one();

@@ -39,6 +39,8 @@ struct Inner {
     table: RwLock<HashMap<Box<str>, Sender>>,
     /// The last entry of the keys topic that `table` reflects.
     read_through: watch::Sender<Option<EntryId>>,
+    /// Whether the keys topic still lacks the generation of tag secrets that follows from this process's files.
+    lacks_generation: watch::Sender<bool>,
     /// `table` has all keys that were stored before this time.
     current_at: Mutex<Option<Instant>>,
 }
@@ -46,7 +48,7 @@ struct Inner {
 /// Who may send events under one gateway's name.
 #[derive(Clone, Debug, Default)]
 pub struct Sender {
-    /// All keys that have had the name, oldest first.
+    /// All secrets that the name has had, oldest first.
     pub keys: Vec<SenderKey>,
     /// The end of the untagged batches of a gateway that delivered on its own before it joined.
     pub untagged_until: Option<Cut>,
@@ -55,8 +57,8 @@ pub struct Sender {
 #[derive(Clone, Debug)]
 pub struct SenderKey {
     pub secret: SharedSecret,
-    /// When the key was revoked.
-    pub until: Option<Cut>,
+    /// When the key was revoked, or the secret replaced. A whole fleet may share one cut.
+    pub until: Option<Arc<Cut>>,
 }
 
 /// What the check needs of an entry, taken before it is unpacked.
@@ -102,7 +104,9 @@ impl ForgeryReason {
             Self::Untagged | Self::WrongTag => {
                 "another client of the broker uses this gateway's name; look for a stolen or misnamed gateway"
             }
-            Self::Revoked => "a revoked gateway can still write to the broker; check the permissions of its role",
+            Self::Revoked => {
+                "somebody with a revoked or replaced tag secret can still write to the broker; check its permissions"
+            }
             Self::NotJoined => "the sender has not joined; let it join, or set join.required = false",
         }
     }
@@ -140,6 +144,7 @@ impl Senders {
             is_required: config.join.required,
             table: RwLock::default(),
             read_through: watch::Sender::new(None),
+            lacks_generation: watch::Sender::new(false),
             current_at: Mutex::new(None),
         })))
     }
@@ -158,6 +163,10 @@ impl Senders {
         self.0.read_through.send_replace(Some(position));
     }
 
+    pub fn set_lacks_generation(&self, is_lacking: bool) {
+        self.0.lacks_generation.send_replace(is_lacking);
+    }
+
     /// Whether gateways can join this cloud. If not, storing and replaying do not depend on the keys topic.
     pub fn is_joinable(&self) -> bool {
         self.0.is_joinable
@@ -166,11 +175,23 @@ impl Senders {
     /// Waits until the table has been filled once. Before that, forged entries would pass.
     pub async fn wait_until_loaded(&self) -> Result<(), TopicError> {
         let is_needed = self.0.is_joinable && self.0.current_at.lock().await.is_none();
-        if is_needed { self.catch_up(Instant::now()).await } else { Ok(()) }
+        if is_needed { self.read_keys(Instant::now()).await } else { Ok(()) }
+    }
+
+    /// Waits until the table has all keys that were stored before `time`, and the secrets of this process's generation.
+    /// After a restore, gateways use those before the keys topic has them again.
+    pub async fn catch_up(&self, time: Instant) -> Result<(), TopicError> {
+        self.read_keys(time).await?;
+        let mut lacks_generation = self.0.lacks_generation.subscribe();
+        let recorded = tokio::time::timeout(CATCH_UP_MAX, lacks_generation.wait_for(|is_lacking| !is_lacking));
+        if recorded.await.is_err() {
+            return Err(TopicError::Silent { topic: self.0.keys_topic.clone(), seconds: CATCH_UP_MAX.as_secs() });
+        }
+        Ok(())
     }
 
     /// Waits until the table has all keys that were stored before `time`. Concurrent callers share one request.
-    pub async fn catch_up(&self, time: Instant) -> Result<(), TopicError> {
+    async fn read_keys(&self, time: Instant) -> Result<(), TopicError> {
         let Inner { cluster, keys_topic, read_through, .. } = &*self.0;
         let mut current_at = self.0.current_at.lock().await;
         if current_at.is_none_or(|current_at| current_at < time) {

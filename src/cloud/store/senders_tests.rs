@@ -26,7 +26,7 @@ fn senders_at(now_ms: i64, is_required: bool, cluster_of_cut: &str) -> Senders {
     let mut config = CloudConfig::default();
     config.join.required = is_required;
     let senders = Senders::new(&config, Clock::set_to(now_ms).0).unwrap();
-    let key = |n, until| SenderKey { secret: secret(n), until };
+    let key = |n, until: Option<Cut>| SenderKey { secret: secret(n), until: until.map(Arc::new) };
     senders.set("a", Sender { keys: vec![key(1, None)], untagged_until: None });
     senders.set("b", Sender { keys: vec![key(2, cut(cluster_of_cut)), key(3, None)], untagged_until: None });
     senders.set("c", Sender { keys: vec![key(4, None)], untagged_until: cut(cluster_of_cut) });

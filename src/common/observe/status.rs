@@ -114,6 +114,7 @@ pub struct Links {
     duplicate_identity: Arc<Notify>,
     failures: watch::Sender<Option<BrokerFailure>>,
     renewal_ended: Arc<Notify>,
+    tag_generation: watch::Sender<String>,
     membership: Arc<Mutex<Option<MembershipStatus>>>,
     traffic: Arc<Mutex<Option<Box<dyn TrafficSource>>>>,
 }
@@ -172,6 +173,16 @@ impl Links {
     /// Announces the end of an attempt to renew, whatever its result.
     pub fn renewal_ended(&self) {
         self.renewal_ended.notify_waiters();
+    }
+
+    /// Records that no lane uses the tag secrets of another generation any more.
+    pub fn set_tag_generation(&self, generation: String) {
+        self.tag_generation.send_if_modified(|known| std::mem::replace(known, generation) != *known);
+    }
+
+    /// Returns the generation of the tag secrets that the lanes use. It is empty if they have none.
+    pub fn tag_generation(&self) -> watch::Receiver<String> {
+        self.tag_generation.subscribe()
     }
 
     pub fn set_membership(&self, status: Option<MembershipStatus>) {

@@ -66,7 +66,9 @@ impl Contact<'_> {
             }
             self.has_sent = true;
             let reply = connection.send(state.request(challenge, self.hardware)?).await?;
-            if let JoinReply::Granted(Credentials { token: Some(token), .. }) = &reply {
+            if let JoinReply::Granted(Credentials { token: Some(token), tag_generation, .. }) = &reply
+                && !self.lanes_use_other_than(tag_generation)
+            {
                 let (store, token) = (self.store.clone(), token.clone());
                 blocking(move || store.save_broker_token(&token)).await?;
             }
@@ -79,6 +81,13 @@ impl Contact<'_> {
             return Ok(outcome);
         }
         Err("the cloud keeps asking for another request; check its log".to_owned().into())
+    }
+
+    /// Returns whether the lanes still tag with a secret that `generation` replaces. With a new token they would get
+    /// into the broker, and the cloud would set their events aside. The next contact brings the token.
+    fn lanes_use_other_than(&self, generation: &str) -> bool {
+        let in_use = self.gateway.map(|(_, links)| links.tag_generation().borrow().clone()).unwrap_or_default();
+        !in_use.is_empty() && in_use != generation
     }
 
     /// Waits until the saved state has stopped the lanes. The cloud would set aside what they send after the request.
@@ -118,7 +127,6 @@ impl Contact<'_> {
     }
 
     async fn connect_to(&self, address: &str, state: &mut State) -> Result<(TrustedConnection, String), ContactError> {
-        self.traffic.available(1)?;
         let mut connection = match &self.own_cloud {
             Some(cloud) => Connection::InProcess(cloud.clone()),
             None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,

@@ -10,9 +10,19 @@ use tidegate_common::net::{Failure, Outage, RetrySchedule};
 use tidegate_common::observe::status::BrokerFailure;
 
 /// The limits for a time that the cloud names. A stolen server must not keep the gateway from asking the address in its
-/// trust bundle, where the owner's new server answers.
+/// trust bundle, where the owner's new server answers. The longest wait leaves an hour of the day for that contact.
 const WAIT_MIN: Duration = Duration::from_millis(500);
-const WAIT_MAX: Duration = Duration::from_secs(86_400);
+const WAIT_MAX: Duration = Duration::from_secs(23 * 3600);
+
+/// Time after an answer from which a data limit no longer holds a contact back. The daily contact comes later.
+const OVERDUE_AFTER: Duration = Duration::from_secs(20 * 3600);
+
+/// The shortest time between two contacts beyond a data limit, and from the start to the first. Neither a dead server
+/// nor a crash loop can therefore cost much.
+const OVERDUE_PAUSE: Duration = Duration::from_secs(50 * 60);
+
+/// Time that batches with a replaced tag secret get to reach the broker, before the cloud learns that it may end it.
+const LAST_BATCHES_WAIT: Duration = Duration::from_secs(5);
 
 /// The longest wait after a failed renewal while the broker still accepts the old token. It also limits `Retry-After`.
 const RELAXED_MAX: Duration = Duration::from_secs(3600);
@@ -33,6 +43,8 @@ pub struct Schedule {
     outage: Outage,
     /// The server's `Retry-After`.
     not_before: Instant,
+    /// The time from which a contact may exceed a data limit.
+    overdue_at: Instant,
     /// Whether events wait for the next contact.
     is_urgent: bool,
     refused_wait: Duration,
@@ -57,6 +69,7 @@ impl Schedule {
             due: Some(now),
             outage: Outage::new(retry),
             not_before: now,
+            overdue_at: now + OVERDUE_PAUSE,
             is_urgent: false,
             refused_wait: REFUSED_FIRST,
             denials: pace(DENIED_FIRST),
@@ -78,6 +91,7 @@ impl Schedule {
             }
         };
         self.outage.end();
+        self.overdue_at = now + OVERDUE_AFTER;
         (self.due, self.is_urgent) = (Some(now + wait - wait / 10_000 * (random % 1000) as u32), false);
     }
 
@@ -107,6 +121,21 @@ impl Schedule {
         if is_due {
             self.advance(now);
         }
+    }
+
+    /// Returns whether a contact takes place although a data limit is used up, and counts it. A stolen server can use
+    /// up any limit.
+    pub fn overrides_data_limit(&mut self, now: Instant) -> bool {
+        if now < self.overdue_at {
+            return false;
+        }
+        self.overdue_at = now + OVERDUE_PAUSE;
+        true
+    }
+
+    /// Records that the lanes have taken a new tag secret. The next contact says so, and gets the token for it.
+    pub fn tag_secret_replaced(&mut self, now: Instant) {
+        self.advance(now + LAST_BATCHES_WAIT);
     }
 
     /// Returns whether a new address or route is a reason to try again early.
@@ -189,6 +218,23 @@ mod tests {
             schedule.failed(retry(now), (false, false), Duration::MAX, now);
             assert!(schedule.due.unwrap() <= now + DAY);
         }
+    }
+
+    #[test]
+    fn used_up_data_limit_lets_one_contact_through_every_day() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(retry(start), start);
+        let mut answers = vec![start];
+        while let Some(now) = schedule.due.filter(|due| *due < start + 10 * DAY) {
+            if schedule.overrides_data_limit(now) {
+                schedule.answered(&Outcome::Granted(MINUTE), now, 0);
+                answers.push(now);
+            } else {
+                schedule.failed(retry(start), (false, false), Duration::ZERO, now);
+            }
+        }
+        assert!((11..=13).contains(&answers.len()), "{}", answers.len());
+        assert!(answers[1] > start + 30 * MINUTE && answers.windows(2).all(|pair| pair[1] - pair[0] < DAY));
     }
 
     #[test]

@@ -52,6 +52,9 @@ pub struct State {
     fallback: Option<usize>,
     /// The tag secrets of earlier names whose events may still wait.
     former: BTreeMap<String, SharedSecret>,
+    /// The generation of the tag secrets that the running lanes use, or empty.
+    #[serde(skip)]
+    pub lanes_generation: String,
     /// The digests of the latest tokens, oldest first.
     tokens: Vec<Sha256Digest>,
     pub fleet: Option<Fleet>,
@@ -80,6 +83,8 @@ struct Predecessor {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Grant {
     tag_secret: SharedSecret,
+    #[serde(default)]
+    tag_generation: String,
     receipt: String,
     has_token: bool,
     is_clone: bool,
@@ -186,6 +191,7 @@ impl State {
             predecessors: Vec::new(),
             fallback: None,
             former: BTreeMap::new(),
+            lanes_generation: String::new(),
             tokens,
             fleet,
         }
@@ -323,7 +329,10 @@ impl State {
         let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
         let (node, receipt) = (identity.node.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
         let hardware = hardware.to_owned();
-        Ok(JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt }.signed_by(&key))
+        let cas = self.fleet.iter().flat_map(|fleet| &fleet.bundle.cas).map(CaCertificate::fingerprint).collect();
+        let tag_generation = self.lanes_generation.clone();
+        let public = key.public().clone();
+        Ok(JoinRequest { challenge, key: public, node, hardware, secret, receipt, cas, tag_generation }.signed_by(&key))
     }
 
     /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
@@ -351,17 +360,29 @@ impl State {
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
-        let Credentials { node, token, tag_secret, receipt, renew_in_s, is_clone, shard, retry_min_ms } = credentials;
+        let Credentials { node, token, tag_secret, tag_generation, receipt, renew_in_s, is_clone, shard, retry_min_ms } =
+            credentials;
         // A cloud that did not know the key does not know its tags either. The outbox gives such events the new name.
         let was_unknown = matches!(self.standing, Standing::Refused { reason: JoinRefusal::UnknownKey, .. });
         self.former = if was_unknown { BTreeMap::new() } else { self.tag_secrets() };
         self.former.remove(&node);
+        if tag_generation != self.tag_generation() {
+            self.former.clear();
+        }
         let key = self.asker().key.clone();
         self.update_predecessors();
         // A value outside the key's range would make the configuration invalid.
         let (min, max) = (millis(Uplink::default().retry_min), millis(RETRY_MIN_MAX));
         let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
-        let grant = Some(Grant { tag_secret, receipt, has_token: token.is_some(), is_clone, shard, retry_min_ms });
+        let grant = Some(Grant {
+            tag_secret,
+            tag_generation,
+            receipt,
+            has_token: token.is_some(),
+            is_clone,
+            shard,
+            retry_min_ms,
+        });
         (self.identity, self.standing, self.application) = (Identity { node, key, grant }, Standing::Joined, None);
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
@@ -416,6 +437,11 @@ impl State {
         self.former.retain(|node, _| has_events(node));
     }
 
+    /// Returns the generation of the saved tag secrets, or an empty string if there are none.
+    pub fn tag_generation(&self) -> &str {
+        self.identity.grant.as_ref().map_or("", |grant| &grant.tag_generation)
+    }
+
     fn tag_secrets(&self) -> BTreeMap<String, SharedSecret> {
         let current = self.identity.grant.iter().map(|grant| (self.identity.node.clone(), grant.tag_secret.clone()));
         self.former.clone().into_iter().chain(current).collect()
@@ -434,6 +460,7 @@ impl State {
             shard: self.identity.grant.as_ref().map_or(0, |grant| grant.shard),
             retry_min_ms: self.identity.grant.as_ref().map_or(0, |grant| grant.retry_min_ms),
             tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
+            tag_generation: self.tag_generation().to_owned(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
             ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()
         }

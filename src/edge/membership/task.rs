@@ -181,7 +181,10 @@ impl Task {
             self.accept_offered(&mut offers).await;
         }
         loop {
-            self.step().await;
+            let mut generations = self.links.tag_generation();
+            let lanes_generation = generations.borrow_and_update().clone();
+            let has_tags = !lanes_generation.is_empty();
+            self.step(lanes_generation).await;
             // Those failures had the old credentials. A lane that still fails reports it again.
             failures.mark_unchanged();
             self.links.renewal_ended();
@@ -199,6 +202,7 @@ impl Task {
                         let failure = *failures.borrow_and_update();
                         failure.into_iter().for_each(|failure| self.schedule.broker_failed(failure, Instant::now()));
                     }
+                    Ok(()) = generations.changed(), if has_tags => self.schedule.tag_secret_replaced(Instant::now()),
                     () = network.next(), if self.schedule.awaits_network() => self.schedule.network_changed(Instant::now()),
                     else => return,
                 }
@@ -226,7 +230,7 @@ impl Task {
         self.changed.notify_one();
     }
 
-    async fn step(&mut self) {
+    async fn step(&mut self, lanes_generation: String) {
         let local = self.local.clone();
         let (store, mut state) = match blocking(move || open(&local)).await {
             Ok(Some(opened)) => opened,
@@ -245,6 +249,7 @@ impl Task {
         }
         let readers = self.outbox.readers();
         state.forget_former(|node| readers.iter().any(|lane| lane.has_events_of(node)));
+        state.lanes_generation = lanes_generation;
         let gateway = Some((&*self.changed, &self.links));
         let mut contact = Contact {
             store: &store,
@@ -255,7 +260,10 @@ impl Task {
             own_cloud: self.own_cloud.clone(),
             has_sent: false,
         };
-        let result = contact.run(&mut state).await;
+        let result = match self.traffic.available(1) {
+            Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(reason.into()),
+            _ => contact.run(&mut state).await,
+        };
         let (node, saved) = (config.node.clone(), state.clone());
         let has_token = blocking(move || {
             store.save(&saved)?;

@@ -70,6 +70,7 @@ fn granted(node: &str, secret: u8) -> JoinReply {
         node,
         token: None,
         tag_secret,
+        tag_generation: "first".to_owned(),
         receipt,
         renew_in_s: 60,
         is_clone: false,
@@ -112,6 +113,19 @@ fn gateway_keeps_asking_the_addresses_of_the_spare_root() {
     assert!(state.accept_bundles(&signed(&unusable, 1), None).is_err() && state.bundle_version() == "9");
     state.accept_bundles(&signed(&TrustBundle { spare_version: 1, ..bundle(9, "first:443") }, 2), None).unwrap();
     assert_eq!((&*state.bundle_version(), &*state.addresses()[0]), ("1.9", "first:443"));
+}
+
+#[test]
+fn new_generation_of_tag_secrets_ends_those_of_former_names() {
+    let mut state = joined();
+    let renamed = JoinReply::Renamed { node: "b".to_owned(), secret: SharedSecret::new([5; 32]), retires_key: true };
+    state.handle(renamed, new_key());
+    state.handle(granted("b", 2), new_key());
+    let before = state.settings();
+    let JoinReply::Granted(credentials) = granted("b", 3) else { unreachable!() };
+    state.handle(JoinReply::Granted(Credentials { tag_generation: "second".to_owned(), ..credentials }), new_key());
+    assert_eq!((before.tag_secrets.len(), state.settings().tag_secrets.len()), (2, 1));
+    assert!(!before.has_identity_of(&state.settings()), "only a restart renames the backlog");
 }
 
 #[test]

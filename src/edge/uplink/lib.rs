@@ -190,6 +190,8 @@ impl Uplink {
         } else {
             self.allowed.send_replace(allowed);
         }
+        let generation = config.joined.as_ref().map(|joined| joined.tag_generation.clone());
+        self.links.set_tag_generation(generation.unwrap_or_default());
         self.lingers.configure(config);
         let readers = outbox.readers();
         for retired in self.links.snapshot().into_keys().filter(|name| readers.iter().all(|own| own.lane() != name)) {

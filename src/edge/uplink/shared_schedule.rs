@@ -119,6 +119,8 @@ impl SharedSchedule {
         let (mut state, uplink) = (self.state(), &config.uplink);
         if state.file.is_none() {
             state.load_usage(&config.node.data_dir);
+            // Without limits, the next count would refill the reserve at every start.
+            state.link.limits = DataLimits::from(uplink);
         }
         // Earlier traffic falls under the earlier limits.
         state.count(&self.clock);

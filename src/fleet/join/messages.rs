@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::SharedSecret;
+use super::{Fingerprint, SharedSecret};
 use crate::artifact::{Envelope, PublicKey, SecretKey, json};
 
 /// The path of both requests.
@@ -46,6 +46,12 @@ pub struct JoinRequest {
     /// The last [`Credentials::receipt`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
+    /// The CAs that the gateway trusts. Whoever has the key of one can pass this request on, and read the response.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cas: Vec<Fingerprint>,
+    /// The [`Credentials::tag_generation`] that the gateway's lanes use, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tag_generation: String,
 }
 
 /// The response to a [`JoinRequest`]. Any other body, as with status 429 or 503, means "try again later".
@@ -103,9 +109,12 @@ pub struct Credentials {
     /// The token for the broker, unless the broker uses none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The secret that tags this gateway's batches. It stays the same for as long as the key.
+    /// The secret that tags this gateway's batches.
     #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub tag_secret: SharedSecret,
+    /// Changes whenever the cloud replaces all tag secrets. The gateway must not use `token` with an earlier secret.
+    #[serde(default)]
+    pub tag_generation: String,
     /// The registration, sealed by the cloud. A cloud that was restored from an older backup accepts it in place of a
     /// join token.
     pub receipt: String,

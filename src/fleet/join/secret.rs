@@ -26,6 +26,12 @@ impl SharedSecret {
         to_hex(&self.0)
     }
 
+    /// Returns a secret that follows from this one and `label`, and reveals neither.
+    #[must_use]
+    pub fn derive(&self, label: &str) -> Self {
+        Self(blake3::keyed_hash(&self.0, label.as_bytes()).into())
+    }
+
     /// Returns the SHA-256 of [`Self::reveal`], which is all that the cloud stores of a token.
     pub fn digest(&self) -> Sha256Digest {
         Sha256Digest::of(self.reveal().as_bytes())

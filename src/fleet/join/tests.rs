@@ -62,6 +62,8 @@ fn join_request_must_be_signed_by_the_key_that_it_names() {
         hardware: "00ff".into(),
         secret: Some(SharedSecret::new([7; 32])),
         receipt: None,
+        cas: Vec::new(),
+        tag_generation: String::new(),
     };
     let verify = |request: &JoinRequest, signer| JoinRequest::verify(request.signed_by(&key(signer)).as_bytes());
     assert_eq!(verify(&request, 1), Ok(request.clone()));

@@ -87,6 +87,9 @@ fn gateway_that_was_away_follows_the_chain_to_a_new_root() {
     site.gateways[0].start_again();
     site.wait_trusts(0, "root_keys", NEW_ROOT);
     site.wait_trusts(0, "release_keys", NEW_RELEASE);
+    // The server loads its new certificate a moment after the bundle.
+    let has_renewed = |log: String| log.rsplit("edge started").next().unwrap().contains("renewed the credentials");
+    site.gateways[0].wait_for("to renew", PATIENCE, |process| has_renewed(process.log()));
     site.gateways.push(Gateway::builder().name("gw-1").join(&old_token).start());
     site.wait_trusts(1, "root_keys", NEW_ROOT);
     site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
@@ -170,8 +173,19 @@ fn program_of_a_revoked_release_key_never_starts() {
     site.gateways[0].kill_and_restart();
     assert_eq!(count(), before + 1, "the key is revoked");
 
+    // To the launcher, this looks like the installation of another package.
+    site.gateways[0].stop();
+    let state_file = site.gateways[0].data_dir().join("programs/state");
+    let mut state: serde_json::Value = serde_json::from_slice(&fs::read(&state_file).unwrap()).unwrap();
+    assert_eq!(state["installed"], INSTALLED);
+    state["installed"] = "0.0.1".into();
+    fs::write(&state_file, state.to_string()).unwrap();
+    site.gateways[0].start_again();
+    assert_eq!(count(), before + 1, "the installation is new");
+
     // The version of the revoked program keeps no lower one out.
     site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
     site.ok("upgrade 8.0.0 --node gw-0 --wait");
     site.wait_version("gw-0", "8.0.0");
+    assert_eq!(count(), before + 1, "the gateway has not fetched it again");
 }

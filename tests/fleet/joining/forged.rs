@@ -19,20 +19,20 @@ use crate::support::wait_for_count;
 const FORGED: u64 = 100;
 
 /// What a thief finds on a gateway's card.
-struct Loot {
+pub struct Loot {
     config: EdgeConfig,
-    secret: SharedSecret,
+    pub secret: SharedSecret,
 }
 
 impl Loot {
-    fn of(gateway: &Gateway) -> Self {
+    pub fn of(gateway: &Gateway) -> Self {
         let config = EdgeConfig::load(Some(gateway.config_file()), &Env::empty()).unwrap().0;
         let secret = config.joined.as_ref().unwrap().tag_secrets[&gateway.name].clone().try_into().unwrap();
         Self { config, secret }
     }
 
     /// Sends the events 2 to 101 of `stream` in one batch, tagged with `secret`.
-    async fn send(&self, stream: &str, secret: Option<&SharedSecret>) {
+    pub async fn send(&self, stream: &str, secret: Option<&SharedSecret>) {
         let property = |key: &str, value: String| KeyValue { key: key.to_owned(), value };
         let mut payload = Vec::new();
         for seq in 2..2 + FORGED {
@@ -60,7 +60,7 @@ impl Loot {
 }
 
 /// Returns the forged events that the audit lists, as `node reason events`.
-fn forged(audit: &Value) -> Vec<String> {
+pub fn forged(audit: &Value) -> Vec<String> {
     let line = |f: &Value| format!("{} {} {}", f["node"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
     audit["forged"].as_array().into_iter().flatten().map(line).collect()
 }

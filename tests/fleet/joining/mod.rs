@@ -6,6 +6,7 @@ mod gateway;
 mod kill_nine;
 mod nodes;
 mod pulsar;
+mod recovery;
 mod server;
 mod theft;
 

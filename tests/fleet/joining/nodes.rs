@@ -75,7 +75,16 @@ impl Server {
             other => panic!("{other:?}"),
         });
         let (node, hardware) = (node.to_owned(), "a".to_owned());
-        let request = JoinRequest { challenge, key: key.public().clone(), node, hardware, secret, receipt };
+        let request = JoinRequest {
+            challenge,
+            key: key.public().clone(),
+            node,
+            hardware,
+            secret,
+            receipt,
+            cas: Vec::new(),
+            tag_generation: String::new(),
+        };
         let begun = std::time::Instant::now();
         loop {
             let post = self.agent().post(&url).header("content-type", "application/json");

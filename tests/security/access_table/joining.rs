@@ -55,6 +55,8 @@ async fn granted(
         hardware: "thief".to_owned(),
         secret,
         receipt: actor.card.as_ref().map(|card| card.receipt.clone()),
+        cas: Vec::new(),
+        tag_generation: String::new(),
     };
     let answers = actor.request(installation, Side::Cloud, "POST /v1/join", &request.signed_by(key)).await;
     let reply = json(&answers[0].body);

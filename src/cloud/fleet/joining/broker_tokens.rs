@@ -7,6 +7,7 @@ use tokio::sync::Semaphore;
 use crate::fleet::SetupError;
 use tidegate_common::sys::command;
 use tidegate_config::CloudConfig;
+use tidegate_fleet::join::Fingerprint;
 use tidegate_pulsar::token::SigningKey;
 
 /// Time limit for `join.token_command`, and for waiting until it can start.
@@ -32,6 +33,14 @@ impl BrokerTokens {
             _ => return Ok(None),
         };
         Ok(Some(Self::Key(Box::new(loaded.map_err(|why| SetupError::File { key, path: path.clone(), why })?))))
+    }
+
+    /// Returns `None` if a command creates the tokens.
+    pub fn key_fingerprint(&self) -> Option<Fingerprint> {
+        match self {
+            Self::Key(key) => Some(Fingerprint::of(&key.id())),
+            Self::Command(..) => None,
+        }
     }
 
     /// The error is for the log, and never contains a token.

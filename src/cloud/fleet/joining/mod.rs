@@ -8,6 +8,7 @@ mod broker_tokens;
 mod bundle_file;
 mod rate_limits;
 mod seal;
+pub(super) mod tag_secrets;
 mod unknown_keys;
 
 use std::hash::RandomState;
@@ -22,7 +23,7 @@ pub(super) use self::bundle_file::SignedBundle;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
 use self::unknown_keys::{UnknownKey, UnknownKeys};
-use super::membership::record::{Change, Join, Permit};
+use super::membership::record::{Change, Generation, Join, Permit};
 use super::membership::{Refused, Standing};
 use super::node_requests::name_token;
 use super::operator_requests::RequestError;
@@ -54,6 +55,7 @@ pub struct Joining {
     bundle: BundleFile,
     seal: Seal,
     tokens: Option<BrokerTokens>,
+    generation: Generation,
     token_lifetime: Duration,
     limits: Mutex<RateLimits>,
     unknown_keys: Mutex<UnknownKeys>,
@@ -95,10 +97,14 @@ impl Joining {
             return Ok(None);
         };
         let failed = |key, path: &Path, why| SetupError::File { key, path: path.to_owned(), why };
+        let bundle = BundleFile::open(bundle).map_err(|why| failed("join.bundle_file", bundle, why))?;
+        let seal = Seal::new(&token::read_secret(secret).map_err(|why| failed("join.secret_file", secret, why))?);
+        let tokens = BrokerTokens::of(config)?;
         Ok(Some(Self {
-            bundle: BundleFile::open(bundle).map_err(|why| failed("join.bundle_file", bundle, why))?,
-            seal: Seal::new(&token::read_secret(secret).map_err(|why| failed("join.secret_file", secret, why))?),
-            tokens: BrokerTokens::of(config)?,
+            bundle,
+            generation: seal.generation(tokens.as_ref().and_then(BrokerTokens::key_fingerprint)),
+            seal,
+            tokens,
             token_lifetime: config.join.token_lifetime,
             limits: Mutex::new(RateLimits::new(RandomState::new())),
             unknown_keys: Mutex::default(),
@@ -181,6 +187,11 @@ impl Control {
 
     /// Answers `POST /v1/join`.
     pub async fn join(&self, body: &[u8], from: IpAddr) -> Result<JoinReply, JoinError> {
+        self.respond(body, Some(from)).await
+    }
+
+    /// `from` is `None` for the gateway in this process.
+    async fn respond(&self, body: &[u8], from: Option<IpAddr>) -> Result<JoinReply, JoinError> {
         let joining = self.0.joining.as_ref().ok_or(JoinError::Off)?;
         let answer = self.answer(joining, body, from).await;
         self.0.metrics.join_answered(&answer);
@@ -205,14 +216,22 @@ impl Control {
             let token = name_token(secret, &request.node.as_str().into());
             drop(self.record("standalone", Change::TokenCreated(token)).await.map_err(unavailable)?);
         }
-        self.join(body, Ipv4Addr::LOCALHOST.into()).await
+        self.respond(body, None).await
     }
 
-    async fn answer(&self, joining: &Joining, body: &[u8], from: IpAddr) -> Result<JoinReply, JoinError> {
+    async fn answer(&self, joining: &Joining, body: &[u8], from: Option<IpAddr>) -> Result<JoinReply, JoinError> {
         let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
         if !joining.seal.is_fresh(&request.challenge, self.now_ms()) {
             return Err(JoinError::Invalid("the challenge is outdated; get a new one from GET /v1/join".to_owned()));
         }
+        // The thief of a former CA's key could have passed the request on, to read the new tag secret.
+        let signed = joining.bundle();
+        if from.is_some() && !request.cas.iter().all(|ca| signed.bundle.cas.iter().any(|own| own.fingerprint() == *ca))
+        {
+            let text = "the gateway trusts a CA that the trust bundle does not list; get the bundle from GET /v1/join";
+            return Err(JoinError::Invalid(text.to_owned()));
+        }
+        let from = from.unwrap_or(Ipv4Addr::LOCALHOST.into());
         self.require_keys().map_err(unavailable)?;
         if request.secret.is_some() {
             self.require_read(LOG, "the rollout log").map_err(unavailable)?;
@@ -229,6 +248,7 @@ impl Control {
         charged.map_err(JoinError::TooMany)?;
         // Another process may just have created the token, or revoked the key.
         self.catch_up_with_keys().await.map_err(unavailable)?;
+        self.begin_first_generation(joining).await.map_err(unavailable)?;
         let registered = match admit() {
             Ok(Some(join)) => self.register(join, from).await?.map(|()| true),
             known => known.map(|_| false),
@@ -289,6 +309,12 @@ impl Control {
             drop(self.record("", change).await.map_err(unavailable)?);
         }
         let mut renew_max = Duration::MAX;
+        if let Err(error) = self.end_replaced_tag_secrets(request).await {
+            if joining.log.should_log(&error.to_string()) {
+                tracing::warn!(%error, "cannot end a gateway's replaced tag secret; retrying at its next renewal");
+            }
+            renew_max = GRANT_RETRY;
+        }
         if let Verdict::Credentials { receipt, role, .. } = verdict()
             && let Err(GrantFailure { reason, is_own_cluster }) = self.grant(&receipt.node, &role, is_new).await
         {
@@ -302,6 +328,8 @@ impl Control {
             }
             renew_max = GRANT_RETRY;
         }
+        // Read before the secret, so that a change in between makes the gateway ask again.
+        let tag_generation = self.with(|state| state.members.tag_generation());
         // The key may have been revoked meanwhile.
         let (receipt, role, is_clone, renew_in) = match verdict() {
             Verdict::Reply(reply) => return Ok(reply),
@@ -322,6 +350,7 @@ impl Control {
             token,
             receipt: joining.seal.seal_receipt(&receipt),
             tag_secret: receipt.tag_secret,
+            tag_generation,
             renew_in_s: renew_in.min(renew_max).as_secs(),
             is_clone,
         }))

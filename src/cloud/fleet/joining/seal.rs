@@ -5,10 +5,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::fleet::membership::record::Profile;
+use crate::fleet::membership::record::{Generation, Profile};
 use crate::fleet::rollout::NodeId;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_fleet::join::SharedSecret;
+use tidegate_fleet::join::{Fingerprint, SharedSecret};
 
 /// Time for which a challenge is valid, in milliseconds. It also covers the difference between two servers' clocks.
 const CHALLENGE_MS: u64 = 300_000;
@@ -18,6 +18,7 @@ const CHALLENGE: &str = "challenge1";
 const RECEIPT: &str = "receipt1";
 const ID: &str = "id1";
 const RENAME: &str = "rename1";
+const GENERATION: &str = "generation1";
 
 pub struct Seal(hmac::Key);
 
@@ -69,7 +70,18 @@ impl Seal {
 
     /// Returns the secret of the token with which a machine takes another name.
     pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
-        let mac = hmac::sign(&self.0, format!("{RENAME}.{nonce}").as_bytes());
+        self.secret(RENAME, nonce)
+    }
+
+    /// Returns the generation of tag secrets for this join secret and the key that signs broker tokens.
+    pub fn generation(&self, token_key: Option<Fingerprint>) -> Generation {
+        let join_secret = Fingerprint::of(self.secret(GENERATION, "fingerprint").reveal().as_bytes());
+        let seed = self.secret(GENERATION, &token_key.map(String::from).unwrap_or_default());
+        Generation { join_secret, token_key, seed }
+    }
+
+    fn secret(&self, purpose: &str, label: &str) -> SharedSecret {
+        let mac = hmac::sign(&self.0, format!("{purpose}.{label}").as_bytes());
         SharedSecret::new(std::array::from_fn(|index| mac.as_ref()[index]))
     }
 

@@ -46,6 +46,8 @@ impl Members {
             | Change::GatewaysRevoked { .. }
             | Change::JoinSecretInUse(_)
             | Change::MachineSeen { .. }
+            | Change::GenerationBegun { .. }
+            | Change::TagSecretTaken { .. }
             | Change::CleanedUp(_) => Ok(()),
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),
             Change::Joined(join) => self.check_join(join, at_ms),

@@ -52,6 +52,8 @@ pub struct Gateway {
 pub struct Registration {
     pub key: PublicKey,
     pub tag_secret: SharedSecret,
+    /// Earlier tag secrets that are still valid, each with the index of its generation.
+    pub(super) replaced: Vec<(usize, SharedSecret)>,
     /// Unix milliseconds.
     pub joined_ms: u64,
     /// The machines that have used the key. All but the first are clones.
@@ -145,7 +147,8 @@ impl Gateway {
             return None;
         }
         let current = self.registration.iter().filter(|_| self.standing != Standing::Pending);
-        let current = current.map(|registration| SenderKey { secret: registration.tag_secret.clone(), until: None });
+        let secrets = current.flat_map(|own| own.replaced.iter().map(|(_, secret)| secret).chain([&own.tag_secret]));
+        let current = secrets.map(|secret| SenderKey { secret: secret.clone(), until: None });
         Some(Sender {
             keys: self.former_keys.iter().cloned().chain(current).collect(),
             untagged_until: self.untagged_until.clone(),

@@ -16,6 +16,7 @@
 
 mod check;
 mod gateway;
+mod generations;
 pub mod record;
 
 #[cfg(test)]
@@ -23,8 +24,9 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
-use self::record::{Change, Cleanup, Exclusion, ExclusionKind, Join, Mover, Permit, Record, TokenSpec};
+use self::record::{Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Record, TokenSpec};
 use super::rollout::{self, NodeId};
 use crate::store::senders::SenderKey;
 use crate::topics::Cut;
@@ -64,6 +66,8 @@ pub struct Members {
     /// The tokens that were revoked with their gateways. A receipt that names one is refused.
     leaked_tokens: BTreeSet<Sha256Digest>,
     cleanups: BTreeSet<Cleanup>,
+    /// All generations of tag secrets, oldest first.
+    generations: Vec<Generation>,
     /// The number of names that have joined each shard.
     shards: BTreeMap<Shard, usize>,
     effects: Effects,
@@ -109,6 +113,8 @@ impl Members {
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
             Change::CleanedUp(cleanup) => drop(self.cleanups.remove(&cleanup)),
+            Change::GenerationBegun { generation, cut } => self.begin_generation(generation, cut),
+            Change::TagSecretTaken { key, generation, cut } => self.end_replaced_tag_secrets(&key, &generation, cut),
         }
         Ok(std::mem::take(&mut self.effects))
     }
@@ -359,6 +365,7 @@ impl Members {
         gateway.registration = Some(Registration {
             key: key.clone(),
             tag_secret,
+            replaced: Vec::new(),
             joined_ms,
             machines: Vec::new(),
             former_name: former_name.filter(|name| *name != node),
@@ -431,9 +438,11 @@ impl Members {
             gateway.untagged_until = Some(cut.clone());
         }
         let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| node.to_string()).collect();
-        if let Some(Registration { key, tag_secret, .. }) = gateway.registration.take() {
+        if let Some(Registration { key, tag_secret, replaced, .. }) = gateway.registration.take() {
             if gateway.standing != Standing::Pending {
-                gateway.former_keys.push(SenderKey { secret: tag_secret, until: Some(cut.clone()) });
+                let until = Some(Arc::new(cut.clone()));
+                let secrets = replaced.into_iter().map(|(_, secret)| secret).chain([tag_secret]);
+                gateway.former_keys.extend(secrets.map(|secret| SenderKey { secret, until: until.clone() }));
                 roles.push(names::gateway_role(node.as_str(), key.id()));
             }
             self.names.remove(&key);

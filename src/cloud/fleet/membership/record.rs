@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::rollout::{GROUPS_MAX, NodeId};
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_fleet::join::SharedSecret;
+use tidegate_fleet::join::{Fingerprint, SharedSecret};
 use tidegate_pulsar::names::Shard;
 
 const FORMAT_VERSION: u32 = 1;
@@ -86,6 +86,27 @@ pub enum Change {
     },
     Excluded(Box<Exclusion>),
     CleanedUp(Cleanup),
+    /// Replaces all tag secrets, unless the generation is known. `cut` ends those that no honest gateway can still use.
+    GenerationBegun {
+        generation: Generation,
+        cut: Cut,
+    },
+    /// The gateway with `key` uses its tag secret of the generation with this ID, so its earlier ones end at `cut`.
+    TagSecretTaken {
+        key: PublicKey,
+        generation: String,
+        cut: Cut,
+    },
+}
+
+/// The tag secrets that the cloud gives out under one join secret and one key for broker tokens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    pub join_secret: Fingerprint,
+    /// Unset if the cloud does not sign broker tokens itself.
+    pub token_key: Option<Fingerprint>,
+    /// The source of the new tag secrets. It follows from the join secret, so a restored cloud finds the same ones.
+    pub seed: SharedSecret,
 }
 
 /// What the cloud says about a gateway.

@@ -5,7 +5,7 @@ use super::*;
 use crate::fleet::reports::ReportRejection;
 use crate::fleet::state::ControlState;
 use tidegate_fleet::artifact::SecretKey;
-use tidegate_fleet::join::{JoinRefusal, SharedSecret};
+use tidegate_fleet::join::{Fingerprint, JoinRefusal, SharedSecret};
 
 const PRESS: &str = "press-7";
 
@@ -118,6 +118,64 @@ impl Log {
 
 fn withdrawal(node: &str, n: u8) -> Cleanup {
     Cleanup::Withdraw { node: node.into(), role: names::gateway_role(node, key(n).id()) }
+}
+
+/// Returns the generation of the join secret and the token key with these numbers.
+fn generation(join_secret: u8, token_key: Option<u8>) -> Generation {
+    let fingerprint = |n| Fingerprint::of(&[n]);
+    let seed = SharedSecret::new([join_secret; 32]).derive(&format!("{token_key:?}"));
+    Generation { join_secret: fingerprint(join_secret), token_key: token_key.map(fingerprint), seed }
+}
+
+impl Log {
+    /// Starts with `PRESS`, which has joined under the first of `generations`.
+    fn after(generations: &[(u8, Option<u8>)]) -> Self {
+        let mut log = Self::new();
+        for (join_secret, token_key) in generations {
+            let generation = generation(*join_secret, *token_key);
+            log.apply(Change::GenerationBegun { generation, cut: Cut::default() }).unwrap();
+            log.join(PRESS, 1, 0).unwrap();
+        }
+        log
+    }
+
+    fn take_tag_secret(&mut self, generation: &Generation) {
+        self.apply(Change::TagSecretTaken { key: key(1), generation: generation.id(), cut: Cut::default() }).unwrap();
+    }
+}
+
+#[test]
+fn tag_secret_ends_at_once_only_if_join_secret_and_token_key_are_new() {
+    let valid = |generations: &[_]| Log::after(generations).secrets(PRESS).unwrap();
+    assert_eq!(valid(&[(1, Some(1)), (2, Some(2))]), [false, true]);
+    assert_eq!(valid(&[(1, Some(1)), (2, Some(1))]), [true, true]);
+    assert_eq!(valid(&[(1, Some(1)), (1, Some(2))]), [true, true]);
+    assert_eq!(valid(&[(1, None), (2, Some(2))]), [true, true]);
+    assert_eq!(valid(&[(1, Some(1)), (2, Some(1)), (2, Some(2))]), [false, true, true]);
+    assert_eq!(valid(&[(1, Some(1)), (2, Some(2)), (2, Some(2)), (1, Some(1))]), [false, true], "a process is late");
+}
+
+#[test]
+fn restored_cloud_finds_the_same_new_tag_secret() {
+    let secret = |generations: &[_]| Log::after(generations).get(PRESS).registration.clone().unwrap().tag_secret;
+    assert_eq!(secret(&[(1, None), (2, None), (3, None)]), secret(&[(1, None), (3, None)]));
+    assert_ne!(secret(&[(1, None), (2, None)]), secret(&[(1, None), (3, None)]));
+}
+
+#[test]
+fn replaced_tag_secret_ends_when_the_only_machine_has_the_newest() {
+    let mut log = Log::after(&[(1, None), (2, None), (3, None)]);
+    log.take_tag_secret(&generation(2, None));
+    log.apply(Change::MachineSeen { key: key(1), hardware: "clone".into() }).unwrap();
+    log.take_tag_secret(&generation(3, None));
+    assert_eq!(log.secrets(PRESS).unwrap(), [true, true, true]);
+    log.apply(Change::Approved { key: key(1), machine: Some("first".into()), cut: None }).unwrap();
+    log.take_tag_secret(&generation(3, None));
+    assert_eq!(log.secrets(PRESS).unwrap(), [false, false, true]);
+
+    let mut revoked = Log::after(&[(1, None), (2, None)]);
+    revoked.exclude(PRESS, ExclusionKind::Revoke);
+    assert_eq!(revoked.secrets(PRESS).unwrap(), [false, false]);
 }
 
 #[test]
