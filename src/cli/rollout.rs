@@ -27,21 +27,6 @@ Exit codes: 0 success (with --wait: all target gateways run it); 1 with --wait: 
 2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not reported; 64
 rejected; 75 the cloud is unreachable, or --timeout expired; 130 interrupted by Ctrl-C (the rollout continues).";
 
-const AFTER_RAISE: &str = "\
-An assignment's number is its position in the rollout log (the topic rollouts/config), and a gateway accepts only a
-number higher than any that it accepted before. If the log is lost, trimmed or recreated, it counts from 1 again, and
-gateways reject its assignments as outdated. \"tidegate nodes\" and /v1/status show the gateways that are ahead of the log.
-
-This command writes a marker to the log, and numbering continues above it. Assignments that gateways have not reported
-on are sent again with new numbers; nothing else changes. Use it only when you know why the gateways are ahead: reports
-can be forged, and numbers cannot be lowered again.
-
-  tidegate rollout raise-numbers               above the highest number that any gateway reports
-  tidegate rollout raise-numbers --to 1200     above 1200
-
-Numbers above 1099511627776 are rejected, because no log gets that far: someone had a controller key or forged a report.
-In that case, a higher epoch invalidates all earlier numbers; see \"tidegate keys bundle --help\".";
-
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum RolloutCommand {
@@ -63,19 +48,6 @@ pub enum RolloutCommand {
     Promote(ActionArgs),
     /// Close a rollout, so that gateways that join later do not receive it
     Close(ActionArgs),
-    /// Fix gateways that reject new rollouts as outdated
-    #[command(after_long_help = AFTER_RAISE)]
-    RaiseNumbers(RaiseArgs),
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct RaiseArgs {
-    /// Number future updates above this value, so that gateways do not reject them as outdated [default: the highest
-    /// number that any gateway reports]
-    #[arg(long, value_name = "NUMBER")]
-    to: Option<u64>,
-    #[command(flatten)]
-    at: CloudArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -125,7 +97,6 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
         RolloutCommand::Approve(args) => act(args, "approve"),
         RolloutCommand::Promote(args) => act(args, "pass"),
         RolloutCommand::Close(args) => act(args, "retire"),
-        RolloutCommand::RaiseNumbers(args) => raise(args),
     }
 }
 
@@ -174,9 +145,4 @@ fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
     let path = format!("/v1/rollouts/{}/{action}", encode(&args.id));
     let answer = args.at.client()?.post(&path, &request.to_string())?;
     Ok(describe(&answer["rollout"]))
-}
-
-fn raise(args: &RaiseArgs) -> Result<String, CliError> {
-    let answer = args.at.client()?.post("/v1/log/raise", &json!({ "to": args.to }).to_string())?;
-    Ok(format!("assignment numbers now continue above {}\n", answer["log"]))
 }

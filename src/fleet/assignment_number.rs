@@ -4,11 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// The remedy for every number that a gateway rejects as too low.
+pub const NEW_EPOCH: &str = "start a new epoch with \"tidegate keys rotate controller\"";
+
 /// A sequence number on each configuration that the cloud sends to a gateway, so that the gateway can reject old or
 /// replayed ones.
 ///
-/// Numbers are compared by the trust bundle's epoch, then by counter. Only a root key can raise the epoch. Doing so recovers from
-/// a stolen controller key that has used up the counter.
+/// Numbers are compared by the trust bundle's epoch, then by counter. Only a root key starts a new epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct AssignmentNumber {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::artifact::device_list::ListOwner;
+use crate::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_common::sys::text::shorten;
 
 /// Maximum number of problems in a heartbeat. The most severe ones are kept.
@@ -13,7 +13,7 @@ pub const PROBLEMS_MAX: usize = 12;
 /// Maximum length of a text in a heartbeat, in bytes.
 const TEXT_BYTES_MAX: usize = 600;
 
-/// Maximum length of the version of a trust bundle: two numbers of 16 digits, with room to spare.
+/// Maximum length of the version of a trust bundle: two numbers of 16 digits and a short digest.
 const VERSION_BYTES_MAX: usize = 48;
 
 /// Maximum number of device lists of one gateway.
@@ -91,8 +91,8 @@ pub struct Health {
     pub is_open: bool,
     /// The version of each device list in effect.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, u64>"))]
-    pub device_lists: BTreeMap<ListOwner, u64>,
+    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, ListVersion>"))]
+    pub device_lists: BTreeMap<ListOwner, ListVersion>,
     /// The version of the trust bundle in effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
@@ -119,7 +119,8 @@ impl Health {
     pub fn bytes(&self) -> usize {
         let problems: usize = self.problems.iter().map(|problem| problem.summary.len() + problem.detail.len()).sum();
         problems
-            + 128 * (2 + self.problems.len() + self.device_lists.len())
+            + 128 * (2 + self.problems.len())
+            + 192 * self.device_lists.len()
             + self.link_error.as_deref().map_or(0, str::len)
     }
 }

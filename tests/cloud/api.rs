@@ -149,7 +149,6 @@ async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
         ("GET", "/v1/status", vec![200, 200, 200, 200]),
         ("GET", &*document, vec![401, 403, 404, 404]),
         ("POST", "/v1/rollouts", vec![401, 403]),
-        ("POST", "/v1/log/raise", vec![401, 403, 403]),
         ("POST", "/v1/audit/accept", vec![401, 403, 403]),
         ("POST", "/v1/audit/close", vec![401, 403, 403]),
         ("DELETE", "/v1/nodes/press-7", vec![401, 403, 403]),
@@ -193,7 +192,7 @@ async fn local_cloud_api_changes_require_the_local_token() {
     assert_eq!(from_here("GET", "/v1/status", ""), 200);
     // The token is accepted; the request itself is invalid.
     assert_eq!(from_here("POST", "/v1/rollouts", &running.token()), 415);
-    assert_eq!(from_here("POST", "/v1/log/raise", &running.token()), 415);
+    assert_eq!(from_here("POST", "/v1/audit/close", &running.token()), 415);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -163,7 +163,8 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
     for (version, signer) in [(3, &stranger), (2, &keys.root)] {
         site.fake_cloud().bundle(&name, &TrustBundle { version, ..bundle.clone() }, signer).await;
     }
-    site.gateways[0].wait_status("the bundle", |status| status["downlink"]["bundle_version"] == "2");
+    let second = TrustBundle { version: 2, ..bundle }.full_version();
+    site.gateways[0].wait_status("the bundle", |status| status["downlink"]["bundle_version"] == second);
     site.fake_cloud().send(&name, site.fake_cloud().message(&name, 10, Some(document)).encode()).await;
     site.wait_refused("revoked-key").await;
     // The revocation survives a restart, and rereading a rejected message does not report it again.

@@ -227,7 +227,6 @@ fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
     let orders = [
         ("/v1/replays", "[]", 400),
         ("/v1/replays", r#"["telemetry"]"#, 400),
-        ("/v1/log/raise", "[]", 400),
         ("/v1/rollouts/r/abort", "[]", 400),
         ("/v1/rollouts", r#"{"id":"r","all":true,"plan":{"waves":[[1000000,0,false]]}}"#, 400),
         ("/v1/nodes/a/devices/b/commands", r#"["reboot"]"#, 400),

@@ -13,8 +13,9 @@ use crate::shared::error::CliError;
 use crate::shared::server_files::ARTIFACT_KEY;
 use crate::shared::text::text;
 use tidegate_config::node_id;
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::{DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
+use tidegate_fleet::assignment_number::NEW_EPOCH;
 
 /// Time for which `--wait` waits for the gateways that are online.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -34,9 +35,6 @@ pub struct CentralArgs {
     /// Public key of a colleague who has signed the list last; can be repeated
     #[arg(long, value_name = "PUBLIC KEY", value_parser = PublicKey::parse)]
     trust: Vec<PublicKey>,
-    /// Replace a newer list that gateways have and the cloud has lost
-    #[arg(long)]
-    overwrite: bool,
     /// Wait until the gateways that are online have the list
     #[arg(long)]
     wait: bool,
@@ -110,31 +108,35 @@ impl CentralList {
                 ))
             })
         };
-        let old = self.fetch()?.map(verify).transpose()?;
-        let (version, devices) = old.map(|old| (old.version, old.devices)).unwrap_or_default();
-        let reported = self.gateways()?.iter().map(|node| self.version_on(node)).max().unwrap_or(0);
-        if reported > version && !self.args.overwrite {
-            return Err(CliError::usage(format!(
-                "gateways have version {reported} of {self}, but the cloud has {version}, as after a restore; check it \
-                 with `tidegate devices list`, pass --overwrite, and then repeat the changes that it lacks"
-            )));
+        let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
+        let epoch = self.cloud.get("/v1/status")?["control"]["bundle_epoch"].as_u64().unwrap_or(0);
+        let is_replaced =
+            |node: &Value| self.is_unknown_on(node) && self.version_on(node).is_some_and(|has| has.epoch < epoch);
+        let replaced = names(&self.gateways()?, is_replaced);
+        let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
+        self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode())?;
+        if !replaced.is_empty() {
+            print_note(&format!(
+                "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices list`, and \
+                 repeat the changes that were lost"
+            ));
         }
-        let list = DeviceList {
-            owner: self.owner.clone(),
-            epoch: 0,
-            version: version.max(reported) + 1,
-            devices: change(&devices)?,
-        };
-        self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode()).map(drop)
+        Ok(())
     }
 
     /// Says which gateways do not have the newest list yet, after waiting for them if that is wanted.
     pub fn report_delivery(&self) -> Result<(), CliError> {
-        let version = self.fetch()?.as_ref().and_then(unverified).map_or(0, |list| list.version);
+        let Some(list) = self.fetch()?.as_ref().and_then(unverified) else { return Ok(()) };
+        let version = list.list_version();
+        // A later change that the cloud knows includes this one.
+        let has_it = |has: ListVersion| has.number() >= version.number();
+        let is_late = |node: &Value| {
+            node["present"] == true && !self.is_unknown_on(node) && !self.version_on(node).is_some_and(has_it)
+        };
         let started = Instant::now();
         let (nodes, late) = loop {
             let nodes = self.gateways()?;
-            let late = names(&nodes, |node| node["present"] == true && self.version_on(node) < version);
+            let late = names(&nodes, is_late);
             if late.is_empty() || !self.args.wait || started.elapsed() > WAIT_MAX {
                 break (nodes, late);
             }
@@ -150,12 +152,23 @@ impl CentralList {
         for (names, what) in notes.iter().filter(|(names, _)| !names.is_empty()) {
             print_note(&format!("these gateways are {what}: {names}"));
         }
-        match late.is_empty() || !self.args.wait {
-            true => Ok(()),
-            false => {
-                Err(CliError::temporary(format!("{late} did not confirm the list; `tidegate logs --node` says why")))
+        let ahead = names(&nodes, |node| self.is_unknown_on(node));
+        if !ahead.is_empty() {
+            let problem = format!(
+                "the change does not reach {ahead}, whose list the cloud does not know; after a restore or a stolen \
+                 key, {NEW_EPOCH}, and then repeat this change and those that were lost"
+            );
+            if self.args.wait {
+                return Err(CliError::temporary(problem));
             }
+            print_note(&problem);
         }
+        if self.args.wait && !late.is_empty() {
+            return Err(CliError::temporary(format!(
+                "{late} did not confirm the list; `tidegate logs --node` says why"
+            )));
+        }
+        Ok(())
     }
 
     fn fetch(&self) -> Result<Option<Envelope>, CliError> {
@@ -170,8 +183,12 @@ impl CentralList {
         }
     }
 
-    fn version_on(&self, node: &Value) -> u64 {
-        node["health"]["device_lists"][self.owner.to_string()].as_u64().unwrap_or(0)
+    fn version_on(&self, node: &Value) -> Option<ListVersion> {
+        serde_json::from_value(node["health"]["device_lists"][self.owner.to_string()].clone()).ok()
+    }
+
+    fn is_unknown_on(&self, node: &Value) -> bool {
+        node["unknown_device_lists"].as_array().is_some_and(|owners| owners.contains(&self.owner.to_string().into()))
     }
 }
 

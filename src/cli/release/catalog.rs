@@ -22,15 +22,19 @@ pub struct Catalog {
     /// The versions of the two reserved models, newest first.
     releases: Vec<Value>,
     files: Vec<Value>,
+    /// For each of the two, the number that the next version follows.
+    highest: BTreeMap<&'static str, u64>,
 }
 
 impl Catalog {
     pub fn fetch(cloud: CloudClient) -> Result<Self, CliError> {
-        let versions = |name| {
+        let mut highest = BTreeMap::new();
+        let mut versions = |name| {
             let entry = upload::catalog_entry(&cloud, name)?;
+            highest.insert(name, entry["highest"].as_u64().unwrap_or(0));
             Ok::<_, CliError>(entry["versions"].as_array().cloned().unwrap_or_default())
         };
-        Ok(Self { releases: versions(NAME)?, files: versions(FILES)?, cloud })
+        Ok(Self { releases: versions(NAME)?, files: versions(FILES)?, highest, cloud })
     }
 
     pub fn versions(&self) -> BTreeSet<Version> {
@@ -73,7 +77,7 @@ impl Catalog {
             ("base", base.map(|base| base.to_string())),
         ];
         let metadata = about.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
-        let stored = self.publish((FILES, &self.files), metadata, frame, key)?;
+        let stored = self.publish(FILES, metadata, frame, key)?;
         self.files.insert(0, stored);
         Ok(())
     }
@@ -90,22 +94,24 @@ impl Catalog {
         let is_same = |newest: &Value| newest["blake3"] == Hash::of(&json).to_string() && newest["revoked"] != true;
         if !self.releases.first().is_some_and(is_same) {
             let metadata = [(VERSION_KEY.to_owned(), version.to_string())].into();
-            let stored = self.publish((NAME, &self.releases), metadata, &json, key)?;
+            let stored = self.publish(NAME, metadata, &json, key)?;
             self.releases.insert(0, stored);
         }
-        Ok(highest(&self.releases))
+        Ok(self.releases.first().and_then(|newest| newest["version"].as_u64()).unwrap_or(0))
     }
 
     fn publish(
-        &self,
-        (name, known): (&str, &[Value]),
+        &mut self,
+        name: &'static str,
         metadata: BTreeMap<String, String>,
         content: &[u8],
         key: &SecretKey,
     ) -> Result<Value, CliError> {
+        let highest = self.highest.entry(name).or_default();
+        *highest += 1;
         let manifest = Manifest {
             name: ModelName::parse(name).ok_or_else(|| CliError::internal("a reserved name is invalid"))?,
-            version: highest(known) + 1,
+            version: *highest,
             format: Format::Opaque,
             size: content.len() as u64,
             blake3: Hash::of(content),
@@ -116,10 +122,6 @@ impl Catalog {
         let envelope = manifest.sign(key).map_err(CliError::internal)?.encode();
         upload::version(&self.cloud, &manifest, &envelope, || Ok(Cursor::new(content.to_vec())))
     }
-}
-
-fn highest(entries: &[Value]) -> u64 {
-    entries.first().and_then(|newest| newest["version"].as_u64()).unwrap_or(0)
 }
 
 fn version_of(entry: &Value) -> Option<Version> {

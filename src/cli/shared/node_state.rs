@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::text::text;
+use tidegate_fleet::assignment_number::NEW_EPOCH;
 use tidegate_fleet::release;
 
 /// Returns the groups of a gateway or join token, for a table.
@@ -78,7 +79,9 @@ pub fn state(node: &Value) -> String {
     parts.extend(model_failures(&node["models"]));
     parts.extend(upgrade_progress(&node["models"]));
     parts.extend(missing_updates(node));
-    parts.extend(number_conflict(node));
+    if node["ahead"] == true {
+        parts.push(format!("has changes that this cloud does not know (after a restore, {NEW_EPOCH})"));
+    }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }
 
@@ -108,16 +111,6 @@ fn model_failures(models: &Value) -> impl Iterator<Item = String> {
             if name == release::NAME { "upgrade".to_owned() } else { format!("model {name} {}", told["version"]) };
         Some(format!("{what} {outcome}: {reason}"))
     })
-}
-
-fn number_conflict(node: &Value) -> Option<String> {
-    // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
-    let how = node["ahead"].as_str()?;
-    let taken = &node["accepted"];
-    let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
-    let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-    let remedy = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate keys bundle --help" };
-    Some(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"))
 }
 
 #[cfg(test)]

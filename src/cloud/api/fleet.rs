@@ -12,7 +12,7 @@ use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
 use crate::fleet::commands::{ActionOrder, CommandRequest};
 use crate::fleet::node_filter::{NodeFilter, NodeStateFilter};
-use crate::fleet::operator_requests::{RenumberRequest, RequestError, RolloutActionRequest, RolloutRequest};
+use crate::fleet::operator_requests::{RequestError, RolloutActionRequest, RolloutRequest};
 use crate::fleet::rollout::NodeId;
 use crate::fleet::state::is_node;
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
@@ -134,15 +134,6 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
                 if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
             control.act(id, action, &act, by).await?;
             Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": control.rollout(id, usize::MAX) }), act.reason))
-        }
-        ("POST", ["log", "raise"]) => {
-            let raise: RenumberRequest = if body.is_empty() { RenumberRequest::default() } else { parse_json(body)? };
-            let index = control.raise(raise.to, by).await?;
-            Ok(json_with_summary(
-                StatusCode::OK,
-                &json!({ "log": index }),
-                format!("assignment numbers continue above {index}"),
-            ))
         }
         ("POST", ["nodes", node, "devices", device, "commands"]) => {
             let order: CommandRequest = parse_json(body)?;

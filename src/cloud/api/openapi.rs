@@ -21,7 +21,7 @@ use crate::fleet::node_requests::{
     ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
 };
 use crate::fleet::node_view::NodeView;
-use crate::fleet::operator_requests::{RenumberRequest, RolloutActionRequest, RolloutRequest};
+use crate::fleet::operator_requests::{RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
 use crate::history::query::{Chart, DevicePage, EventPage};
 use crate::replay::{ReplayRequest, ReplayView};
@@ -77,12 +77,6 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
-    (
-        "POST /v1/log/raise",
-        "Raises future assignment numbers above a given value",
-        "RenumberRequest",
-        "200 RenumberResult",
-    ),
     ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 NodePage"),
     ("GET /v1/nodes/{node}", "Returns a gateway's reported state and assignment", "", "200 Node"),
     ("DELETE /v1/nodes/{node}", "Locks a gateway out, deletes its topics and frees its name", "", "200 NodeChange"),
@@ -215,7 +209,6 @@ untyped_bodies! {
     Health { #[schemars(extend("enum" = ["alive", "ready"]))] status: String }
     AuditActionResult { streams: u64, events: u64 }
     ReceiverList { items: Vec<crate::alerts::ReceiverView> }
-    RenumberResult { log: u64 }
     NodePage { items: Vec<NodeView>, next: Option<String> }
     JoinTokenList { items: Vec<TokenView> }
     SentCommand { id: String, #[schemars(extend("format" = "date-time"))] expires: String }
@@ -239,13 +232,13 @@ untyped_bodies! {
 
 fn schemas() -> Map<String, Value> {
     let requests: &[AddSchema] = schema_types! {
-        ActionRequest, RenumberRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
+        ActionRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
         ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
         ActionOrder, super::history::SilenceRequest,
     };
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
-        HistoryView, RenumberResult, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
+        HistoryView, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
         Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,

@@ -90,7 +90,6 @@ pub static ROUTES: &[Route] = &[
     open(OPERATOR),
     view("/v1/operator-log", &["limit"]),
     view("/v1/history", &["node", "limit"]),
-    change(Admin, "POST", "/v1/log/raise", BodyKind::Json(ACTION_BYTES_MAX)),
     // A gateway's request proves itself, with a signature.
     Route { role: Guest, ..view(join::PATH, &["bundle"]) },
     change(Guest, "POST", join::PATH, BodyKind::Json(JOIN_BYTES_MAX)),
@@ -207,7 +206,7 @@ mod tests {
             (Method::GET, "/v1/nodes/", 404),
             (Method::GET, "/v1/nodes/a/b", 404),
             (Method::GET, "/v2/nodes", 404),
-            (Method::GET, "/v1/log/raise", 405),
+            (Method::GET, "/v1/audit/close", 405),
             (Method::PUT, "/v1/rollouts", 405),
             (Method::GET, "/v1/nodes/%ff", 400),
         ] {

@@ -8,7 +8,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::gate_monitor::GateMonitor;
 use super::layers::{self, LayerChange};
-use super::number_conflicts::NumberConflict;
 use super::registry::{NEXT_S_MAX, ReportedState};
 use super::rollout::{
     Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Stack, UnixMs, Verdict,
@@ -171,9 +170,9 @@ struct ControllerMemory {
     /// When the reader of gateway reports last caught up with its Pulsar topic, or `None` while it is behind.
     reports_since: Option<Instant>,
     absent_checked_at: Option<Instant>,
-    conflicts_checked_at: Option<Instant>,
+    ahead_checked_at: Option<Instant>,
     resends: BTreeMap<NodeId, ResendState>,
-    logged_conflicts: Vec<NumberConflict>,
+    has_logged_ahead: bool,
     rejections: BTreeMap<NodeId, RejectionTracker>,
     gates: GateMonitor,
     /// Gateways that the controller has already tried to add to a running rollout. The `u64` is the gateway's
@@ -213,6 +212,14 @@ struct ResendState {
 }
 
 impl ControllerMemory {
+    fn log_ahead(&mut self, state: &ControlState, now_ms: UnixMs) {
+        let problem = state.ahead_problem(state.fleet.after(None).map(|(node, _)| node), now_ms);
+        if let Some(problem) = problem.as_ref().filter(|_| !self.has_logged_ahead) {
+            tracing::warn!("{problem}");
+        }
+        self.has_logged_ahead = problem.is_some();
+    }
+
     /// Returns whether it is time to resend an update to an online gateway that lacks it.
     ///
     /// `is_due` is `true` if the gateway has not reported a result for the update yet.
@@ -290,9 +297,9 @@ impl Control {
                 };
                 due.extend(absent(state, &times));
             }
-            if watch.conflicts_checked_at.is_none_or(|at| at.elapsed() >= ABSENT_TICK) {
-                watch.conflicts_checked_at = Some(Instant::now());
-                log_number_conflicts(state, &mut watch.logged_conflicts, now_ms);
+            if watch.ahead_checked_at.is_none_or(|at| at.elapsed() >= ABSENT_TICK) {
+                watch.ahead_checked_at = Some(Instant::now());
+                watch.log_ahead(state, now_ms);
             }
         } else {
             watch.reports_since = None;
@@ -410,14 +417,6 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
     }
     let reported = reports.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
     reported.chain(lacking.into_events()).collect()
-}
-
-fn log_number_conflicts(state: &ControlState, logged: &mut Vec<NumberConflict>, now_ms: UnixMs) {
-    let groups = state.number_conflicts(now_ms);
-    for group in groups.iter().filter(|group| !logged.contains(&group.how)) {
-        tracing::warn!(nodes = group.nodes, "{}", state.explain(group));
-    }
-    *logged = groups.iter().map(|group| group.how).collect();
 }
 
 struct AbsenceThresholds {

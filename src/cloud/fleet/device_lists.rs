@@ -1,6 +1,7 @@
 //! Stores signed device lists, and sends each gateway those that its heartbeat lacks.
 //!
 //! A list has no rollout and no trial: a blocked device must be out at once, and must never come back with a revert.
+//! Neither must it come back with a restore, so a gateway keeps a list that this cloud does not know until a new epoch.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use super::operator_requests::{RequestError, refused};
 use super::rollout::NodeId;
 use super::state::ControlState;
 use super::{Control, DOCUMENTS};
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::{Action, DeviceList, Envelope, Rejection};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -26,7 +27,9 @@ const WINDOW: usize = 32;
 #[derive(Clone, PartialEq, Eq)]
 struct Shortfall {
     owners: Vec<ListOwner>,
-    lists: Vec<(ListOwner, u64)>,
+    lists: Vec<(ListOwner, ListVersion)>,
+    /// Without the newest trust bundle, the gateway may reject a list that it accepts a moment later.
+    lacks_bundle: bool,
 }
 
 struct Attempt {
@@ -54,7 +57,7 @@ impl Control {
         self.with(|state| Some(state.documents.device_list(owner)?.envelope.encode()))
     }
 
-    async fn send_device_lists(&self, node: NodeId, Shortfall { owners, lists }: Shortfall) {
+    async fn send_device_lists(&self, node: NodeId, Shortfall { owners, lists, .. }: Shortfall) {
         let mut lists: Vec<_> = lists.iter().map(|(owner, _)| self.device_list(owner)).collect();
         // A gateway that has only left a group needs the owners alone.
         lists.resize(lists.len().max(1), None);
@@ -76,17 +79,32 @@ impl ControlState {
 
     /// Returns whether the last heartbeat of `node` shows other device lists than it should have.
     pub fn lacks_device_lists(&self, node: &NodeId) -> bool {
-        self.shortfall(node).is_some()
+        self.shortfall(node).is_some() || !self.unknown_device_lists(node).is_empty()
+    }
+
+    /// Returns the owners for which `node` reports a list that this cloud has lost or never had.
+    pub fn unknown_device_lists(&self, node: &NodeId) -> Vec<ListOwner> {
+        let Some(health) = self.fleet.get(node).and_then(|seen| seen.health.as_ref()) else { return Vec::new() };
+        let is_unknown = |owner: &ListOwner| {
+            let stored = self.documents.device_list(owner);
+            health.device_lists.get(owner).is_some_and(|has| stored.is_none_or(|stored| stored.conflicts_with(*has)))
+        };
+        self.list_owners(node).into_iter().filter(is_unknown).collect()
     }
 
     fn shortfall(&self, node: &NodeId) -> Option<Shortfall> {
-        let (has, owners) = (&self.fleet.get(node)?.health.as_ref()?.device_lists, self.list_owners(node));
+        let seen = self.fleet.get(node)?;
+        let (has, owners) = (&seen.health.as_ref()?.device_lists, self.list_owners(node));
         let newer = |owner: &ListOwner| {
-            let version = self.documents.device_list(owner)?.version;
-            has.get(owner).is_none_or(|has| *has < version).then(|| (owner.clone(), version))
+            let stored = self.documents.device_list(owner)?;
+            let is_due = has.get(owner).is_none_or(|has| *has != stored.version && !stored.conflicts_with(*has));
+            is_due.then(|| (owner.clone(), stored.version))
         };
         let lists: Vec<_> = owners.iter().filter_map(newer).collect();
-        (!lists.is_empty() || has.keys().any(|owner| !owners.contains(owner))).then_some(Shortfall { owners, lists })
+        if lists.is_empty() && has.keys().all(|owner| owners.contains(owner)) {
+            return None;
+        }
+        Some(Shortfall { owners, lists, lacks_bundle: self.lacks_trust_bundle(seen) })
     }
 }
 
@@ -109,7 +127,9 @@ pub async fn run(control: Control, stop: CancellationToken) {
                 let is_present = state.fleet.get(node).is_some_and(|seen| seen.is_present(now_ms, present_ms));
                 let Some(shortfall) = state.shortfall(node).filter(|_| is_leader && is_present) else { return false };
                 let is_on_its_way = attempt.sent.as_ref().is_some_and(|sent| {
-                    sent.owners == shortfall.owners && shortfall.lists.iter().all(|list| sent.lists.contains(list))
+                    sent.owners == shortfall.owners
+                        && sent.lacks_bundle == shortfall.lacks_bundle
+                        && shortfall.lists.iter().all(|list| sent.lists.contains(list))
                 });
                 if !is_on_its_way || now >= attempt.again_at {
                     let delay = if is_on_its_way { (attempt.delay * 2).min(RESEND_DELAY_MAX) } else { RESEND_DELAY };

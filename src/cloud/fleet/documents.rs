@@ -7,7 +7,8 @@ use crate::topics::EntryId;
 use tidegate_common::event::Timestamp;
 use tidegate_config::layers::{LayerDocument, Scope};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
+use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{
     DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustBundle, TrustStore, VerifiedPayload,
 };
@@ -22,6 +23,10 @@ pub const CACHED_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of configuration documents in the index (about 300 bytes each), enough for one change per hour for a
 /// year. Beyond it, the oldest unused documents are dropped.
 pub const KNOWN_MAX: usize = 10_000;
+
+/// Maximum number of earlier versions that are remembered for each device list. A gateway with an older one gets the
+/// newest, whatever its content.
+const EARLIER_LISTS_MAX: usize = 1024;
 
 /// Metadata of a stored configuration document.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,8 +78,19 @@ pub struct Documents {
 
 /// The newest device list of one owner.
 pub struct StoredList {
-    pub version: u64,
+    pub version: ListVersion,
     pub envelope: Envelope,
+    signer: KeyId,
+    /// The versions before it in the same epoch, oldest first.
+    earlier: VecDeque<ListVersion>,
+}
+
+impl StoredList {
+    /// Returns whether `reported` has changes that this list may lack, and no new epoch has begun between them.
+    pub fn conflicts_with(&self, reported: ListVersion) -> bool {
+        let differs = |own: &ListVersion| own.number() == reported.number() && own.digest != reported.digest;
+        reported != self.version && (reported.number() >= self.version.number() || self.earlier.iter().any(differs))
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -111,9 +127,9 @@ impl Documents {
         let envelope = Envelope::decode(bytes)
             .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;
         if envelope.kind() == Some(PayloadKind::DeviceList) {
-            let list = DeviceList::of(&self.verify_stored(&envelope, PayloadKind::DeviceList)?)?;
-            let DeviceList { owner, version, .. } = self.check_newer(list, &envelope)?;
-            self.device_lists.insert(owner, StoredList { version, envelope });
+            let verified = self.verify_stored(&envelope, PayloadKind::DeviceList)?;
+            let list = self.check_newer(DeviceList::of(&verified)?, &envelope)?;
+            self.store_list(list, verified.signer(), envelope);
             return Ok(DocumentUpdate::DeviceList);
         }
         let verified = self.verify_stored(&envelope, PayloadKind::Config)?;
@@ -143,8 +159,7 @@ impl Documents {
 
     /// Verifies a device list, and that it is newer than the stored one. Of two concurrent changes, the first wins.
     pub fn check_device_list(&self, envelope: &Envelope) -> Result<DeviceList, Rejection> {
-        let list = DeviceList::of(&self.trust.verify(envelope.clone(), PayloadKind::DeviceList)?)?;
-        self.check_newer(list, envelope)
+        self.check_newer(DeviceList::verify(envelope.clone(), &self.trust)?, envelope)
     }
 
     fn verify_stored(&self, envelope: &Envelope, kind: PayloadKind) -> Result<VerifiedPayload, Rejection> {
@@ -152,13 +167,27 @@ impl Documents {
         current.or_else(|why| self.former.verify(envelope.clone(), kind).map_err(|_| why))
     }
 
+    /// Checks that `list` may replace the stored one. A list of a revoked key keeps none out, whatever its numbers.
     fn check_newer(&self, list: DeviceList, envelope: &Envelope) -> Result<DeviceList, Rejection> {
-        match self.device_lists.get(&list.owner) {
-            Some(stored) if stored.version >= list.version && stored.envelope != *envelope => {
-                Err(Rejection::DeviceListOlder { version: list.version, accepted: stored.version })
+        let version = list.list_version().number();
+        match self.device_lists.get(&list.owner).filter(|stored| !self.trust.is_revoked(stored.signer)) {
+            Some(stored) if stored.version.number() >= version && stored.envelope != *envelope => {
+                Err(Rejection::DeviceListOlder { version, accepted: stored.version.number() })
             }
             _ => Ok(list),
         }
+    }
+
+    fn store_list(&mut self, list: DeviceList, signer: KeyId, envelope: Envelope) {
+        let version = list.list_version();
+        let mut earlier = VecDeque::new();
+        if let Some(before) = self.device_lists.remove(&list.owner) {
+            earlier = before.earlier;
+            earlier.push_back(before.version);
+        }
+        earlier.retain(|old| old.epoch == version.epoch && old.version < version.version);
+        earlier.drain(..earlier.len().saturating_sub(EARLIER_LISTS_MAX));
+        self.device_lists.insert(list.owner, StoredList { version, envelope, signer, earlier });
     }
 
     pub fn device_list(&self, owner: &ListOwner) -> Option<&StoredList> {
@@ -215,9 +244,11 @@ impl Documents {
         self.order.iter().rev().filter_map(|sha256| self.known.get(sha256))
     }
 
-    /// Returns the highest document version, or 0 if there are no documents.
+    /// Returns the highest document version, or 0 if there are no documents. A revoked key cannot use the versions up.
     pub fn version_max(&self) -> u64 {
-        self.known.values().map(|known| known.version).max().unwrap_or(0)
+        let counts =
+            |known: &&DocumentInfo| known.version <= COUNTED_VERSION_MAX || !self.trust.is_revoked(known.signer);
+        self.known.values().filter(counts).map(|known| known.version).max().unwrap_or(0)
     }
 
     pub fn trust(&self) -> &TrustStore {
@@ -281,6 +312,22 @@ mod tests {
         assert!(documents.trust().is_revoked(key(1).public().id()));
         assert!(documents.apply(signed(text, 2).as_bytes(), at(1)).is_ok());
         assert!(matches!(documents.apply(signed(text, 7).as_bytes(), at(2)), Err(Rejection::UnknownKey { .. })));
+    }
+
+    #[test]
+    fn numbers_of_a_revoked_key_keep_nothing_out() {
+        const LAST: u64 = (1 << 53) - 1;
+        let mut documents = trusting(1, 9);
+        let empty = DeviceList::empty(ListOwner::Group("a".into()));
+        let stolen = DeviceList { epoch: LAST, version: LAST, ..empty.clone() }.to_envelope().signed_by(&key(1));
+        assert_eq!(documents.check_device_list(&stolen).unwrap_err().code(), "epoch-unknown");
+        documents.apply(stolen.encode().as_bytes(), at(0)).unwrap();
+        documents.apply(signed("[document]\nversion = 4\n", 1).as_bytes(), at(1)).unwrap();
+        documents.apply(signed(&format!("[document]\nversion = {LAST}\n"), 1).as_bytes(), at(2)).unwrap();
+        documents.set_bundle(&TrustBundle { revoked: vec![key(1).public().clone()], ..TrustBundle::example() });
+        let own = empty.next(0).to_envelope().signed_by(&key(2));
+        assert_eq!(documents.apply(own.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList));
+        assert_eq!(documents.version_max(), 4);
     }
 
     #[test]

@@ -232,7 +232,6 @@ impl HistoryEntry {
             EventKind::Assigned { .. } => name("assigned", None),
             EventKind::Labeled { .. } => name("labeled", None),
             EventKind::ModelAssigned { .. } => name("assigned-model", None),
-            EventKind::Raised { .. } => name("raised", None),
         }
         match what {
             EventKind::Created { target, model: None, reason, .. } => {

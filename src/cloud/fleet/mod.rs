@@ -24,6 +24,7 @@
 //! - Reports are read only after the rollout log and the keys, and no body is read before its sender is authenticated.
 //!   The leader acts on reports only after it has read them all.
 
+mod ahead;
 mod answers;
 mod bundles;
 pub(crate) mod commands;
@@ -45,7 +46,6 @@ pub mod models;
 pub(crate) mod node_filter;
 pub(crate) mod node_requests;
 pub mod node_view;
-pub mod number_conflicts;
 pub(crate) mod operator_requests;
 mod permissions;
 pub mod policy;

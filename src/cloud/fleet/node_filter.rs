@@ -58,7 +58,7 @@ impl NodeFilter {
                             .is_some_and(|gateway| gateway.needs_approval() || gateway.clones() > 0)
                         || state.keys.conflict(node).is_some()
                         || seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms))
-                        || state.number_conflict(node, now_ms).is_some()
+                        || state.is_ahead(node, now_ms)
                 }
             })
     }

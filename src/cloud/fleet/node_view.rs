@@ -7,7 +7,6 @@ use serde::Serialize;
 use super::Control;
 use super::membership::record::token_id;
 use super::membership::{Gateway, Machine, Standing};
-use super::number_conflicts::NumberConflict;
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
 use super::rollout::{Assignment, NodeId};
 use super::state::{ControlState, target};
@@ -54,6 +53,8 @@ pub struct NodeView {
     clock_offset_ms: Option<i64>,
     /// Whether the gateway has not confirmed the newest device lists yet.
     lacks_device_lists: bool,
+    /// The owners of the gateway's device lists that this cloud does not know. It replaces them only in a new epoch.
+    unknown_device_lists: Vec<String>,
     /// Whether the gateway last reported another trust bundle than the cloud has.
     lacks_trust_bundle: bool,
     /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
@@ -78,9 +79,8 @@ pub struct NodeView {
     key_conflict: Option<KeyConflictView>,
     /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
     accepted: Option<AssignmentNumber>,
-    /// Set if the gateway rejects updates as outdated. This happens when it has seen a higher update number than this
-    /// cloud has issued.
-    ahead: Option<NumberConflict>,
+    /// Whether the gateway reports an assignment or a device list that this cloud does not know, as after a restore.
+    ahead: bool,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
@@ -246,6 +246,7 @@ impl NodeView {
             health: seen.and_then(|seen| seen.health.clone()),
             clock_offset_ms: seen.and_then(|seen| seen.clock_offset_ms),
             lacks_device_lists: state.lacks_device_lists(node),
+            unknown_device_lists: state.unknown_device_lists(node).iter().map(ToString::to_string).collect(),
             lacks_trust_bundle: seen.is_some_and(|seen| state.lacks_trust_bundle(seen)),
             committed: seen.map(|seen| running(&seen.committed)),
             trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),
@@ -280,7 +281,7 @@ impl NodeView {
             duplicate_identity,
             key_conflict,
             accepted,
-            ahead: state.number_conflict(node, now_ms).map(|(how, _)| how),
+            ahead: state.is_ahead(node, now_ms),
         }
     }
 }

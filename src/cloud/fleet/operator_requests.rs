@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::number_conflicts::NumberConflict;
 use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use super::state::{is_node, target};
 use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
@@ -154,16 +153,6 @@ pub struct RolloutActionRequest {
     /// For the `close` action: the groups whose future members should not receive the rollout. Empty means all
     /// gateways.
     pub groups: Vec<String>,
-}
-
-/// Request body of `POST /v1/log/raise`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct RenumberRequest {
-    /// Future updates to gateways get serial numbers above this value. Defaults to the highest number that any gateway
-    /// reports having accepted.
-    pub to: Option<u64>,
 }
 
 /// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
@@ -420,30 +409,6 @@ impl Control {
             Ok(()) | Err(EventRejection::Stage(_)) => Ok(()),
             Err(void) => Err(rejection_error(void)),
         }
-    }
-
-    /// Raises the serial numbers of future updates above `to`, so that gateways stop rejecting them as outdated.
-    ///
-    /// `to` defaults to the highest number that any gateway reports. Returns the new index of the rollout log.
-    pub async fn raise(&self, to: Option<u64>, by: &str) -> Result<u64, RequestError> {
-        self.require_read(LOG, "the rollout log")?;
-        let to = match to {
-            Some(to) => to,
-            None => {
-                self.require_read(REPORTS, "the reports topic")?;
-                let groups = self.with(|state| state.number_conflicts(self.now_ms()));
-                let above = groups.iter().find(|group| group.how == NumberConflict::Log).map(|group| group.highest.n);
-                above.ok_or_else(|| {
-                    let others = groups.iter().map(|group| self.with(|state| state.explain(group)));
-                    let nobody = "no gateway reports an assignment number that raising would fix".to_owned();
-                    RequestError::Conflict(std::iter::once(nobody).chain(others).collect::<Vec<_>>().join("\n"))
-                })?
-            }
-        };
-        let what = EventKind::Raised { index: to };
-        what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
-        self.append_as_operator(by, what).await?.map_err(rejection_error)?;
-        Ok(self.with(|state| state.rollouts.index()))
     }
 
     pub(super) async fn append_as_operator(

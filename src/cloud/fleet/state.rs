@@ -96,7 +96,7 @@ impl ControlState {
         let nothing = Event {
             at_ms: 0,
             by: Author::Operator { name: "unreadable".to_owned() },
-            what: EventKind::Raised { index: 0 },
+            what: EventKind::Reported { reports: Vec::new() },
         };
         let result = self.rollouts.apply(&nothing);
         self.history.apply(&nothing, &result, &self.rollouts);

@@ -8,7 +8,6 @@ use super::gate_monitor::measurements;
 use super::history::{Change, HistoryEntry};
 use super::node_filter::NodeFilter;
 use super::node_view::{NodeView, current_rejection};
-use super::number_conflicts::ConflictGroup;
 use super::registry::{ReportedModel, ReportedState};
 use super::rollout::{Audience, NodeId, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict};
 use super::state::{ControlState, artifact};
@@ -241,9 +240,6 @@ pub struct StatusView {
     /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,
     bundle_epoch: u64,
-    /// Gateways that reject updates as outdated, because they have seen a higher update number than this cloud has
-    /// issued.
-    ahead: Vec<ConflictGroup>,
     /// Number of gateways that have not yet been sent their current configuration assignment.
     to_send: usize,
     problems: Vec<String>,
@@ -337,7 +333,7 @@ impl Control {
             };
             let silent = || state.rollouts.pending_nodes(&id);
             let shown = shown.min(WAITING_SHOWN);
-            let mut problems = state.explain_all(silent().take(shown), now);
+            let mut problems = Vec::from_iter(state.ahead_problem(silent().take(shown), now));
             if shown > 0 {
                 problems.extend(
                     state.rejected_in_rollout(&id, Timestamp::from_unix_ms(i64::try_from(now).unwrap_or(i64::MAX))),
@@ -395,7 +391,8 @@ impl Control {
         let shared = self.lock();
         let (epoch, lead) = shared.state.rollouts.leader();
         let is_read = shared.topics.iter().all(|topic| topic.is_read);
-        let ahead = if is_read { shared.state.number_conflicts(now) } else { Vec::new() };
+        let nodes = shared.state.fleet.after(None).map(|(node, _)| node);
+        let ahead = if is_read { shared.state.ahead_problem(nodes, now) } else { None };
         let problems = shared.topics.iter().filter_map(|topic| topic.problem.clone());
         let problems = problems.chain(
             [&shared.election_problem, &shared.cleanup_problem, &shared.state.newer_record]
@@ -419,8 +416,7 @@ impl Control {
             to_send: shared.state.to_send.len(),
             log_id: shared.state.rollouts.log().map(str::to_owned),
             bundle_epoch: shared.state.documents.trust().epoch(),
-            problems: problems.chain(ahead.iter().map(|group| shared.state.explain(group))).collect(),
-            ahead,
+            problems: problems.chain(ahead).collect(),
             reading: !is_read,
         }
     }

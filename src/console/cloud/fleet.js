@@ -34,7 +34,7 @@ export function configuration(n) {
     failed && h("div", {}, state("bad", n.decided.outcome), `: ${n.decided.reason}`),
     n.refused && h("div", {}, state("bad", "rejected"), `: ${n.refused.reason}`),
     n.lacks_trust_bundle && h("div", {}, state("warn", "lacks the newest trust bundle")),
-    n.ahead && h("div", {}, state("bad", "assignment number is ahead of the log")),
+    n.ahead && h("div", {}, state("bad", "has changes that this cloud does not know")),
     n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
     n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another node.hardware_id`),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),

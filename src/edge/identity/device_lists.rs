@@ -27,7 +27,8 @@ pub struct DeviceLists {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredList {
-    version: u64,
+    #[serde(flatten)]
+    id: ListId,
     /// In the format of the devices file.
     devices: String,
     applies: bool,
@@ -36,8 +37,17 @@ struct StoredList {
 /// A list whose signature the caller has verified.
 pub struct NewList {
     pub owner: String,
-    pub version: u64,
+    pub id: ListId,
     pub devices: String,
+}
+
+/// A list is newer if its epoch is higher, or else its version. The digest is only reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListId {
+    pub epoch: u64,
+    pub version: u64,
+    pub digest: u32,
 }
 
 impl DeviceLists {
@@ -49,8 +59,8 @@ impl DeviceLists {
     }
 
     /// Returns the version of each list that applies.
-    pub fn versions(&self) -> Vec<(String, u64)> {
-        self.lock().iter().filter(|(_, list)| list.applies).map(|(owner, list)| (owner.clone(), list.version)).collect()
+    pub fn versions(&self) -> Vec<(String, ListId)> {
+        self.lock().iter().filter(|(_, list)| list.applies).map(|(owner, list)| (owner.clone(), list.id)).collect()
     }
 
     /// Makes the lists of `owners` the ones that apply, and stores `new`. Returns whether anything changed. Blocks on
@@ -58,21 +68,21 @@ impl DeviceLists {
     pub fn update(&self, owners: &[String], new: Option<NewList>) -> Result<bool, String> {
         let before = self.lock().clone();
         let mut lists = before.clone();
-        if let Some(NewList { owner, version, devices }) = new {
+        if let Some(NewList { owner, id, devices }) = new {
             if !owners.contains(&owner) {
                 return Err(format!("the device list of {owner} is not for this gateway"));
             }
             devices_file::parse(&owner, &devices).map_err(|e| e.to_string())?;
-            if let Some(old) = lists
-                .get(&owner)
-                .filter(|old| version < old.version || version == old.version && devices != old.devices)
+            if let Some(old) = lists.get(&owner)
+                && (id.epoch, id.version) <= (old.id.epoch, old.id.version)
+                && (id, &devices) != (old.id, &old.devices)
             {
                 return Err(format!(
-                    "device list {version} of {owner} is not newer than the accepted list {}",
-                    old.version
+                    "device list {} of {owner} is not newer than the accepted list {}",
+                    id.version, old.id.version
                 ));
             }
-            lists.insert(owner, StoredList { version, devices, applies: true });
+            lists.insert(owner, StoredList { id, devices, applies: true });
         }
         lists.iter_mut().for_each(|(owner, list)| list.applies = owners.contains(owner));
         if lists == before {
@@ -122,7 +132,8 @@ mod tests {
 
     fn list(owner: &str, version: u64, devices: &[(&str, bool)]) -> Option<NewList> {
         let entry = |(name, disabled): &(&str, bool)| format!("[[device]]\nname = \"{name}\"\ndisabled = {disabled}\n");
-        Some(NewList { owner: owner.into(), version, devices: devices.iter().map(entry).collect() })
+        let id = ListId { version, ..ListId::default() };
+        Some(NewList { owner: owner.into(), id, devices: devices.iter().map(entry).collect() })
     }
 
     fn admitted(lists: &DeviceLists) -> Vec<String> {
@@ -144,7 +155,18 @@ mod tests {
             );
         }
         assert_eq!(lists.update(&owners, list("group:a", 2, &[("pump", true)])), Ok(true));
-        assert_eq!(lists.versions(), [("group:a".to_owned(), 2)]);
+        assert_eq!(lists.versions(), [("group:a".to_owned(), ListId { version: 2, ..ListId::default() })]);
+    }
+
+    #[test]
+    fn list_of_a_new_epoch_replaces_any_version_for_good() {
+        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned()]);
+        let stolen = || list("group:a", (1 << 53) - 1, &[("thief", false)]);
+        lists.update(&owners, stolen()).unwrap();
+        let id = ListId { epoch: 7, version: 1, digest: 0 };
+        lists.update(&owners, list("group:a", 1, &[]).map(|list| NewList { id, ..list })).unwrap();
+        assert!(lists.update(&owners, stolen()).is_err());
+        assert_eq!(admitted(&lists), ["blocked", "local"]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use serde::Serialize;
 
 use super::authenticator::{AuthSnapshot, Authenticator};
-use super::device_lists::NewList;
+use super::device_lists::{ListId, NewList};
 use super::devices_file::DevicesError;
 use super::devices_file_guard::{DevicesFileGuard, LoadedDevices};
 use super::directory::{DeviceEntry, Directory};
@@ -129,7 +129,7 @@ impl Authenticator {
     }
 
     /// Returns the version of each device list from the center that applies.
-    pub fn device_lists(&self) -> Vec<(String, u64)> {
+    pub fn device_lists(&self) -> Vec<(String, ListId)> {
         self.0.devices_file_guard.lists.versions()
     }
 

@@ -110,9 +110,10 @@ fn gateway_keeps_asking_the_addresses_of_the_spare_root() {
     assert_eq!(state.spare_addresses("thief-9:443"), ["first:443"]);
     let mut unusable = bundle(10, "x:1");
     unusable.broker.tenant = "a/b".to_owned();
-    assert!(state.accept_bundles(&signed(&unusable, 1), None).is_err() && state.bundle_version() == "9");
+    assert!(state.accept_bundles(&signed(&unusable, 1), None).is_err() && state.bundle_version().starts_with("9-"));
     state.accept_bundles(&signed(&TrustBundle { spare_version: 1, ..bundle(9, "first:443") }, 2), None).unwrap();
-    assert_eq!((&*state.bundle_version(), &*state.addresses()[0]), ("1.9", "first:443"));
+    assert!(state.bundle_version().starts_with("1.9-"));
+    assert_eq!(state.addresses()[0], "first:443");
 }
 
 #[test]

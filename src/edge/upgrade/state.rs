@@ -9,6 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::release::Version;
@@ -26,7 +27,7 @@ pub struct UpgradeState {
     pub installed: Option<Version>,
     pub committed: Option<Program>,
     pub previous: Option<Program>,
-    /// The highest [`Program::number`] that was ever committed.
+    /// The highest [`Program::number`] that was ever committed, up to [`COUNTED_VERSION_MAX`].
     pub number_max: u64,
     /// Starts since a program last ran well.
     pub failed_starts: u32,
@@ -126,7 +127,9 @@ impl UpgradeState {
             self.previous = self.committed;
         }
         (self.committed, self.candidate, self.failed_starts) = (Some(program), None, 0);
-        self.number_max = self.number_max.max(program.number);
+        if program.number <= COUNTED_VERSION_MAX {
+            self.number_max = self.number_max.max(program.number);
+        }
     }
 
     /// Returns the hashes of the files that are still needed.

@@ -141,7 +141,7 @@ fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),
         Ordering::Less => Err(Rejection::EpochClosed { number, epoch }),
-        Ordering::Greater => Err(Rejection::EpochUnknown { number, epoch }),
+        Ordering::Greater => Err(Rejection::EpochUnknown { what: PayloadKind::Assignment, number, epoch }),
     }
 }
 

@@ -15,6 +15,8 @@ use super::json;
 use super::keys::PublicKey;
 use super::rejection::Rejection;
 use crate::assignment_number::is_zero;
+use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::hex::to_hex;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum size of a bundle's JSON in bytes. One with two CAs takes about 2 KB.
@@ -100,12 +102,18 @@ impl TrustBundle {
         self.cas.first().map_or(Fingerprint::NO_CA, CaCertificate::fingerprint)
     }
 
-    /// Returns the text by which gateways and the cloud compare their bundles. `version` is not enough for that,
-    /// because a thief of the everyday root can copy it from a bundle of the spare root.
+    /// Returns the text by which gateways and the cloud compare their bundles: the versions and a short digest. A
+    /// restored server or a thief can sign other content with the same versions.
     pub fn full_version(&self) -> String {
+        // A field that a later release adds must stay out, because earlier gateways do not know it.
+        let broker = (&self.broker.pulsar, &self.broker.tenant, &self.broker.standby, &self.broker.cas);
+        let keys = (&self.root_keys, &self.artifact_keys, &self.controller_keys, &self.release_keys, &self.revoked);
+        let content = (self.epoch, &self.addresses, &self.spare_addresses, &self.cas, broker, keys);
+        // Serializing strings and numbers cannot fail.
+        let digest = to_hex(&sha256(&serde_json::to_vec(&content).unwrap_or_default())[..4]);
         match self.spare_version {
-            0 => self.version.to_string(),
-            spare => format!("{spare}.{}", self.version),
+            0 => format!("{}-{digest}", self.version),
+            spare => format!("{spare}.{}-{digest}", self.version),
         }
     }
 

@@ -11,6 +11,10 @@ use tidegate_config::overlay::VERSION_MAX;
 /// Maximum number of models per node. Each uses disk space and adds an entry to every report.
 pub const MODELS_MAX: usize = 16;
 
+/// The highest version of a model, release or document that may force later ones above it. A thief who signs a higher
+/// one takes only that number, and one who signs this one leaves half of all numbers.
+pub const COUNTED_VERSION_MAX: u64 = VERSION_MAX / 2;
+
 /// Maximum length of a model name in bytes. The name appears in topic and directory names.
 pub const NAME_BYTES_MAX: usize = 64;
 

@@ -4,7 +4,7 @@ use super::digest::Sha256Digest;
 use super::envelope::PayloadKind;
 use super::keys::KeyId;
 use super::role::Role;
-use crate::assignment_number::AssignmentNumber;
+use crate::assignment_number::{AssignmentNumber, NEW_EPOCH};
 use tidegate_common::event::time::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,26 +47,20 @@ pub enum Rejection {
     ForeignNode { what: PayloadKind, for_node: String, this_node: String },
     #[error("configuration assignment {number} was already accepted; no action is needed")]
     Replayed { number: AssignmentNumber },
-    #[error(
-        "configuration assignment {number} is older than the accepted assignment {accepted}; create a new one with a \
-         higher number"
-    )]
+    #[error("assignment {number} is older than the accepted assignment {accepted}; after a restore, {NEW_EPOCH}")]
     Older { number: AssignmentNumber, accepted: AssignmentNumber },
-    #[error(
-        "configuration assignment {number} differs from the accepted assignment with the same number; create a new \
-         one with a higher number"
-    )]
+    #[error("assignment {number} differs from the accepted one with the same number; after a restore, {NEW_EPOCH}")]
     NumberReused { number: AssignmentNumber },
     #[error(
         "assignment {number} is from an earlier epoch than the gateway's trust bundle (epoch {epoch}); if this lasts, \
-         run \"tidegate keys bundle --epoch {epoch}\""
+         {NEW_EPOCH}"
     )]
     EpochClosed { number: AssignmentNumber, epoch: u64 },
     #[error(
-        "assignment {number} is from a later epoch than the gateway's trust bundle (epoch {epoch}); the gateway reads \
-         it again when it has the newest bundle"
+        "{what} {number} is from a later epoch than the trust bundle (epoch {epoch}); it is accepted once the newest \
+         bundle has arrived"
     )]
-    EpochUnknown { number: AssignmentNumber, epoch: u64 },
+    EpochUnknown { what: PayloadKind, number: AssignmentNumber, epoch: u64 },
     #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
     Expired { what: PayloadKind, expires_at: Timestamp, now: Timestamp },
     #[error("the message assigns configuration version {version} but does not include that document; push it again")]
@@ -83,13 +77,16 @@ pub enum Rejection {
     Document { why: String },
     #[error(
         "trust bundle {version} does not follow the accepted bundle {accepted}, as after a restore of the server; sign \
-         a new one with \"tidegate keys bundle\", if necessary with the spare root key"
+         new ones with \"tidegate keys bundle\" and the spare root key until one is accepted"
     )]
     BundleOlder { version: u64, accepted: u64 },
     #[error("trust bundle {version} {change}, which only the spare root key may do; sign it with that key")]
     BundleNeedsSpare { version: u64, change: &'static str },
-    #[error("device list {version} is not newer than the accepted list {accepted}; repeat the change")]
-    DeviceListOlder { version: u64, accepted: u64 },
+    #[error(
+        "device list {version} is not newer than the accepted list {accepted}; repeat the change, and if that fails, \
+         {NEW_EPOCH}"
+    )]
+    DeviceListOlder { version: AssignmentNumber, accepted: AssignmentNumber },
 }
 
 impl Rejection {

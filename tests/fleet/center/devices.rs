@@ -22,9 +22,9 @@ fn devices_are_added_and_blocked_from_the_center() {
     site.wait_node("gw-1", |node| node["present"] == false);
     site.fails("devices disable pump --node gw-1 --wait", 0, "offline");
     site.gateways[1].start_again();
-    site.wait_node("gw-1", |node| node["health"]["device_lists"]["node:gw-1"] == 1);
+    site.wait_node("gw-1", |node| node["health"]["device_lists"]["node:gw-1"]["version"] == 1);
     site.add(Gateway::builder(), "--group plant", "");
-    site.wait_node("gw-2", |node| node["health"]["device_lists"]["group:plant"] == 1 && node["health"].is_object());
+    site.wait_node("gw-2", |node| node["health"]["device_lists"]["group:plant"]["version"] == 1);
     assert_eq!(statuses(&site), [202, 401, 202]);
     let listed = site.ok("devices list --node gw-1");
     assert!(listed.contains("enabled") && listed.contains("disabled"), "{listed}");

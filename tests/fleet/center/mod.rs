@@ -8,6 +8,7 @@ mod modbus;
 mod recovery;
 mod trust;
 mod upgrades;
+mod versions;
 
 use std::fs;
 use std::time::Duration;

@@ -17,6 +17,8 @@ use tidegate_pulsar::names;
 /// Seed of the key that replaces the controller key.
 const NEXT: u8 = 12;
 
+const NEW_EPOCH: &str = "tidegate keys rotate controller";
+
 /// Timeout for stopping a cloud process.
 const STOP: Duration = Duration::from_secs(60);
 
@@ -35,6 +37,15 @@ fn problem(site: &Site, words: &str) -> String {
     of(&site.wait(0, "/v1/status", |status| of(status).is_some())).unwrap()
 }
 
+fn start_epoch(site: &mut Site) {
+    write_key(&site.path("controller.key"), NEXT);
+    assert!(site.sign_bundle(&[]).contains("Restart every cloud process"));
+    problem(site, "the controller key of this process");
+    site.clouds[0].terminate(STOP);
+    site.clouds[0].restart();
+    site.wait_ready(0);
+}
+
 fn runs(site: &Site, version: u64) -> Value {
     site.wait(0, "/v1/nodes/press-7", |node| {
         node["committed"]["version"] == json!(version) && node["assignment"]["outstanding"] == false
@@ -42,7 +53,7 @@ fn runs(site: &Site, version: u64) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_lost() {
+async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let mut site = start_site("numbers-log", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
@@ -51,8 +62,6 @@ async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_los
         let (code, out, err) = push(&site, &format!("[http]\nmax_batch = {batch}\n"), &["--wait"]);
         assert_eq!(code, 0, "{out}{err}");
     }
-    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
-    assert!(code == 64 && err.contains("no gateway reports"), "{out}{err}");
     let begun = site.get(0, "/v1/status")["control"]["log_id"].clone();
     assert!(begun.is_string(), "{begun}");
 
@@ -66,20 +75,17 @@ async fn raise_numbers_command_unblocks_config_push_after_rollout_history_is_los
     assert_eq!(code, 0, "{out}{err}");
     assert_ne!(site.get(0, "/v1/status")["control"]["log_id"], begun, "another log");
 
-    let text = problem(&site, "tidegate rollout raise-numbers --to ");
-    assert!(text.contains("gateway press-7 reports having accepted assignments up to"), "{text}");
-    site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains("tidegate rollout raise-numbers --to "));
+    let text = problem(&site, NEW_EPOCH);
+    assert!(text.contains("gateway press-7 reports an assignment"), "{text}");
+    site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains(NEW_EPOCH));
     let (_, out, _) = site.cli(0, &["nodes"]);
-    assert!(out.contains("which this cloud never issued (see tidegate rollout raise-numbers"), "{out}");
+    assert!(out.contains(NEW_EPOCH), "{out}");
     let node = site.get(0, "/v1/nodes/press-7");
-    assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!("log"), &json!(2)), "{node:#}");
+    assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!(true), &json!(2)), "{node:#}");
 
-    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers", "--to", &(NUMBER_MAX - 1).to_string()]);
-    assert!(code == 64 && err.contains("bundle with a higher epoch"), "{out}{err}");
-    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
-    assert!(code == 0 && out.contains("numbers now continue above"), "{out}{err}");
+    start_epoch(&mut site);
     let node = runs(&site, 3);
-    assert_eq!(node["ahead"], json!(null), "{node:#}");
+    assert_eq!(node["ahead"], false, "{node:#}");
     assert_eq!(site.get(0, "/v1/status")["control"]["problems"], json!([]));
 }
 
@@ -110,21 +116,14 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     let pulsar = client(&site.broker.service_url()).await;
     let topic = names::Shard::FIRST.inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;
-    let text = problem(&site, "which no rollout log can reach");
-    assert!(text.contains("tidegate keys bundle --epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
-    assert_eq!(site.cli(0, &["rollout", "raise-numbers"]).0, 64);
+    problem(&site, NEW_EPOCH);
 
-    write_key(&site.path("controller.key"), NEXT);
-    assert!(site.sign_bundle(&[]).contains("Restart every cloud process"));
-    problem(&site, "the controller key of this process");
-    site.clouds[0].terminate(STOP);
-    site.clouds[0].restart();
-    site.wait_ready(0);
+    start_epoch(&mut site);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     let node = runs(&site, 2);
     let epoch = &node["accepted"]["epoch"];
-    assert!(epoch.as_u64() > Some(0) && node["ahead"].is_null(), "{node:#}");
+    assert!(epoch.as_u64() > Some(0) && node["ahead"] == false, "{node:#}");
     let status = site.get(0, "/v1/status")["control"].clone();
     assert_eq!((&status["bundle_epoch"], &status["problems"]), (epoch, &json!([])), "{status:#}");
 }

@@ -2,12 +2,14 @@
 //! catalog. [pure]
 //!
 //! A version is appended only after its whole pack is stored, so every listed version can be fetched. Topic order
-//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones.
+//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones. A number above
+//! [`COUNTED_VERSION_MAX`] must only be free, so that the thief of a key cannot use the numbers up.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{Envelope, Sha256Digest};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Manifest, ModelName};
@@ -94,8 +96,15 @@ pub enum CatalogRejection {
 
 #[derive(Debug, Default)]
 struct Model {
+    /// New versions must be above this number. The one after it is free.
     highest: u64,
     versions: VecDeque<Version>,
+}
+
+impl Model {
+    fn has(&self, version: u64) -> bool {
+        self.versions.iter().any(|known| known.manifest.version == version)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -114,11 +123,16 @@ impl Catalog {
         let digest = Sha256Digest::of(envelope.unverified_payload());
         self.check_next(&manifest.name, manifest.version)?;
         let model = self.models.entry(manifest.name.clone()).or_default();
-        model.highest = manifest.version;
+        if manifest.version <= COUNTED_VERSION_MAX {
+            model.highest = manifest.version;
+        }
         if model.versions.len() >= VERSIONS_MAX {
             model.versions.pop_front();
         }
         model.versions.push_back(Version { manifest, self_test_rows, digest, signer, by, at_ms, pack });
+        while model.has(model.highest + 1) {
+            model.highest += 1;
+        }
         model.versions.back().ok_or(CatalogRejection::Unreadable)
     }
 
@@ -126,11 +140,16 @@ impl Catalog {
     pub fn check_next(&self, name: &ModelName, version: u64) -> Result<(), CatalogRejection> {
         match self.models.get(name) {
             None if self.models.len() >= MODELS_MAX => Err(CatalogRejection::TooMany),
-            Some(model) if version <= model.highest => {
-                Err(CatalogRejection::NotHigher { name: name.clone(), version, highest: model.highest })
+            Some(model) if version <= model.highest || model.has(version) => {
+                Err(CatalogRejection::NotHigher { name: name.clone(), version, highest: model.highest.max(version) })
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns the number that the next version of a model should follow.
+    pub fn highest(&self, name: &ModelName) -> u64 {
+        self.models.get(name).map_or(0, |model| model.highest)
     }
 
     pub fn get(&self, name: &ModelName, version: u64) -> Option<&Version> {
@@ -204,6 +223,17 @@ mod tests {
         assert_eq!(catalog.get(&name, 2).map(|known| known.by.as_str()), Some("anna"));
         let names = |after| catalog.models(after).map(|(v, _)| v.manifest.name.to_string()).collect::<Vec<_>>();
         assert_eq!((names(None), names(Some("a"))), (vec!["a".to_owned(), "b".to_owned()], vec!["b".to_owned()]));
+    }
+
+    #[test]
+    fn stolen_key_cannot_use_up_the_versions_of_a_model() {
+        let (mut catalog, name) = (Catalog::default(), ModelName::parse("a").unwrap());
+        for stolen in [(1 << 53) - 1, COUNTED_VERSION_MAX + 1, COUNTED_VERSION_MAX] {
+            catalog.apply(&event("a", stolen, "thief")).unwrap();
+            assert!(catalog.apply(&event("a", stolen, "anna")).is_err());
+            catalog.apply(&event("a", catalog.highest(&name) + 1, "anna")).unwrap();
+        }
+        assert_eq!(catalog.highest(&name), COUNTED_VERSION_MAX + 2);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl Models {
             return None;
         }
         let versions: Vec<VersionView> = versions.into_iter().flatten().map(|version| self.view(version)).collect();
-        let highest = versions.first().map_or(0, |version| version.version);
+        let highest = shared.catalog.highest(name);
         Some(json!({ "name": name, "highest": highest, "publishing": publishing, "versions": versions }))
     }
 

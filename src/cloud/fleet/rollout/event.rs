@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, RAISED_MAX, REASON_BYTES_MAX, RolloutPlan, Stack, UnixMs};
+use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, REASON_BYTES_MAX, RolloutPlan, Stack, UnixMs};
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::model::ModelName;
@@ -266,12 +266,6 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Advances the counter that numbers configuration updates to a value above `index`.
-    ///
-    /// Gateways reject updates numbered lower than the last one they saw. Advancing the counter is therefore needed if
-    /// the log was lost, trimmed or recreated. Unconfirmed updates are renumbered too. Only an operator may do this,
-    /// because reports can be forged.
-    Raised { index: u64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -284,11 +278,6 @@ pub enum InvalidEventError {
     Reason,
     #[error("the rollout targets {0} gateway groups, but the limit is {GROUPS_MAX}")]
     Groups(usize),
-    #[error(
-        "cannot raise the configuration sequence number to {0} because the maximum is {RAISED_MAX}; to restart the \
-         numbering, sign a trust bundle with a higher epoch"
-    )]
-    Raised(u64),
     #[error("{0}")]
     Model(String),
     #[error("{0}")]
@@ -343,7 +332,6 @@ impl EventKind {
             Self::Reported { reports } => reports.iter().try_for_each(|r| reason(&r.reason)),
             Self::Paused { reason: text, .. } | Self::Aborted { reason: text, .. } => reason(text),
             Self::Begun { id } if id.is_empty() || id.len() > ID_BYTES_MAX => Err(InvalidEventError::Id),
-            Self::Raised { index } if *index > RAISED_MAX => Err(InvalidEventError::Raised(*index)),
             _ => Ok(()),
         }
     }

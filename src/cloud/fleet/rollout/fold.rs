@@ -95,14 +95,13 @@ impl Rollouts {
             EventKind::Assigned { nodes, target } => Ok(self.assign(nodes, target)),
             EventKind::Labeled { nodes, labels } => Ok(self.label(nodes, labels)),
             EventKind::ModelAssigned { nodes, model, .. } => Ok(self.assign_model(nodes, model)),
-            EventKind::Raised { index } => Ok(self.raise(*index)),
         }
     }
 
     fn check_author(&self, event: &Event) -> Result<(), EventRejection> {
         use EventKind::{
             Aborted, Absent, Advanced, Approved, Assigned, Begun, Claimed, Completed, Created, Departed, Enrolled,
-            Labeled, ModelAssigned, Passed, Paused, Raised, Reported, Resumed, Retired, Soaking, Started,
+            Labeled, ModelAssigned, Passed, Paused, Reported, Resumed, Retired, Soaking, Started,
         };
         match (&event.by, &event.what) {
             // These events are valid from any author, leader or not.
@@ -134,8 +133,7 @@ impl Rollouts {
                 | Retired { .. }
                 | Aborted { .. }
                 | Assigned { .. }
-                | ModelAssigned { .. }
-                | Raised { .. },
+                | ModelAssigned { .. },
             ) => Ok(()),
             _ => Err(EventRejection::Author),
         }
@@ -147,21 +145,6 @@ impl Rollouts {
         }
         self.log = Some(id.to_owned());
         Ok(Vec::new())
-    }
-
-    fn raise(&mut self, above: u64) -> Vec<NodeId> {
-        self.index = self.index.max(above.saturating_add(1));
-        let mut changed = Vec::new();
-        for name in &self.outstanding {
-            let Some(node) = self.nodes.get_mut(name).filter(|node| node.number <= above) else { continue };
-            changed.push(name.clone());
-            let before = node.number;
-            node.renumber(self.index, self.at_ms);
-            if let Some(rollout) = node.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
-                rollout.renumber(name, before, self.index);
-            }
-        }
-        changed
     }
 
     fn is_from_leader(&self, event: &Event) -> bool {

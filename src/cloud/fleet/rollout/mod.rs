@@ -30,9 +30,8 @@
 //!
 //! **A lost log.** A log that is lost, trimmed or recreated counts from 1 again, and nodes reject its assignments as
 //! outdated. Each log starts with [`EventKind::Begun`], which distinguishes a new log from a trimmed one. A log without
-//! that event (a trimmed one) is used as it is, with a warning at startup. If nodes report
-//! numbers above [`Rollouts::index`], an operator raises the numbers ([`EventKind::Raised`]), or a root key raises the
-//! trust bundle's epoch, which takes precedence (see `AssignmentNumber`).
+//! that event (a trimmed one) is used as it is, with a warning at startup. A new epoch in the trust
+//! bundle makes nodes accept the new numbers (see `AssignmentNumber`).
 //!
 //! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
@@ -136,10 +135,6 @@ pub const STANDING_MAX: usize = 1024;
 /// Maximum number of nodes or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
 /// message.
 pub const BATCH_MAX: usize = 1_000;
-
-/// Maximum value to which assignment numbers can be raised, equal to 30 years at 1,000 events per second. A higher
-/// number was chosen deliberately, possibly to exhaust the range, and needs a new epoch.
-pub const RAISED_MAX: u64 = 1 << 40;
 
 /// Maximum length of a node or rollout ID, in bytes.
 pub const ID_BYTES_MAX: usize = 128;

@@ -219,13 +219,6 @@ impl Node {
         }
     }
 
-    /// Raises the sequence number of a pending configuration update, so that the gateway does not reject it as
-    /// outdated.
-    pub fn renumber(&mut self, number: u64, at_ms: UnixMs) {
-        (self.number, self.at_ms) = (number, at_ms);
-        self.document.since = number;
-    }
-
     pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<NodeTarget> {
         let had = match self.models.get(&model.name).map(|had| &had.history) {
             Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),

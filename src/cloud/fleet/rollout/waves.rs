@@ -207,13 +207,6 @@ impl Rollout {
         nodes
     }
 
-    pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
-        let position = self.position(node);
-        if let Some(member) = self.members.get_mut(&position).filter(|member| member.number == before) {
-            member.number = number;
-        }
-    }
-
     /// Returns the cumulative number of gateways that may be updated up to and including the current wave.
     fn allowed(&self) -> usize {
         let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |w| w.share_ppm);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
 
@@ -39,7 +39,7 @@ struct Condition {
     lost_events: u64,
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
-    device_lists: BTreeMap<ListOwner, u64>,
+    device_lists: BTreeMap<ListOwner, ListVersion>,
 }
 
 impl Summary {

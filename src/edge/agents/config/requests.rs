@@ -17,11 +17,11 @@ use tidegate_config::edge::EdgeConfig;
 use tidegate_config::{diff, layers};
 use tidegate_downlink::link::Link;
 use tidegate_downlink::trial::ConfigSource;
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart, PART_BYTES_MAX};
-use tidegate_fleet::artifact::{Action, DeviceList, Envelope, GatewayRequest, PayloadKind};
+use tidegate_fleet::artifact::{Action, DeviceList, Envelope, GatewayRequest};
 use tidegate_fleet::report::{GatewayReport, ReportBody};
-use tidegate_identity::device_lists::NewList;
+use tidegate_identity::device_lists::{ListId, NewList};
 
 /// Maximum number of requests in progress. Further ones are answered with an error, or dropped beyond twice as many.
 const REQUESTS_MAX: usize = 32;
@@ -222,10 +222,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let owners: Vec<String> = groups.chain([&own]).map(ToString::to_string).collect();
         let verify = |text: &str| {
             let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
-            let verified = self.inbox.trust().verify(envelope, PayloadKind::DeviceList);
-            let DeviceList { owner, version, devices, .. } =
-                verified.and_then(|v| DeviceList::of(&v)).map_err(|e| e.to_string())?;
-            Ok::<_, String>(NewList { owner: owner.to_string(), version, devices })
+            let list = DeviceList::verify(envelope, self.inbox.trust()).map_err(|e| e.to_string())?;
+            let ListVersion { epoch, version, digest } = list.list_version();
+            let id = ListId { epoch, version, digest };
+            Ok::<_, String>(NewList { owner: list.owner.to_string(), id, devices: list.devices })
         };
         let new = list.map(verify).transpose()?;
         run_blocking(move || authenticator.set_device_lists(&owners, new)).await

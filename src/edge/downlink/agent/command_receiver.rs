@@ -25,6 +25,10 @@ const QUEUED_MS_MIN: i64 = 2_000;
 /// Time for which such a command waits for the messages behind it, because one of them may cancel it.
 const LOOKAHEAD: Duration = Duration::from_millis(300);
 
+/// Time for which a message with an unknown signer waits for the trust bundle that lists it. The cloud sends that within
+/// seconds of a heartbeat.
+const BUNDLE_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// A reason code and its explanation.
 type Refusal = (&'static str, String);
 
@@ -74,7 +78,11 @@ impl CommandReceiver {
         batch: &mut Vec<(Bytes, CommandAck)>,
         incoming: &mut mpsc::Receiver<(Bytes, CommandAck)>,
     ) {
-        let mut messages: Vec<_> = batch.iter().map(|(bytes, _)| self.verify(bytes)).collect();
+        let mut messages = self.verify_all(batch);
+        if messages.iter().any(has_unknown_signer) {
+            let _ = tokio::time::timeout(BUNDLE_WAIT_MAX, self.wait_for_bundle(batch, incoming)).await;
+            messages = self.verify_all(batch);
+        }
         let has_waited = |command: &Command| self.clock.expiry_ms() - command.issued_at.unix_ms() > QUEUED_MS_MIN;
         if messages.iter().any(|message| matches!(message, Ok(Message::Command(command)) if has_waited(command))) {
             while batch.len() < COMMANDS_MAX
@@ -115,6 +123,36 @@ impl CommandReceiver {
                 _ => {}
             }
         }
+    }
+
+    /// Adds messages to `batch` and offers the trust bundles among them, until all its signers are known.
+    async fn wait_for_bundle(
+        &self,
+        batch: &mut Vec<(Bytes, CommandAck)>,
+        incoming: &mut mpsc::Receiver<(Bytes, CommandAck)>,
+    ) {
+        let mut trust = self.trust.clone();
+        loop {
+            trust.mark_unchanged();
+            let messages = self.verify_all(batch);
+            if !messages.iter().any(has_unknown_signer) {
+                return;
+            }
+            for message in messages {
+                if let Ok(Message::Bundle(envelope)) = message {
+                    (self.offer_bundle)(envelope);
+                }
+            }
+            tokio::select! {
+                Ok(()) = trust.changed() => {}
+                Some(next) = incoming.recv(), if batch.len() < COMMANDS_MAX => batch.push(next),
+                else => return,
+            }
+        }
+    }
+
+    fn verify_all(&self, batch: &[(Bytes, CommandAck)]) -> Vec<Result<Message, Refusal>> {
+        batch.iter().map(|(bytes, _)| self.verify(bytes)).collect()
     }
 
     async fn store(&self, command: &Command) -> Result<(), Refusal> {
@@ -177,6 +215,10 @@ impl CommandReceiver {
         self.clock.observe_signed(command.issued_at.unix_ms());
         Ok(Message::Command(command))
     }
+}
+
+fn has_unknown_signer(message: &Result<Message, Refusal>) -> bool {
+    matches!(message, Err(("unknown-key", _)))
 }
 
 fn code(refused: &CommandRejection) -> &'static str {
@@ -281,6 +323,40 @@ mod tests {
         for told in told {
             assert_eq!(told.await, Ok(true));
         }
+    }
+
+    #[tokio::test]
+    async fn command_waits_for_the_bundle_that_it_has_overtaken() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = [3, 4].map(|seed| SecretKey::from_seed(&[seed; 32]).unwrap());
+        let (set_trust, trust) = watch::channel(Arc::new(TrustStore::of_controller(old.public())));
+        let next_trust = Arc::new(TrustStore::of_controller(new.public()));
+        let (commands, clock) = (open(dir.path()), Clock::system());
+        let command = Command {
+            node: "press-7".to_owned(),
+            device: "d".to_owned(),
+            id: "early".to_owned(),
+            name: "open".to_owned(),
+            content_type: None,
+            payload: Vec::new(),
+            issued_at: Timestamp::from_unix_ms(clock.unix_ms()),
+            expires_at: Timestamp::from_unix_ms(clock.unix_ms() + 3_600_000),
+            by: String::new(),
+        };
+        let receiver = CommandReceiver {
+            requests: mpsc::channel(1).0,
+            offer_bundle: Box::new(move |_| drop(set_trust.send_replace(next_trust.clone()))),
+            commands: commands.clone(),
+            node: "press-7".to_owned(),
+            clock,
+            trust,
+            rejected: mpsc::channel(1).0,
+        };
+        let message = |envelope: Envelope| (Bytes::from(envelope.encode()), CommandAck::new(|_| {}));
+        let (cloud, mut incoming) = mpsc::channel(1);
+        cloud.try_send(message(Envelope::new(PayloadKind::TrustBundle, Vec::new()).signed_by(&old))).unwrap();
+        receiver.handle_batch(&mut vec![message(command.to_envelope().signed_by(&new))], &mut incoming).await;
+        assert!(commands.state("d", "early").await.unwrap().is_some());
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::{files, quarantine};
-use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::health::{Health, Problem};
 use tidegate_storage::outbox::LaneStatus;
 
@@ -140,7 +140,10 @@ pub fn check(gateway: &HttpContext) -> Health {
     let control = gateway.downlink.snapshot().link;
     let errors =
         links.values().chain([&control]).filter_map(|link| Some((link.last_error_ms?, link.last_error.clone()?)));
-    let lists = gateway.authenticator.device_lists().into_iter();
+    let lists = gateway.authenticator.device_lists().into_iter().filter_map(|(owner, id)| {
+        let version = ListVersion { epoch: id.epoch, version: id.version, digest: id.digest };
+        Some((ListOwner::try_from(owner).ok()?, version))
+    });
     Health {
         problems,
         link_error: errors.max().filter(|(at_ms, _)| now_ms - at_ms < 3_600_000).map(|(_, error)| error),
@@ -155,7 +158,7 @@ pub fn check(gateway: &HttpContext) -> Health {
         is_open: gateway.authenticator.status().mode == "open",
         // The config agent knows which one it has applied.
         bundle: None,
-        device_lists: lists.filter_map(|(owner, version)| Some((ListOwner::try_from(owner).ok()?, version))).collect(),
+        device_lists: lists.collect(),
     }
 }
 

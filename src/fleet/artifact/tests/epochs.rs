@@ -110,6 +110,16 @@ fn assignment_with_wrong_epoch_is_rejected_with_an_explanation() {
 }
 
 #[test]
+fn device_list_starts_again_in_a_new_epoch_and_cannot_claim_a_later_one() {
+    let trust = TrustStore::of_bundle(&TrustBundle { version: 5, epoch: 5, ..TrustBundle::example() });
+    let verify = |list: &DeviceList| DeviceList::verify(list.to_envelope().signed_by(&key(2)), &trust);
+    let used_up = DeviceList { version: NUMBER_MAX, ..DeviceList::empty(device_list::ListOwner::Group("a".into())) };
+    let next = verify(&used_up.clone().next(5)).unwrap();
+    assert!(next.list_version().number() > used_up.list_version().number());
+    assert_eq!(verify(&next.next(6)).unwrap_err().code(), "epoch-unknown");
+}
+
+#[test]
 fn bundle_and_assignment_json_omit_the_epoch_field_when_zero() {
     let accepted: LastAccepted = serde_json::from_str(r#"{"number":7,"assignment":null}"#).unwrap();
     assert_eq!(accepted.assignment_number(), 7.into());

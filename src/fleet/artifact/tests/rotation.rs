@@ -48,6 +48,13 @@ fn bundle_is_rejected_if_it_is_not_newer_or_revokes_its_own_key() {
     assert_eq!(current.follow(&vec![signed(&current, ROOT)].into()).rejection, None);
 }
 
+#[test]
+fn bundles_with_equal_versions_and_other_content_are_told_apart() {
+    let own = TrustBundle::example();
+    assert_ne!(TrustBundle { artifact_keys: public(&[STRANGER]), ..own.clone() }.full_version(), own.full_version());
+    assert_eq!(TrustBundle::unverified(&signed(&own, ROOT)).unwrap().full_version(), own.full_version());
+}
+
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// Clocks that are unset, decades behind, right, decades ahead, and broken.

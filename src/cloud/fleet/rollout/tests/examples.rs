@@ -2,9 +2,8 @@
 
 use super::world::{node, rollout, target};
 use crate::fleet::rollout::{
-    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection, NodeId,
-    NodeVerdict, OnFailure, PlanError, Progress, RAISED_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, RolloutPlan, Rollouts, Stage,
-    Verdict, Wave,
+    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection, NodeVerdict,
+    OnFailure, PlanError, Progress, ROLLBACKS_MAX, ROLLOUTS_MAX, RolloutPlan, Rollouts, Stage, Verdict, Wave,
 };
 
 const MINUTE: u64 = 60_000;
@@ -465,28 +464,11 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
 }
 
 #[test]
-fn raising_assignment_numbers_resends_unanswered_assignments_with_higher_numbers() {
+fn rollout_log_begins_only_once() {
     let mut state = Rollouts::default();
     operator(&mut state, EventKind::Begun { id: "after the fire".into() }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "again".into() }), Err(EventRejection::AlreadyStarted));
     assert_eq!(state.log(), Some("after the fire"));
-    let (one, two) = (node(1), node(2));
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone(), two.clone()], target: None.into() }).unwrap();
-    let report =
-        NodeVerdict { node: two.clone(), number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
-    operator(&mut state, EventKind::Reported { reports: vec![report] }).unwrap();
-    let number = |state: &Rollouts, of: &NodeId| state.assignment(of).unwrap().number;
-    // An unreported assignment would be rejected as outdated, so it is resent under a new number. A reported one is
-    // final.
-    assert_eq!(operator(&mut state, EventKind::Raised { index: 5_000 }), Ok(1));
-    assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_001, 3, 5_001));
-    operator(&mut state, EventKind::Assigned { nodes: vec![two.clone()], target: None.into() }).unwrap();
-    assert_eq!(number(&state, &two), 5_002);
-    // The log is past the number that a node accepted, but the node's assignment is not.
-    assert_eq!(operator(&mut state, EventKind::Raised { index: 5_001 }), Ok(1));
-    assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_003, 5_002, 5_003));
-    let too_far = operator(&mut state, EventKind::Raised { index: RAISED_MAX + 1 }).unwrap_err();
-    assert!(too_far.to_string().contains("bundle with a higher epoch"), "{too_far}");
 }
 
 /// A trimmed log has no start marker.

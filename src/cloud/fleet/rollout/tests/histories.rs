@@ -28,7 +28,6 @@ enum Step {
     Assign(u8, u8),
     /// Assigns a model version in a given mode.
     Model(u8, (u8, u8, u8)),
-    Raise(u8),
     Read(usize, usize),
     Claim(usize),
     Decide(usize, bool),
@@ -93,7 +92,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => n.clone().prop_map(Step::Depart),
         1 => (n.clone(), 0..3u8).prop_map(|(n, t)| Step::Assign(n, t)),
         2 => (n.clone(), (0..2u8, 0..3u8, 0..3u8)).prop_map(|(n, m)| Step::Model(n, m)),
-        1 => (0..20u8).prop_map(Step::Raise),
     ];
     let controllers = prop_oneof![
         6 => (c.clone(), 1..12usize).prop_map(|(c, k)| Step::Read(c, k)),
@@ -140,9 +138,6 @@ fn play(world: &mut World, step: &Step) {
         Step::Model(n, (m, v, mode)) => {
             let nodes = world.install(std::iter::once(*n));
             world.operator(EventKind::ModelAssigned { nodes, model: model(*m, *v, *mode), reason: reason() });
-        }
-        Step::Raise(by) => {
-            world.operator(EventKind::Raised { index: (world.truth.index() + u64::from(*by)).saturating_sub(5) })
         }
         Step::Read(c, most) => world.read(*c, *most),
         Step::Claim(c) => world.claim(*c),

@@ -98,10 +98,6 @@ impl Model {
                     self.exposed.values_mut().for_each(|e| e.retain(|n| n != node));
                 }
             }
-            // The same assignment under a higher number.
-            EventKind::Raised { .. } => {
-                changed.iter().for_each(|node| self.renumbered(node, state));
-            }
             // A resent assignment keeps its content.
             EventKind::Reported { reports } => reports.iter().for_each(|report| self.said(report)),
             _ => assert!(changed.is_empty(), "{event:?} changes {changed:?}"),
@@ -161,15 +157,6 @@ impl Model {
             had.retain(|had| (i == last || had.said.is_some(), i += 1).0);
         }
         had.push(Had { number: assignment.number, target, said: None });
-    }
-
-    fn renumbered(&mut self, node: &NodeId, state: &Rollouts) {
-        let assignment = state.assignment(node).unwrap();
-        let last = self.has.get_mut(node).and_then(|had| had.last_mut()).expect("it has an assignment");
-        assert_eq!((last.said, assignment.number), (None, state.index()), "{node}");
-        assert!(last.target == assignment.target && last.number < assignment.number, "{node}");
-        last.number = assignment.number;
-        self.meaning.insert((node.clone(), assignment.number), (assignment.target, assignment.models));
     }
 
     /// Records a report. For the newest assignment a failure overrides a success; for older ones the first report wins.

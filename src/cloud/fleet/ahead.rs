@@ -1,0 +1,117 @@
+//! Finds the gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. [pure]
+//!
+//! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a number
+//! of the cloud. The operator decides, and starts a new epoch.
+
+use super::rollout::NodeId;
+use super::state::{ControlState, artifact};
+use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH};
+
+/// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
+const GRACE_MS: u64 = 3_000;
+
+impl ControlState {
+    pub fn is_ahead(&self, node: &NodeId, now_ms: u64) -> bool {
+        self.has_unknown_assignment(node, now_ms) || !self.unknown_device_lists(node).is_empty()
+    }
+
+    /// Returns the problem and its remedy if any of `nodes` is ahead.
+    pub fn ahead_problem<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Option<String> {
+        let mut ahead = nodes.filter(|node| self.is_ahead(node, now_ms));
+        let first = ahead.next()?;
+        let who = match ahead.count() {
+            0 => format!("gateway {first} reports"),
+            others => format!("{first} and {others} more gateways report"),
+        };
+        Some(format!(
+            "{who} an assignment or a device list that this cloud does not know; after a restore or a stolen key, \
+             {NEW_EPOCH} and repeat the changes that were lost, because gateways then go back to what this cloud has"
+        ))
+    }
+
+    fn has_unknown_assignment(&self, node: &NodeId, now_ms: u64) -> bool {
+        let Some(seen) = self.fleet.get(node) else { return false };
+        // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
+        let (accepted, since_ms) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.last_seen_ms));
+        if now_ms.saturating_sub(since_ms) < GRACE_MS {
+            return false;
+        }
+        let epoch = self.documents.trust().epoch();
+        let Some(assigned) = self.rollouts.assignment(node) else {
+            return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
+        };
+        let number = AssignmentNumber::new(epoch, assigned.number);
+        accepted > number
+            || self.rollouts.is_outstanding(node) && seen.has_other_document(number, assigned.target.map(artifact))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::registry::LogContext;
+    use crate::fleet::rollout::{Author, Event, EventKind, TargetDigest};
+    use tidegate_fleet::artifact::TrustBundle;
+
+    #[derive(Default)]
+    struct Site(ControlState);
+
+    impl Site {
+        fn assign(&mut self, node: &str, target: Option<TargetDigest>) {
+            let what = EventKind::Assigned { nodes: vec![node.into()], target: target.into() };
+            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+            self.0.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+        }
+
+        fn says(&mut self, node: &str, accepted: &str, committed: u64) {
+            let text = format!(
+                r#"{{"node":"{node}","incarnation":"0","software":"1","committed":{{"number":{committed}}},{accepted}"what":"leaving"}}"#
+            );
+            self.0.fleet.apply(serde_json::from_str(&text).unwrap(), 0, LogContext::default()).unwrap();
+        }
+
+        fn start_epoch(&mut self, epoch: u64) {
+            self.0.documents.set_bundle(&TrustBundle { version: epoch, epoch, ..TrustBundle::example() });
+        }
+
+        fn ahead(&self, now_ms: u64) -> Vec<&str> {
+            let nodes = self.0.fleet.after(None).map(|(node, _)| node);
+            nodes.filter(|node| self.0.is_ahead(node, now_ms)).map(NodeId::as_str).collect()
+        }
+    }
+
+    #[test]
+    fn gateways_with_unknown_numbers_are_ahead_until_a_new_epoch() {
+        let mut site = Site::default();
+        site.assign("a", None);
+        site.says("a", r#""accepted":{"number":1},"#, 1);
+        site.says("b", r#""accepted":{"number":9007199254740991},"#, 0);
+        site.says("c", "", 6);
+        site.says("d", r#""accepted":{"epoch":2,"number":1},"#, 0);
+        assert!(site.ahead(GRACE_MS - 1).is_empty());
+        assert_eq!(site.ahead(GRACE_MS), ["b", "c", "d"]);
+        let text = site.0.ahead_problem(site.0.fleet.after(None).map(|(node, _)| node), GRACE_MS).unwrap();
+        assert!(text.starts_with("b and 2 more gateways") && text.contains(NEW_EPOCH), "{text}");
+        site.start_epoch(3);
+        assert!(site.ahead(GRACE_MS).is_empty());
+    }
+
+    #[test]
+    fn gateway_stays_ahead_when_the_log_passes_its_number() {
+        let mut site = Site::default();
+        site.assign("b", None);
+        site.says("b", r#""accepted":{"number":7},"#, 0);
+        (0..9).for_each(|_| site.assign("other", None));
+        assert_eq!(site.ahead(GRACE_MS), ["b"]);
+        site.assign("b", None);
+        assert!(site.ahead(GRACE_MS).is_empty());
+    }
+
+    #[test]
+    fn gateway_with_the_same_number_for_another_document_is_ahead() {
+        let mut site = Site::default();
+        site.assign("b", Some(TargetDigest([7; 32])));
+        site.says("b", r#""accepted":{"number":1},"#, 1);
+        assert_eq!(site.ahead(GRACE_MS), ["b"]);
+    }
+}

@@ -1,0 +1,98 @@
+//! Version numbers after a false report, a restore and a theft.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::{Site, post};
+use crate::support::keys::write_key;
+use tidegate_config::overlay::VERSION_MAX;
+
+const NEW_EPOCH: &str = "tidegate keys rotate controller";
+const REQUIRED: &str = "[identity]\nmode = \"required\"\n";
+
+impl Site {
+    fn start_epoch(&mut self) {
+        let controller = self.server.path("cloud/controller.key");
+        fs::remove_file(&controller).unwrap();
+        write_key(&controller, 31);
+        self.ok("keys bundle --yes");
+        self.server.stop();
+        self.server.restart();
+    }
+
+    fn status_of_pump(&self, gateway: usize, token: &str) -> u16 {
+        post(&self.gateways[gateway].url(), "pump", Some(token.trim()), "{}").unwrap()
+    }
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+#[test]
+fn gateway_that_reports_the_last_list_version_affects_only_itself() {
+    let mut site = Site::start(2, "");
+    let token = site.ok("devices add pump --group plant --wait");
+    site.gateways[1].stop();
+    let file = site.gateways[1].data_dir().join("device-lists");
+    let mut lists: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    lists["group:plant"]["version"] = json!(VERSION_MAX - 1);
+    fs::write(&file, lists.to_string()).unwrap();
+    site.gateways[1].start_again();
+    site.wait_node("gw-1", |node| node["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string()));
+
+    site.fails("devices disable pump --group plant", 0, "does not reach gw-1,");
+    site.fails("devices enable pump --group plant --wait", 75, NEW_EPOCH);
+    assert_eq!(site.status_of_pump(0, &token), 202);
+    site.fails("devices remove pump --group plant --wait", 75, NEW_EPOCH);
+    assert_eq!(site.status_of_pump(0, &token), 403);
+    let honest = site.wait_node("gw-0", |node| node["ahead"] == false);
+    assert_eq!(honest["health"]["device_lists"]["group:plant"]["version"], 4);
+
+    // The same number could be from a thief.
+    site.start_epoch();
+    site.wait_node("gw-1", |node| node["lacks_trust_bundle"] == false);
+    site.fails("devices add valve --group plant --wait", 0, "replaces a list on gw-1 ");
+    assert_eq!(site.status_of_pump(1, &token), 403);
+}
+
+#[test]
+fn restored_server_undoes_nothing_until_a_new_epoch() {
+    let mut site = Site::start(1, "");
+    let token = site.ok("devices add pump --group plant --wait");
+    let (data, backup) = (site.server.path("data"), site.server.path("backup"));
+    site.server.stop();
+    copy(&data, &backup);
+    site.server.restart();
+    site.ok(&site.push_line(REQUIRED, "--node gw-0"));
+    site.ok("devices remove pump --group plant --wait");
+
+    site.server.stop();
+    fs::remove_dir_all(&data).unwrap();
+    copy(&backup, &data);
+    site.server.restart();
+    site.wait_node("gw-0", |node| node["ahead"] == true && node["unknown_device_lists"][0] == "group:plant");
+    assert!(site.ok("nodes").contains(NEW_EPOCH));
+    // The first change has the version of the gateway's list, and the second a higher one.
+    for device in ["valve", "fan"] {
+        site.fails(&format!("devices add {device} --group plant --wait"), 75, NEW_EPOCH);
+    }
+    assert_eq!(site.status_of_pump(0, &token), 403);
+
+    site.start_epoch();
+    site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--node gw-0"));
+    site.fails("devices remove pump --group plant --wait", 0, "repeat the changes that were lost");
+    site.wait_node("gw-0", |node| node["ahead"] == false && node["lacks_device_lists"] == false);
+    assert_eq!(site.status_of_pump(0, &token), 403);
+}
+
+#[test]
+fn last_version_of_a_model_keeps_no_later_one_out() {
+    let site = Site::start(0, "");
+    let file = site.file("model.bin", "weights");
+    site.ok(&format!("model publish press {file} --format opaque --version {VERSION_MAX}"));
+    assert!(site.ok(&format!("model publish press {file} --format opaque")).contains("version 1 is published"));
+}
