@@ -50,7 +50,7 @@ if [ "$target" != "$(uname -m)" ]; then
   run=("$emulator")
 fi
 if [ $name = tidegate-edge-inference ]; then
-  "${run[@]}" "$binary" keys signing "$work/author.key" --role artifact >"$work/edge.log" 2>&1 || no "keys signing"
+  "${run[@]}" "$binary" keys signing "$work/author.key" >"$work/edge.log" 2>&1 || no "keys signing"
   for model in tests/data/models/{logistic,regressor,isolation,forest,boosted}; do
     "${run[@]}" "$binary" model manifest m "$model.onnx" --version 1 --sign "$work/author.key" --self-test "$model.json" \
       >"$work/edge.log" 2>&1 || no "the self-test of $model.onnx"

@@ -176,11 +176,10 @@ fn start(options: &Options) -> Result<System, String> {
 fn start_cloud(program: &Path, dir: &Path, config: &str) -> Result<Tidegate, String> {
     let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
     let create_key = |role: &str| {
-        let said = succeed(program, &["keys", "signing", &path(&format!("{role}.key")), "--role", role])?;
+        let said = succeed(program, &["keys", "signing", &path(&format!("{role}.key"))])?;
         let public = said.split_whitespace().find(|word| word.starts_with("tidegate-pub-"));
         public.map(str::to_owned).ok_or_else(|| format!("tidegate keys signing printed no public key:\n{said}"))
     };
-    let root = create_key("root")?;
     let artifact = create_key("artifact")?;
     create_key("controller")?;
     let mut secret = [0; 32];
@@ -188,15 +187,24 @@ fn start_cloud(program: &Path, dir: &Path, config: &str) -> Result<Tidegate, Str
     std::fs::write(path("join.secret"), secret).map_err(|e| e.to_string())?;
     std::fs::write(path("bundle.json"), "").map_err(|e| e.to_string())?;
     let config = format!(
-        "{config}\n[control]\nroot_keys = [{root:?}]\nartifact_keys = [{artifact:?}]\n\
-         controller_key = \"$CONFIG_DIR/controller.key\"\n\n\
+        "{config}\n[control]\ncontroller_key = \"$CONFIG_DIR/controller.key\"\n\n\
          [join]\nbundle_file = \"$CONFIG_DIR/bundle.json\"\nsecret_file = \"$CONFIG_DIR/join.secret\"\n"
     );
     let (file, http) = Tidegate::write_config("cloud", dir, &config);
-    let (key, address) = (path("root.key"), http.to_string());
+    let address = http.to_string();
     succeed(
         program,
-        &["keys", "bundle", "--config", &path("cloud.toml"), "--key", &key, "--address", &address, "--yes"],
+        &[
+            "keys",
+            "bundle",
+            "--config",
+            &path("cloud.toml"),
+            "--artifact-key",
+            &artifact,
+            "--address",
+            &address,
+            "--yes",
+        ],
     )?;
     Ok(Tidegate::start_with_file(program, "cloud", file, http))
 }

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
+use super::edge::Tls;
 use super::history::{AlertRule, History, Receiver};
-use super::key_text::TrustedKey;
 use super::log::Log;
 use super::names::{ACCESS_KEY, HOST_NAME, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
 use super::reader::{ConfigReader, TableReader};
@@ -310,16 +309,8 @@ section! {
     /// configuration. The others still show the state of the fleet and accept operator requests.
     "control" => Control {
         /// File with the private key used to sign configuration and model updates for gateways. Create it with
-        /// `tidegate keys signing FILE --role controller`. Gateways learn all signing keys from the trust bundle.
+        /// `tidegate keys signing FILE`. The trust bundle lists its public key, and all other signing keys.
         controller_key: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/controller.key\"");
-        /// Public keys used to verify the signatures of configuration documents. Documents signed with any other key
-        /// are rejected.
-        artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign releases.
-        release_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that sign the trust bundle: first the everyday root, then the spare root. Only a bundle that the
-        /// spare root signs can change them.
-        root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// File with a Rego policy that can reject a configuration document even if its signature is valid. See
         /// config/policy.rego for an example.
         policy: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/policy.rego\"");

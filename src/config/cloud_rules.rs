@@ -155,10 +155,6 @@ fn control(control: &Control, reader: &mut ConfigReader<'_>) {
         let text = "is less than present_for: a gateway would be both online and offline; write at least the value of present_for";
         reader.error(KeyPath::of::<Control>("absent_after"), text);
     }
-    if control.controller_key.is_some() && control.artifact_keys.is_empty() {
-        let text = "is empty, and controller_key is set: no document can be stored; name the keys that sign them";
-        reader.warn(KeyPath::of::<Control>("artifact_keys"), text);
-    }
 }
 
 fn clusters(config: &CloudConfig, reader: &mut ConfigReader<'_>) {

@@ -42,13 +42,6 @@ const REPORT_INTERVAL: Time = Time(Duration::from_secs(60), Duration::from_secs(
 /// Node ID used if neither `node.id` nor a host name is available.
 const NODE_ID_FALLBACK: &str = "edge";
 
-/// Maximum number of trusted keys per role, enough for a few signers and their replacement keys.
-pub(super) const KEYS_MAX: usize = 16;
-
-/// Example key for the generated files. It is the SHA-256 of "tidegate example key", so nobody knows a matching private
-/// key.
-pub(super) const EXAMPLE_KEYS: &str = "[\"tidegate-pub-ed25519:e8J+esSsJx/0oLQpTErXA3+L1Lzu4vSS2VxRN2bX7OM=\"]";
-
 /// A type pattern that matches no event, because event types are never empty.
 pub(super) const MATCHES_NOTHING: &str = "";
 
@@ -428,6 +421,8 @@ section! {
         release_keys: Vec<String>;
         /// The IDs of the keys that it revokes.
         revoked: Vec<String>;
+        /// The digests of the manifests that it keeps valid.
+        kept_manifests: Vec<String>;
         epoch: u64;
         bundle_version: Option<String>;
     }

@@ -53,6 +53,8 @@ pub struct Joined {
     pub release_keys: Vec<String>,
     /// The IDs of the keys that the trust bundle revokes.
     pub revoked: Vec<String>,
+    /// The digests of the manifests that it keeps valid.
+    pub kept_manifests: Vec<String>,
     pub epoch: u64,
     /// The version of the trust bundle, once there is one.
     pub bundle_version: Option<String>,
@@ -101,6 +103,7 @@ impl Joined {
         downlink.controller_keys.clone_from(&self.controller_keys);
         downlink.release_keys.clone_from(&self.release_keys);
         downlink.revoked.clone_from(&self.revoked);
+        downlink.kept_manifests.clone_from(&self.kept_manifests);
         downlink.epoch = self.epoch;
         downlink.bundle_version.clone_from(&self.bundle_version);
     }

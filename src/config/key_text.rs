@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::value_types::{ValueType, echo, quoted};
+use super::value_types::echo;
 use tidegate_common::sys::hex::parse_hex;
 
 /// Prefix of a public key in text form, which makes it easy to recognize and to tell from a private key.
@@ -49,7 +49,10 @@ pub fn parse_public_key(text: &str) -> Result<[u8; PUBLIC_KEY_BYTES], String> {
         return Err("is a secret key; write the public text that \"tidegate keys signing\" printed".to_owned());
     }
     let Some(encoded) = text.strip_prefix(PUBLIC_KEY_PREFIX) else {
-        return Err(format!("{} is not a public key; write {}", echo(text), TrustedKey.expected()));
+        return Err(format!(
+            "{} is not a public key; write the \"{PUBLIC_KEY_PREFIX}…\" that \"tidegate keys signing\" printed",
+            echo(text)
+        ));
     };
     let raw: [u8; PUBLIC_KEY_BYTES] =
         STANDARD.decode(encoded).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {
@@ -76,24 +79,6 @@ pub fn parse_key_id(text: &str) -> Result<[u8; KEY_ID_BYTES], String> {
     parse_hex(text.trim()).ok_or_else(|| {
         format!("{} is not a key ID; write 16 hexadecimal digits such as \"0123456789abcdef\"", echo(text))
     })
-}
-
-pub(super) struct TrustedKey;
-
-impl ValueType for TrustedKey {
-    type Value = String;
-
-    fn expected(&self) -> String {
-        format!("the text of a public key, \"{PUBLIC_KEY_PREFIX}…\"; \"tidegate keys signing\" prints it")
-    }
-
-    fn parse_text(&self, text: &str) -> Result<String, String> {
-        parse_public_key(text).map(|raw| format_public_key(&raw))
-    }
-
-    fn render(&self, value: &String) -> Option<String> {
-        Some(quoted(value))
-    }
 }
 
 #[cfg(test)]

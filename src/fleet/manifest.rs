@@ -179,7 +179,7 @@ pub struct SignedManifest {
 
 impl SignedManifest {
     /// Parses a DSSE envelope and verifies that it was signed by a key that is trusted to sign models and has not been
-    /// revoked.
+    /// revoked, or that the trust bundle keeps it valid.
     ///
     /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
     /// keys are tried.
@@ -196,7 +196,12 @@ impl SignedManifest {
         // The signature covers the name, so a key cannot sign for another role than its own.
         let read = Manifest::read(envelope.unverified_payload());
         let is_release = read.as_ref().is_ok_and(|manifest| crate::release::is_reserved(manifest.name.as_str()));
-        let signer = signer(&envelope, trust, if is_release { Role::Release } else { Role::Artifact })?;
+        let is_kept = trust.keeps(Sha256Digest::of(envelope.unverified_payload()));
+        let signer = match signer(&envelope, trust, if is_release { Role::Release } else { Role::Artifact }) {
+            Err(ManifestError::RevokedKey { key }) if is_kept => key,
+            Err(ManifestError::UnknownKey { .. }) if is_kept => KeyId::UNNAMED,
+            result => result?,
+        };
         let manifest = read?;
         Ok(Self { manifest, envelope, signer })
     }

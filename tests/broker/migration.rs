@@ -15,7 +15,7 @@ use crate::support::cloud::stored_in;
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::joining::{join_section, start_gateway};
-use crate::support::keys::{ARTIFACT, CONTROLLER, key};
+use crate::support::keys::{ARTIFACT, CONTROLLER};
 use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;
@@ -147,14 +147,13 @@ impl Server {
     fn write_cloud_toml(&self, pulsar: &str, sinks: &[&str]) -> PathBuf {
         let mut toml = format!(
             "[pulsar]\n{pulsar}\ntenant = \"{TENANT}\"\n[broker]\nlisten = \"127.0.0.1:{}\"\ndir = {:?}\n\
-             [http]\nlisten = \"{}\"\n[models]\ndir = {:?}\n[control]\ncontroller_key = {:?}\nartifact_keys = [\"{}\"]\n\
+             [http]\nlisten = \"{}\"\n[models]\ndir = {:?}\n[control]\ncontroller_key = {:?}\n\
              [[lane]]\nname = \"telemetry\"\npartitions = 2\n[[lane]]\nname = \"foreign\"\npartitions = 1\n",
             self.broker_port,
             self.path("broker"),
             self.http,
             self.path("models"),
             self.path("controller.key"),
-            key(ARTIFACT).public(),
         );
         for sink in sinks {
             let dir = self.path(sink);

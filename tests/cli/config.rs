@@ -54,8 +54,8 @@ impl ConfigWorkspace {
     }
 
     /// Generates a key and returns its public key and ID.
-    fn key(&self, name: &str, role: &str) -> (String, String) {
-        let out = self.ok(&["signing", name, "--role", role]);
+    fn key(&self, name: &str) -> (String, String) {
+        let out = self.ok(&["signing", name]);
         let after = |label: &str| out.lines().find_map(|line| line.strip_prefix(label)).unwrap().trim().to_owned();
         (after("public key"), after("key id"))
     }
@@ -84,9 +84,9 @@ const PRESS: &str =
 #[test]
 fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     let desk = ConfigWorkspace::new();
-    let (_, anna_id) = desk.key("./anna.key", "artifact");
-    desk.key("./cloud.key", "controller");
-    desk.key("./root.key", "root");
+    let (_, anna_id) = desk.key("./anna.key");
+    desk.key("./cloud.key");
+    desk.key("./root.key");
     assert_eq!(fs::metadata(desk.path("anna.key")).unwrap().permissions().mode() & 0o777, 0o600);
     desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
@@ -135,10 +135,10 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
 #[test]
 fn document_of_a_revoked_key_is_accepted_once_another_key_has_signed_it() {
     let desk = ConfigWorkspace::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artifact");
-    let (_, ben_id) = desk.key("./ben.key", "artifact");
-    desk.key("./cloud.key", "controller");
-    desk.key("./root.key", "root");
+    let (anna, anna_id) = desk.key("./anna.key");
+    let (_, ben_id) = desk.key("./ben.key");
+    desk.key("./cloud.key");
+    desk.key("./root.key");
     desk.gateway_revoking("ben.key", "cloud.key", "root.key", &[PublicKey::parse(&anna).unwrap()]);
     desk.write("press.toml", PRESS);
     desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
@@ -181,10 +181,10 @@ fn config_check_rejects_document_denied_by_rego_policy() {
 #[test]
 fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     let desk = ConfigWorkspace::new();
-    let (_, anna_id) = desk.key("./anna.key", "artifact");
-    let (_, cloud_id) = desk.key("./cloud.key", "controller");
-    desk.key("./root.key", "root");
-    let (_, stranger_id) = desk.key("./stranger.key", "artifact");
+    let (_, anna_id) = desk.key("./anna.key");
+    let (_, cloud_id) = desk.key("./cloud.key");
+    desk.key("./root.key");
+    let (_, stranger_id) = desk.key("./stranger.key");
     desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
     let sign = |key: &str, more: &[&str]| {
@@ -246,7 +246,7 @@ fn new_key_file_belongs_to_owner_of_its_directory() {
     let desk = ConfigWorkspace::new();
     fs::create_dir(desk.path("tls")).unwrap();
     chown(desk.path("tls"), Some(SERVICE), Some(SERVICE)).unwrap();
-    desk.key("./tls/controller.key", "controller");
+    desk.key("./tls/controller.key");
     let made = fs::metadata(desk.path("tls/controller.key")).unwrap();
     assert_eq!((made.uid(), made.gid(), made.mode() & 0o777), (SERVICE, SERVICE, 0o600));
 }
@@ -254,7 +254,7 @@ fn new_key_file_belongs_to_owner_of_its_directory() {
 #[test]
 fn config_and_key_command_usage_errors_include_remedies() {
     let desk = ConfigWorkspace::new();
-    desk.key("./a.key", "artifact");
+    desk.key("./a.key");
     let before = fs::read(desk.path("a.key")).unwrap();
     assert!(desk.refused(&["signing", "./a.key"]).contains("already exists, and keys are never overwritten"));
     assert_eq!(fs::read(desk.path("a.key")).unwrap(), before);

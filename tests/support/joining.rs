@@ -39,6 +39,7 @@ pub fn first_bundle(address: SocketAddr, keys: &Keys) -> TrustBundle {
         artifact_keys: vec![keys.artifact.public().clone()],
         controller_keys: vec![keys.controller.public().clone()],
         release_keys: Vec::new(),
+        kept_manifests: Vec::new(),
         revoked: Vec::new(),
     }
 }

@@ -82,20 +82,17 @@ impl Site {
     /// Starts another cloud process with a file sink and the control plane, without waiting for it.
     pub fn add_cloud(&mut self, CloudOptions { sink, control, models, revoked }: CloudOptions<'_>) {
         let dir = self.path(&format!("cloud-{}", self.clouds.len()));
-        let public = |seed| key(seed).public().to_string();
         let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().clone()).collect();
         let toml = format!(
             "[pulsar]\nservice = {:?}\nadmin = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n{sink}\n\n\
-             [control]\ncontroller_key = {:?}\nroot_keys = [{:?}]\nartifact_keys = [{:?}]\n\
+             [control]\ncontroller_key = {:?}\n\
              {control}\n\n[models]\ndir = {:?}\n{models}\n",
             self.broker.service_url(),
             self.broker.admin_url(),
             self.tenant,
             dir.join("events"),
             self.path("controller.key"),
-            public(ROOT),
-            public(ARTIFACT),
             dir.join("models"),
         );
         self.clouds.push(start_cloud_revoking(&dir, &toml, &revoked));
@@ -115,9 +112,20 @@ impl Site {
 
     /// Runs `tidegate keys bundle` for the first cloud process, and expects success. Returns what it printed.
     pub fn sign_bundle(&self, more: &[&str]) -> String {
+        self.keys(&[&["bundle"], more].concat())
+    }
+
+    /// Makes the key `new` an artifact key, and only revokes the usual one.
+    pub fn revoke_artifact_key(&self, new: u8) {
+        self.sign_bundle(&["--artifact-key", &key(new).public().to_string()]);
+        self.keys(&["rotate", &key(ARTIFACT).public().id().to_string(), "--revoke-only"]);
+    }
+
+    /// Like [`Self::sign_bundle`], for any command of `tidegate keys` that needs the root key.
+    pub fn keys(&self, words: &[&str]) -> String {
         let root = self.path("root.key").display().to_string();
-        let args = ["keys", "bundle", "--yes", "--key", &root, "--config", self.clouds[0].config()];
-        let (code, out, err) = run(Path::new(BINARY), &[&args[..], more].concat());
+        let options = ["--yes", "--key", &root, "--config", self.clouds[0].config()];
+        let (code, out, err) = run(Path::new(BINARY), &[&["keys"], words, &options].concat());
         assert_eq!(code, 0, "{out}{err}");
         out
     }

@@ -130,16 +130,16 @@ class Plant:
     def _start(self) -> None:
         broker, admin, bookie, cloud, *edges = free_ports(4 + len(GATEWAYS))
         self._broker("start", "--port", str(broker), "--web-port", str(admin), "--bookie-port", str(bookie))
-        root, artifact = self._signing("root", "root"), self._signing("anna", "artifact")
-        self._signing("controller", "controller")
+        artifact = self._signing("anna")
+        self._signing("controller")
         (self.directory / "join.secret").write_bytes(os.urandom(32))
         (self.directory / "bundle.json").touch()
         service = f"pulsar://127.0.0.1:{broker}"
-        config = cloud_config(service, admin, self.directory, root, artifact)
+        config = cloud_config(service, admin, self.directory)
         provision = self.directory / "provision.toml"
         provision.write_text(config)
         self.tidegate("provision", "--config", str(provision))
-        signing = ("--key", str(self.directory / "root.key"), "--address", f"127.0.0.1:{cloud}", "--yes")
+        signing = ("--artifact-key", artifact, "--address", f"127.0.0.1:{cloud}", "--yes")
         self.tidegate("keys", "bundle", "--config", str(provision), *signing)
         self.cloud = self._process("cloud", "cloud", config, cloud)
         # Every command that changes something in the cloud needs this token, including those in train.py.
@@ -169,8 +169,8 @@ class Plant:
             said = log.read_text(errors="replace")[-3000:]
             raise Failed(f"pulsar.sh {arguments[0]} exited with code {done.returncode}:\n{said}")
 
-    def _signing(self, name: str, role: str) -> str:
-        out = self.tidegate("keys", "signing", str(self.directory / f"{name}.key"), "--role", role)
+    def _signing(self, name: str) -> str:
+        out = self.tidegate("keys", "signing", str(self.directory / f"{name}.key"))
         found = [word.strip("\"',.") for word in out.split() if "tidegate-pub-ed25519:" in word]
         return found[0]
 
@@ -223,7 +223,7 @@ class Plant:
             signal.signal(number, handler)
 
 
-def cloud_config(service: str, admin: int, directory: Path, root: str, artifact: str) -> str:
+def cloud_config(service: str, admin: int, directory: Path) -> str:
     """Returns cloud.toml. Files rotate every second, because training reads only closed files."""
     names = ("lake", "models", "controller.key", "bundle.json", "join.secret")
     quoted = {name: json.dumps(str(directory / name)) for name in names}
@@ -245,8 +245,6 @@ rotate_after = "1s"
 
 [control]
 controller_key = {quoted["controller.key"]}
-root_keys = ["{root}"]
-artifact_keys = ["{artifact}"]
 
 [join]
 bundle_file = {quoted["bundle.json"]}

@@ -3,7 +3,6 @@
 use super::staging::Place;
 use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};
 use tidegate_config::{CONFIG_DIR, cloud};
-use tidegate_fleet::artifact::PublicKey;
 
 pub const PULSAR_TOKEN: &str = "pulsar.token";
 pub const PULSAR_CA: &str = "pulsar-ca.pem";
@@ -26,13 +25,7 @@ pub fn is_example(text: &str) -> bool {
     EXAMPLE.parse::<toml::Table>().is_ok_and(|example| example == keys)
 }
 
-pub fn text(
-    args: &InitArgs,
-    place: &Place,
-    pulsar: Option<&cloud::Pulsar>,
-    [root, spare]: [&PublicKey; 2],
-    [artifact, release]: [&PublicKey; 2],
-) -> String {
+pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let own = |key: &str, file: &str| format!("{key} = \"{CONFIG_DIR}/{SERVICE_DIR}/{file}\"\n");
     let own_if = |is_given: bool, key, file| if is_given { own(key, file) } else { String::new() };
@@ -68,9 +61,7 @@ pub fn text(
          [tls]\n{certificate}\n\
          [[lane]]\nname = \"telemetry\"\n\n\
          [[sink]]\nkind = \"files\"\ndir = \"{data}/events\"\n\n\
-         [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\
-         artifact_keys = [\"{artifact}\"]\nrelease_keys = [\"{release}\"]\n\
-         root_keys = [\n  \"{root}\",\n  \"{spare}\",\n]\n\n\
+         [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\n\
          [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n\n\
          [models]\ndir = \"{data}/models\"\n",
         tenant = quoted(&args.tenant),

@@ -184,19 +184,20 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
     for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
         replace(&dir.join(file), b"", mode)?;
     }
-    let text = cloud_toml::text(
-        args,
-        place,
-        pulsar.as_ref(),
-        [root.public(), spare.public()],
-        [artifact.public(), release.public()],
-    );
+    let text = cloud_toml::text(args, place, pulsar.as_ref());
     replace(&dir.join(CONFIG_FILE), text.as_bytes(), 0o640)?;
     let (config, _) = CloudConfig::load(Some(&dir.join(CONFIG_FILE)), &Env::empty()).map_err(CliError::usage)?;
 
     // Gateways also know the API's port, which still serves them after a move to Pulsar.
     let addresses = args.broker_port().into_iter().chain([args.api_port()]).map(|port| args.address(port)).collect();
-    let first = bundle::next(&config, None, &Changes { addresses, ..Changes::default() })?;
+    let changes = Changes {
+        addresses,
+        root_keys: vec![root.public().clone(), spare.public().clone()],
+        artifact_keys: vec![artifact.public().clone()],
+        release_keys: vec![release.public().clone()],
+        ..Changes::default()
+    };
+    let first = bundle::next(&config, None, &changes)?;
     let signed = SignedBundle { bundle: first, signer: root.public().clone() };
     bundle::save(&config, &signed.bundle, &[root])?;
     let login = operators::login_token(&signed, args.api_port(), SharedSecret::new(random::bytes()))

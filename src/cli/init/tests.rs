@@ -138,8 +138,8 @@ fn trust_bundle_check_names_what_differs_from_configuration_or_certificate() {
         bundle::problems(&config).join("\n")
     };
     assert!(found(&|c| c.pulsar.tenant.push('x')).contains("does not match pulsar.tenant"));
-    assert!(found(&|c| c.control.artifact_keys.clear()).contains("does not match control.artifact_keys"));
-    assert!(found(&|c| c.control.root_keys.clear()).contains("does not match control.root_keys"));
+    let controller = found(&|c| c.control.controller_key.clone_from(&other.control.controller_key));
+    assert!(controller.contains("does not match control.controller_key"));
     assert!(found(&|c| c.broker.tls_listen = Some(([0; 4], 443).into())).contains("port of broker.tls_listen"));
     let foreign = found(&|c| c.tls = other.tls.clone());
     assert!(foreign.contains("no CA that issued") && foreign.contains("has the address a:6651"), "{foreign}");

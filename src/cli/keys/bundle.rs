@@ -1,44 +1,36 @@
-//! `tidegate keys bundle`: signs a new trust bundle, and changes the server's certificate and CA with it.
+//! `tidegate keys bundle`: signs a trust bundle with new addresses or a colleague's key, or the first one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::signer::{Signer, SignerArgs};
-use crate::shared::bundle::Changes;
+use crate::shared::bundle::{self, Changes};
+use crate::shared::embedded;
 use crate::shared::error::CliError;
+use crate::shared::new_key::NewKey;
 use crate::shared::pulsar_args::service_url;
-use crate::shared::server_files;
+use crate::shared::server_files::{self, OFFLINE_DIR, ROOT_KEYS};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
+use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::bundle::split_address;
-use tidegate_fleet::artifact::{KeyId, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
 The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
-This command takes the signing keys, the tenant and Pulsar's CAs from cloud.toml, and keeps what no option changes. A
-key that is no longer there is revoked for good. Before the command signs, it shows each change that no option asked
-for, and waits for your answer. If none of the given keys has signed a bundle in the file, it shows everything. Run it
-on the server, or on a copy of its configuration directory. Only a new controller key needs a restart.
+This command takes the tenant, Pulsar's CAs and the controller key from cloud.toml, and keeps what no option changes.
+It shows each change that no option asked for, and asks before it signs. Run it on the server, or on a copy of its
+configuration directory.
 
-  tidegate keys bundle --key root-1.key                 after a change of cloud.toml
-  tidegate keys bundle --key root-1.key --revoke 0123456789abcdef
-  tidegate keys bundle --key root-1.key --new-ca
-  tidegate keys bundle --address new.example:6651 --address new.example:8900
-  tidegate keys bundle --key root-2.key                 after a change of control.root_keys
+  tidegate keys bundle --key root-1.key --address new.example:6651 --address new.example:8900
+  tidegate keys bundle --key root-1.key --artifact-key tidegate-pub-ed25519:...
 
-Connected gateways get the bundle within a minute, and \"tidegate nodes\" shows which ones lack it. Every gateway also
-asks for it at each start and once a day. Keep an old address reachable until all gateways have the bundle.
+Keep an old address reachable until \"tidegate nodes\" shows that all gateways have the bundle. They keep asking the
+addresses in the last bundle of the spare root key, so sign with that key when you give an address up for good.
 
-The second root key is the spare. Only it changes the root keys, and its bundles win over all that the first has
-signed. Gateways keep asking the addresses in its last bundle, so sign with it when you give an address up for good.
-
-A revoked key or the spare root starts a new epoch. Gateways then accept no earlier assignment, whatever its
-number, and get their current one again.";
+For the first bundle of a server without \"tidegate init\", it creates the root keys as that command does.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Replace the server's CA, certificate and key
-    #[arg(long, conflicts_with = "ca_file")]
-    new_ca: bool,
     /// Address at which gateways reach this server; can be repeated. New hosts are added to the certificate. With the
     /// embedded broker, gateways also deliver there, unless the port is that of http.listen
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
@@ -52,9 +44,9 @@ pub struct Args {
     /// PEM file with the CA certificates of a server certificate that Tidegate did not issue
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// ID of a key to revoke, even if cloud.toml still lists it; can be repeated
-    #[arg(long, value_name = "KEY ID", value_parser = KeyId::parse)]
-    revoke: Vec<KeyId>,
+    /// Public key from "tidegate keys signing" that may also sign documents, device lists and models; can be repeated
+    #[arg(long, value_name = "PUBLIC KEY", value_parser = PublicKey::parse)]
+    artifact_key: Vec<PublicKey>,
     #[command(flatten)]
     signer: SignerArgs,
 }
@@ -69,28 +61,55 @@ fn standby(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
-    let mut signer = Signer::open(&args.signer, clock)?;
-    let changes = Changes {
+    let mut changes = Changes {
         addresses: args.address.clone(),
         cas: args.ca_file.as_deref().map(server_files::read_cas).transpose()?.unwrap_or_default(),
         pulsar: args.pulsar.iter().map(Address::to_string).collect(),
         standby: args.standby.clone(),
-        revoke: args.revoke.clone(),
-        controller: None,
+        artifact_keys: args.artifact_key.clone(),
+        ..Changes::default()
     };
-    let old = signer.previous.clone();
+    if let Some(root_file) = missing_root_file(&args.signer)? {
+        return create_roots(args, changes, &root_file, clock);
+    }
+    let mut signer = Signer::open(&args.signer, clock)?;
+    match &signer.previous {
+        None => changes.root_keys = signer.keys.iter().map(|key| key.public().clone()).collect(),
+        Some(previous) => {
+            let mut used = previous.keys().chain(&previous.revoked).filter(|key| !previous.artifact_keys.contains(key));
+            if let Some(id) = used.find(|key| args.artifact_key.contains(key)).map(PublicKey::id) {
+                return Err(CliError::usage(format!("the key {id} is revoked or has another role; create a new one")));
+            }
+        }
+    }
     let new = signer.draft(&changes)?;
-    if let Some(id) = args.revoke.iter().find(|id| new.revoked.iter().all(|key| key.id() != **id)) {
-        return Err(CliError::usage(format!("no trust bundle lists the key {id}; check the ID")));
-    }
-    if old.as_ref().is_some_and(|old| new.root_keys.len() < old.root_keys.len().min(2)) {
-        return Err(CliError::usage(
-            "the bundle would have no spare root; list the new everyday root and then the spare in control.root_keys",
-        ));
-    }
     signer.confirm("", &asked_for(args, &signer), &new)?;
-    let text = if args.new_ca { signer.save_with_new_ca(&new)? } else { signer.save(&new)? };
-    Ok(text.trim_end().to_owned() + &next_steps(old.as_ref(), &new))
+    Ok(signer.save(&new)?.trim_end().to_owned())
+}
+
+/// Returns the place for the everyday root key, if this server has no bundle and no root key yet.
+fn missing_root_file(args: &SignerArgs) -> Result<Option<PathBuf>, CliError> {
+    let given = args.config.config.as_deref();
+    let file = embedded::cloud_config_file(given).map(|file| file.with_file_name(OFFLINE_DIR).join(ROOT_KEYS[0]));
+    let Some(file) = file.filter(|file| args.key.is_empty() && !file.exists()) else { return Ok(None) };
+    Ok(bundle::load(&embedded::load_cloud_config(given)?)?.is_none().then_some(file))
+}
+
+fn create_roots(args: &Args, changes: Changes, root_file: &Path, clock: &Clock) -> Result<String, CliError> {
+    let root = NewKey::generate()?;
+    let spare = NewKey::generate()?;
+    let mut signer = Signer::with_keys(&args.signer, || Ok(vec![root.secret()?]), clock)?;
+    let new = signer.draft(&Changes { root_keys: vec![root.public().clone(), spare.public().clone()], ..changes })?;
+    signer.confirm(
+        &format!("This creates the root key {}.\n", root_file.display()),
+        &asked_for(args, &signer),
+        &new,
+    )?;
+    let dir = root_file.with_file_name("");
+    files::create_data_dir(&dir).map_err(|e| CliError::cannot_write(&dir, &e))?;
+    spare.print_as_spare_root()?;
+    root.save_encrypted(root_file)?;
+    Ok(signer.save(&new)?.trim_end().to_owned())
 }
 
 /// Returns the labels of the rows that the options change.
@@ -102,27 +121,8 @@ fn asked_for(args: &Args, signer: &Signer) -> Vec<&'static str> {
         ("CAs", args.ca_file.is_some()),
         ("broker", !args.pulsar.is_empty() || moves_broker),
         ("standby", !args.pulsar.is_empty() || !args.standby.is_empty()),
+        ("artifact keys", !args.artifact_key.is_empty()),
         ("broker's CAs", is_embedded && args.ca_file.is_some()),
     ];
     rows.into_iter().filter(|(_, is_asked_for)| *is_asked_for).map(|(label, _)| label).collect()
-}
-
-/// Says what the keys that `new` revokes leave to do.
-fn next_steps(old: Option<&TrustBundle>, new: &TrustBundle) -> String {
-    let Some(old) = old else { return String::new() };
-    let mut text = String::new();
-    for (keys, step) in [
-        (&old.controller_keys, "Restart every cloud process, so that it signs with the new controller key."),
-        (&old.artifact_keys, "Sign the documents, device lists and models of the revoked artifact key again."),
-        (&old.release_keys, "Gateways stop running the releases of the revoked release key. Publish them again."),
-        (
-            &old.root_keys,
-            "Replace the tokens that name the revoked root key: its thief can pose as the server to them.",
-        ),
-    ] {
-        if keys.iter().any(|key| new.revoked.contains(key)) {
-            text = text + "\n" + step;
-        }
-    }
-    text
 }

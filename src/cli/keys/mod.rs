@@ -6,6 +6,10 @@ mod list;
 #[cfg(feature = "cloud")]
 mod recover;
 #[cfg(feature = "cloud")]
+mod rotate;
+#[cfg(feature = "cloud")]
+mod signed_items;
+#[cfg(feature = "cloud")]
 mod signer;
 mod signing;
 
@@ -64,16 +68,20 @@ pub enum KeysCommand {
     Device(DeviceArgs),
     /// List the certificates in a directory with their expiry dates
     List(ListArgs),
-    /// Create a key for signing documents, trust bundles or assignments (see `tidegate config`)
+    /// Create a key with which a colleague signs documents, device lists and models
     #[command(after_long_help = signing::AFTER)]
     Signing(signing::Args),
     /// Create or rotate the key that encrypts events on this gateway's disk
     #[command(after_long_help = AFTER_OUTBOX)]
     Outbox(OutboxArgs),
-    /// Sign a new trust bundle for joined gateways, or replace the server's CA
+    /// Sign a trust bundle with new addresses or a colleague's key
     #[cfg(feature = "cloud")]
     #[command(after_long_help = bundle::AFTER)]
     Bundle(bundle::Args),
+    /// Replace or revoke a signing key or the server's CA, and sign again what needs it
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = rotate::AFTER)]
+    Rotate(rotate::Args),
     /// Replace every secret of a server that was stolen or broken into
     #[cfg(feature = "cloud")]
     #[command(after_long_help = recover::AFTER)]
@@ -138,6 +146,8 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
         KeysCommand::Bundle(args) => bundle::run(args, &clock)?,
         #[cfg(feature = "cloud")]
         KeysCommand::Recover(args) => recover::run(args, &clock)?,
+        #[cfg(feature = "cloud")]
+        KeysCommand::Rotate(args) => rotate::run(args, &clock)?,
         KeysCommand::List(args) => list::list(&args.dir, clock.unix_ms() / 1000)?,
     };
     // Ignore a closed pipe; the files are already written.

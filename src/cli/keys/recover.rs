@@ -5,13 +5,12 @@
 use std::fs;
 use std::path::Path;
 
-use zeroize::Zeroizing;
-
 use super::signer::{Signer, SignerArgs, describe};
 use crate::shared::bundle::{self, Changes};
 use crate::shared::error::CliError;
 use crate::shared::files::replace;
 use crate::shared::local_process::is_cloud_running;
+use crate::shared::new_key::NewKey;
 use crate::shared::operators;
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{ADMIN_TOKEN, issuer_of};
@@ -20,7 +19,6 @@ use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
-use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::join::SharedSecret;
 
 pub(super) const AFTER: &str = "\
@@ -44,8 +42,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     let (Some(controller_file), Some(join_secret)) = (&config.control.controller_key, &config.join.secret_file) else {
         return Err(CliError::usage("control.controller_key or join.secret_file is not set; restore cloud.toml"));
     };
-    let controller_pem = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
-    let controller = SecretKey::from_pem(controller_pem.as_bytes()).map_err(CliError::internal)?;
+    let controller = NewKey::generate()?;
     let new = signer.draft(&Changes { controller: Some(controller.public().clone()), ..Changes::default() })?;
     let has_own_ca = ServerCertificate::all_of(&config).iter().any(|own| issuer_of(&own.0.certificate).is_some());
     let ca = if has_own_ca { ", with a new CA in place of this one" } else { "" };
@@ -57,7 +54,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     for file in broker_secret.into_iter().chain([join_secret]) {
         replace(file, &random::bytes::<32>(), 0o600)?;
     }
-    replace(controller_file, controller_pem.as_bytes(), 0o600)?;
+    replace(controller_file, controller.pem().as_bytes(), 0o600)?;
     let mut text = if has_own_ca { signer.save_with_new_ca(&new)? } else { signer.save(&new)? };
     text += "\nThe server has new secrets, and no earlier join token or operator's token is valid.\n";
     if let Some(file) = &config.control.operators_file {

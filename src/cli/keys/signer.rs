@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
 
+use super::signed_items::short_id;
 use crate::shared::args::ConfigArgs;
 use crate::shared::bundle::{self, Changes};
 use crate::shared::error::CliError;
@@ -30,7 +31,7 @@ const RELOAD_POLL: Duration = Duration::from_millis(100);
 pub struct SignerArgs {
     /// File with a secret root key; can be repeated [default: the first one from `tidegate init`, while it is here]
     #[arg(short, long, value_name = "FILE")]
-    key: Vec<PathBuf>,
+    pub key: Vec<PathBuf>,
     /// Sign without asking, whatever the server says; not for a server that may have been broken into
     #[arg(long)]
     yes: bool,
@@ -52,9 +53,18 @@ pub struct Signer {
 
 impl Signer {
     pub fn open(args: &SignerArgs, clock: &Clock) -> Result<Self, CliError> {
+        Self::with_keys(args, || root_keys(args), clock)
+    }
+
+    /// Calls `keys`, which may ask for a passphrase, only if the server's files are usable.
+    pub fn with_keys(
+        args: &SignerArgs,
+        keys: impl FnOnce() -> Result<Vec<SecretKey>, CliError>,
+        clock: &Clock,
+    ) -> Result<Self, CliError> {
         let config = embedded::load_cloud_config(args.config.config.as_deref())?;
         let previous = bundle::load(&config)?.map(|signed| signed.bundle);
-        let keys = root_keys(args)?;
+        let keys = keys()?;
         for own in ServerCertificate::all_of(&config) {
             act_as_service(own.dir()).and_then(|_service| own.finish_new_ca())?;
         }
@@ -64,14 +74,18 @@ impl Signer {
 
     /// Returns the next bundle. Fails if gateways would reject it.
     pub fn draft(&self, changes: &Changes) -> Result<TrustBundle, CliError> {
+        let new = self.numbered(bundle::next(&self.config, self.previous.as_ref(), changes)?, false);
+        bundle::sign(&self.config, &new, &self.keys)?;
+        Ok(new)
+    }
+
+    /// Returns `new` with the versions and the epoch of the next bundle.
+    pub fn numbered(&self, new: TrustBundle, wants_new_epoch: bool) -> TrustBundle {
         let previous = self.previous.as_ref();
-        let new = bundle::next(&self.config, previous, changes)?;
         let is_spare = self.keys.iter().any(|key| previous.unwrap_or(&new).spare_roots().contains(key.public()));
         let now_ms = u64::try_from(self.now.timestamp_millis()).unwrap_or(0);
         let checked = self.trusted.as_ref().filter(|_| self.keys.len() == 1);
-        let new = new.numbered(Signing { previous, checked, is_spare, wants_new_epoch: false, now_ms });
-        bundle::sign(&self.config, &new, &self.keys)?;
-        Ok(new)
+        new.numbered(Signing { previous, checked, is_spare, wants_new_epoch, now_ms })
     }
 
     /// Shows `plan`, and all in `new` that only the server's files vouch for. Asks unless there is nothing to show.
@@ -80,7 +94,8 @@ impl Signer {
         let trusted = self.trusted.as_ref();
         let mut changes = String::new();
         for ((label, now), (_, before)) in rows(new).into_iter().zip(trusted.map(rows).unwrap_or_default()) {
-            let is_asked_for = asked_for.contains(&label) || label == "epoch";
+            // A command's own change must not hide a key that only the server's file has.
+            let is_asked_for = asked_for.contains(&label) && !self.file_changes(label) || label == "epoch";
             if now != before && !is_asked_for {
                 changes += &format!("  {label:16} [{}], was [{}]\n", now.join(", "), before.join(", "));
             }
@@ -108,6 +123,12 @@ impl Signer {
             "nothing was signed; if you made these changes, confirm them or pass --yes, and otherwise restore the \
              server's configuration from a backup",
         ))
+    }
+
+    /// Returns whether the file's newest bundle differs in this row from the last one that a given key has signed.
+    fn file_changes(&self, label: &str) -> bool {
+        let row = |bundle: &TrustBundle| rows(bundle).into_iter().find(|(own, _)| *own == label);
+        self.previous.as_ref().map(row) != self.trusted.as_ref().map(row)
     }
 
     /// Signs and saves `new`, adds its hosts to the server's certificate, and returns the text to print.
@@ -181,7 +202,7 @@ fn hosts_of(own: &ServerCertificate, bundle: &TrustBundle) -> Vec<String> {
 }
 
 /// Returns all that gateways take from `bundle`, with labels.
-fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 12] {
+fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 13] {
     let ids = |keys: &[PublicKey]| keys.iter().map(|key| key.id().to_string()).collect();
     let fingerprints = |cas: &[CaCertificate]| cas.iter().map(|ca| ca.fingerprint().into()).collect();
     let broker = &bundle.broker;
@@ -197,6 +218,7 @@ fn rows(bundle: &TrustBundle) -> [(&'static str, Vec<String>); 12] {
         ("release keys", ids(&bundle.release_keys)),
         ("controller keys", ids(&bundle.controller_keys)),
         ("revoked keys", ids(&bundle.revoked)),
+        ("kept manifests", bundle.kept_manifests.iter().map(short_id).collect()),
         ("epoch", vec![bundle.epoch.to_string()]),
     ]
 }

@@ -16,10 +16,10 @@ use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
 const AFTER: &str = "\
-The author of a model signs it with a key that both the gateways (their trust bundle) and the cloud
-(control.artifact_keys) trust. Neither the cloud nor anyone in between can forge or modify a model.
+The author of a model signs it with an artifact key of the trust bundle. Neither the cloud nor anyone in between can
+forge or modify a model.
 
-  tidegate keys signing anna.key --role artifact
+  tidegate keys signing anna.key
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key
   tidegate model show press-anomaly
   tidegate model assign press-anomaly --version 7 --node press-7       immediately, as a test

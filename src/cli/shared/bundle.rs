@@ -1,4 +1,4 @@
-//! Derives the trust bundle from `cloud.toml`, signs it, and finds where the two disagree.
+//! Derives the next trust bundle from the last one and `cloud.toml`, signs it, and finds where they disagree.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::artifact::chain::CHAIN_BYTES_MAX;
 use tidegate_fleet::artifact::{
-    BrokerAccess, BundleChain, CaCertificate, Envelope, KeyId, PublicKey, Rejection, SecretKey, TrustBundle,
+    BrokerAccess, BundleChain, CaCertificate, Envelope, KeyId, PublicKey, Rejection, SecretKey, Sha256Digest,
+    TrustBundle,
 };
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
@@ -24,7 +25,13 @@ pub struct Changes {
     pub cas: Vec<CaCertificate>,
     pub pulsar: Vec<String>,
     pub standby: Vec<String>,
-    /// Keys to leave out, although `cloud.toml` lists them.
+    /// The everyday root, and then the spare root.
+    pub root_keys: Vec<PublicKey>,
+    /// Keys to add to those of the previous bundle.
+    pub artifact_keys: Vec<PublicKey>,
+    pub release_keys: Vec<PublicKey>,
+    /// Replaces the previous list, also with an empty one.
+    pub kept_manifests: Option<Vec<Sha256Digest>>,
     pub revoke: Vec<KeyId>,
     /// The key that will be in `control.controller_key`.
     pub controller: Option<PublicKey>,
@@ -80,7 +87,7 @@ pub fn sign(config: &CloudConfig, bundle: &TrustBundle, keys: &[SecretKey]) -> R
     let previous = load(config)?.map(|signed| signed.bundle);
     let is_root = |key: &PublicKey| previous.iter().chain([bundle]).any(|own| own.root_keys.contains(key));
     if let Some(key) = keys.iter().map(SecretKey::public).find(|key| !is_root(key)) {
-        return Err(CliError::usage(format!("the key {} is not in control.root_keys; pass a root key", key.id())));
+        return Err(CliError::usage(format!("the key {} is not a root key of the trust bundle; pass one", key.id())));
     }
     let envelope = keys.iter().fold(bundle.to_envelope(), Envelope::signed_by);
     match &previous {
@@ -138,7 +145,6 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         standby: first_filled([&changes.standby, old_standby]),
         cas: broker_cas,
     };
-    let keys = |texts: &[String]| texts.iter().map(|text| PublicKey::parse(text)).collect::<Result<Vec<_>, _>>();
     let controller_keys = match (&changes.controller, &config.control.controller_key) {
         (Some(key), _) => vec![key.clone()],
         (None, Some(file)) => vec![secret_key(file)?.public().clone()],
@@ -153,14 +159,33 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         cas,
         former_cas,
         broker,
-        root_keys: keys(&config.control.root_keys).map_err(CliError::usage)?,
-        artifact_keys: keys(&config.control.artifact_keys).map_err(CliError::usage)?,
+        root_keys: first_filled([&changes.root_keys, previous.map_or(&[], |old| &old.root_keys[..])]),
+        artifact_keys: extended(previous.map(|old| &old.artifact_keys[..]), &changes.artifact_keys),
         controller_keys,
-        release_keys: keys(&config.control.release_keys).map_err(CliError::usage)?,
+        release_keys: extended(previous.map(|old| &old.release_keys[..]), &changes.release_keys),
+        kept_manifests: changes
+            .kept_manifests
+            .as_ref()
+            .or(previous.map(|old| &old.kept_manifests))
+            .cloned()
+            .unwrap_or_default(),
         revoked: previous.map(|old| old.revoked.clone()).unwrap_or_default(),
     };
     revoke(&mut bundle, previous, &changes.revoke);
+    if previous.is_none() && bundle.artifact_keys.is_empty() {
+        return Err(CliError::usage("the first trust bundle needs --artifact-key; see `tidegate keys signing --help`"));
+    }
     Ok(bundle)
+}
+
+fn extended(keys: Option<&[PublicKey]>, more: &[PublicKey]) -> Vec<PublicKey> {
+    let mut keys = keys.unwrap_or_default().to_vec();
+    for key in more {
+        if !keys.contains(key) {
+            keys.push(key.clone());
+        }
+    }
+    keys
 }
 
 /// Revokes the keys with these `ids` and those that only `previous` lists, and takes all revoked keys off the lists.
@@ -226,9 +251,6 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
         ("pulsar.service", broker.pulsar != wanted_broker.pulsar),
         ("pulsar.tenant", broker.tenant != wanted_broker.tenant),
         ("pulsar.ca_file", !config.is_embedded && broker.cas != wanted_broker.cas),
-        ("control.root_keys", bundle.root_keys != wanted.root_keys),
-        ("control.artifact_keys", bundle.artifact_keys != wanted.artifact_keys),
-        ("control.release_keys", bundle.release_keys != wanted.release_keys),
         ("control.controller_key", bundle.controller_keys != wanted.controller_keys),
     ];
     let mut found: Vec<String> =

@@ -61,7 +61,8 @@ pub fn create_encrypted_key(path: &Path, passphrase: &Passphrase) -> Result<Secr
     SecretKey::from_seed(&seed).map_err(CliError::internal)
 }
 
-fn write_new(path: &Path, pem: &[u8]) -> Result<(), CliError> {
+/// Writes a key to a file that must not exist yet.
+pub fn write_new(path: &Path, pem: &[u8]) -> Result<(), CliError> {
     let name = path.display();
     let _link_owner = service_user::act_as_link_owner(path).map_err(|e| CliError::cannot_write(path, &e))?;
     let mut file =

@@ -18,6 +18,8 @@ pub mod installed;
 pub mod interrupt;
 pub mod local_process;
 pub mod login;
+#[cfg(feature = "cloud")]
+pub mod new_key;
 pub mod node_state;
 #[cfg(feature = "cloud")]
 pub mod operators;

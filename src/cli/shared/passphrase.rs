@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
+use std::sync::OnceLock;
 
 use pkcs8::der::Decode as _;
 use pkcs8::pkcs5::pbes2;
@@ -9,13 +10,16 @@ use pkcs8::{EncryptedPrivateKeyInfoRef, LineEnding, PrivateKeyInfoRef, SecretDoc
 use zeroize::Zeroizing;
 
 use super::error::CliError;
-use tidegate_common::sys::hex::to_hex;
+use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_common::sys::random;
 use tidegate_config::PASSPHRASE_VARIABLE;
 use tidegate_fleet::artifact::SecretKey;
 
 /// OpenSSL's default. A slower derivation would add nothing, because nobody can guess 128 random bits.
 const PBKDF2_ITERATIONS: u32 = 2048;
+
+/// The first passphrase that has opened a key in this process.
+static IN_USE: OnceLock<Zeroizing<String>> = OnceLock::new();
 
 /// A passphrase of 128 random bits. Keys are never encrypted with one that a person has chosen.
 pub struct Passphrase(Zeroizing<String>);
@@ -24,6 +28,12 @@ impl Passphrase {
     pub fn generate() -> Self {
         let groups: Vec<String> = random::bytes::<16>().chunks(2).map(to_hex).collect();
         Self(Zeroizing::new(groups.join("-")))
+    }
+
+    /// Returns the passphrase that has opened a key in this process, if it has the form of a generated one.
+    pub fn in_use() -> Option<Self> {
+        let is_generated = |text: &&Zeroizing<String>| parse_hex::<16>(&text.replace('-', "")).is_some();
+        IN_USE.get().filter(is_generated).cloned().map(Self)
     }
 
     pub fn reveal(&self) -> &str {
@@ -44,12 +54,14 @@ impl Passphrase {
 pub fn unlock(path: &Path, pem: &[u8]) -> Result<SecretKey, CliError> {
     let passphrase = ask(path)?;
     let plain = decrypt(String::from_utf8_lossy(pem).trim(), passphrase.trim());
-    plain.ok().and_then(|plain| SecretKey::from_pem(plain.as_bytes()).ok()).ok_or_else(|| {
+    let key = plain.ok().and_then(|plain| SecretKey::from_pem(plain.as_bytes()).ok()).ok_or_else(|| {
         CliError::usage(format!(
-            "the passphrase does not open {}, or the file is damaged; use the one that `tidegate init` printed",
+            "the passphrase does not open {}, or the file is damaged; use the one that was printed when the key was made",
             path.display()
         ))
-    })
+    })?;
+    IN_USE.get_or_init(|| Zeroizing::new(passphrase.trim().to_owned()));
+    Ok(key)
 }
 
 fn ask(path: &Path) -> Result<Zeroizing<String>, CliError> {

@@ -8,6 +8,7 @@ use super::embedded;
 use tidegate_common::sys::files;
 use tidegate_config::edge::Node;
 use tidegate_config::{CONFIG_DIR, CloudConfig, ConfigErrors, Env, LocalConfig, Mode};
+use tidegate_fleet::artifact::{BundleChain, TrustBundle};
 
 /// How much of `edge.toml` is searched for `node.data_dir`. No configuration file may be larger.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -78,8 +79,18 @@ pub fn env_for(file: &Path, env: Env) -> Env {
 /// Returns whether the gateway of a standalone names no uplink, and has joined no other cloud.
 pub fn delivers_to(local: &LocalConfig, cloud: &CloudConfig) -> bool {
     let roots = &local.config().downlink.root_keys;
-    let is_elsewhere = !roots.is_empty() && !roots.iter().any(|root| cloud.control.root_keys.contains(root));
+    let is_elsewhere = !roots.is_empty() && !past_and_present_roots(cloud).iter().any(|root| roots.contains(root));
     !is_elsewhere && !is_set(local, "uplink.pulsar")
+}
+
+/// Includes all revoked keys, because the gateway may lack the bundles that have replaced its roots.
+fn past_and_present_roots(cloud: &CloudConfig) -> Vec<String> {
+    let read = || {
+        let text = std::fs::read_to_string(cloud.join.bundle_file.as_ref()?).ok()?;
+        let bundle = TrustBundle::unverified(BundleChain::decode(&text).ok()?.envelopes().last()?).ok()?;
+        Some(bundle.root_keys.iter().chain(&bundle.revoked).map(ToString::to_string).collect())
+    };
+    read().unwrap_or_default()
 }
 
 fn is_set(local: &LocalConfig, key: &str) -> bool {

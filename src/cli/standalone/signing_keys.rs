@@ -1,4 +1,7 @@
 //! Gives a standalone its own signing keys and trust bundle, so that pushes, models and commands work without any setup.
+//!
+//! A standalone starts unattended, so it has nobody to give a passphrase or a spare root key to. It saves both root keys
+//! as they are, and has no release key. `tidegate keys rotate` replaces them by keys like those of `tidegate init`.
 
 use std::fs;
 use std::path::Path;
@@ -24,31 +27,28 @@ pub fn add_if_missing(
     let (controller, offline) = (cloud_file.with_file_name(CONTROLLER_KEY), cloud_file.with_file_name(OFFLINE_DIR));
     let is_own = standalone_files::sibling(edge_file, Mode::Cloud).as_deref() == Some(cloud_file);
     let is_alone = cloud.is_embedded && edge.uplink.pulsar.is_empty();
-    let control = &cloud.control;
-    let has_keys = control.controller_key.is_some() || control.artifact_keys.len() + control.root_keys.len() > 0;
-    if !is_own || !is_alone || has_keys || cloud.join.bundle_file.is_some() {
+    if !is_own || !is_alone || cloud.control.controller_key.is_some() || cloud.join.bundle_file.is_some() {
         return Ok(false);
     }
     files::create_data_dir(&offline).map_err(|e| CliError::cannot_write(&offline, &e))?;
     let key = |file: &Path| if file.exists() { secret_key(file) } else { create_secret_key(file) };
     let [root, spare, artifact] = [ROOT_KEYS[0], ROOT_KEYS[1], ARTIFACT_KEY].map(|name| key(&offline.join(name)));
-    let (root, spare, artifact) = (root?, spare?.public().to_string(), artifact?.public().to_string());
+    let (root, spare, artifact) = (root?, spare?.public().clone(), artifact?.public().clone());
     key(&controller)?;
     replace(&cloud_file.with_file_name(JOIN_SECRET), &random::bytes::<32>(), 0o600)?;
 
     let mut config = cloud.clone();
     config.control.controller_key = Some(controller);
-    config.control.root_keys = vec![root.public().to_string(), spare.clone()];
-    config.control.artifact_keys = vec![artifact.clone()];
     config.join.bundle_file = Some(cloud_file.with_file_name(BUNDLE_FILE));
-    let control_keys = format!(
-        "root_keys = [\n  \"{}\",\n  \"{spare}\",\n]\nartifact_keys = [\"{artifact}\"]\n\
-         controller_key = \"{CONFIG_DIR}/{CONTROLLER_KEY}\"\n",
-        root.public()
-    );
+    let control_keys = format!("controller_key = \"{CONFIG_DIR}/{CONTROLLER_KEY}\"\n");
     let join_keys =
         format!("bundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\nsecret_file = \"{CONFIG_DIR}/{JOIN_SECRET}\"\n");
-    let changes = Changes { addresses: vec![format!("127.0.0.1:{}", cloud.http.listen.port())], ..Changes::default() };
+    let changes = Changes {
+        addresses: vec![format!("127.0.0.1:{}", cloud.http.listen.port())],
+        root_keys: vec![root.public().clone(), spare],
+        artifact_keys: vec![artifact],
+        ..Changes::default()
+    };
     bundle::save(&config, &bundle::next(&config, None, &changes)?, &[root])?;
 
     let text = fs::read_to_string(cloud_file).map_err(|e| CliError::cannot_read(cloud_file, &e))?;

@@ -338,7 +338,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const WAIT_MAX: Duration = Duration::from_secs(5);
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
-        ["models", ..] => shared.models.is_starting() || shared.control.is_starting(),
+        ["models" | "in-use", ..] => shared.models.is_starting() || shared.control.is_starting(),
         ["join-tokens" | "nodes" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
             shared.control.is_starting()
         }
@@ -375,7 +375,7 @@ async fn dispatch<B: Buf>(
         }
     };
     match authorized.path {
-        ["models", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
+        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
         ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
         ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
         ["join" | "join-tokens" | "unknown-keys", ..] => {

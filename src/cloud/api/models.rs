@@ -23,6 +23,7 @@ const NODES_SHOWN: usize = 100;
 pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     models.require_read().map_err(|e| problem(&e))?;
     match (request.method, request.path) {
+        ("GET", ["in-use"]) => Ok(json(StatusCode::OK, &models.in_use().await?)),
         ("GET", ["models"]) => {
             Ok(json(StatusCode::OK, &models.list(request.query.get("after"), request.query.limit()?)))
         }

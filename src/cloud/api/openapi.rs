@@ -146,6 +146,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "Envelope",
         "201 StoredDeviceList",
     ),
+    ("GET /v1/in-use", "Lists the signed items that a rotation of keys must keep valid", "", "200 InUse"),
     ("GET /v1/documents", "Lists the stored configuration documents, newest first", "", "200 DocumentPage"),
     ("GET /v1/documents/{sha256}", "Returns one signed configuration document", "", "200 Envelope"),
     (
@@ -240,7 +241,7 @@ fn schemas() -> Map<String, Value> {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList,
+        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::in_use::InUse,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
         ReceiverList, crate::export::Progress,
     };

@@ -116,6 +116,7 @@ pub static ROUTES: &[Route] = &[
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },
     post("/v1/documents", ENVELOPE_BYTES_MAX),
+    Route { role: Operator, ..view("/v1/in-use", &[]) },
     view("/v1/rollouts", &[]),
     view("/v1/rollouts/{rollout}", &[]),
     post("/v1/rollouts", NODE_LIST_BYTES_MAX),

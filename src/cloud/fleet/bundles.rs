@@ -4,6 +4,7 @@
 //! replaces that key.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -13,8 +14,8 @@ use super::joining::{Joining, SignedBundle};
 use super::registry::ReportedState;
 use super::rollout::NodeId;
 use super::state::ControlState;
-use super::{Control, REPORTS};
-use tidegate_fleet::artifact::{Role, TrustStore};
+use super::{Control, REPORTS, secret_key};
+use tidegate_fleet::artifact::{Role, TrustBundle, TrustStore};
 
 /// Interval at which the file and the gateways are checked.
 const TICK: Duration = Duration::from_secs(1);
@@ -37,6 +38,7 @@ impl Control {
         if shared.state.documents.trust().bundle_version() == Some(signed.bundle.full_version().as_str()) {
             return;
         }
+        self.reload_controller_key(&signed.bundle);
         let (is_leader, state) = (shared.is_leader, &mut shared.state);
         if let Some(warning) = state.model_signer_warning(&TrustStore::of_bundle(&signed.bundle)) {
             tracing::warn!("{warning}");
@@ -48,9 +50,23 @@ impl Control {
         }
     }
 
+    /// Takes the key in `control.controller_key` if `bundle` lists that one instead of the key in use.
+    fn reload_controller_key(&self, bundle: &TrustBundle) {
+        let mut current = self.0.key.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.as_ref().is_none_or(|key| bundle.controller_keys.contains(key.public())) {
+            return;
+        }
+        // `controller_key_problem` reports a file that does not help.
+        let new = self.0.config.controller_key.as_deref().and_then(|file| secret_key(file).ok());
+        if let Some(key) = new.filter(|key| bundle.controller_keys.contains(key.public())) {
+            tracing::info!(key = %key.public().id(), "loaded the new controller key");
+            *current = Some(Arc::new(key));
+        }
+    }
+
     /// Returns the problem and its remedy if gateways do not trust the controller key of this process.
     pub(super) fn controller_key_problem(&self) -> Option<String> {
-        let id = self.0.key.as_ref()?.public().id();
+        let id = self.controller_key()?.public().id();
         if self.with(|state| state.documents.trust().trusts(Role::Controller, id)) {
             return None;
         }

@@ -1,6 +1,7 @@
 //! Signs device commands and requests for a gateway, and publishes them to its command topic. The cloud keeps no state
 //! about either: a device's result arrives as a `tidegate.command.result` event, and an answer in the reports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -96,7 +97,7 @@ impl Control {
             expires_at,
             by: by.to_owned(),
         };
-        let envelope = command.to_envelope().signed_by(key);
+        let envelope = command.to_envelope().signed_by(&key);
         // Validate the command as a gateway that trusts this key would.
         let verified = TrustStore::of_controller(key.public()).verify(envelope.clone(), PayloadKind::Command);
         if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
@@ -125,7 +126,7 @@ impl Control {
         let (issued_at, expires_at) = self.lifetime(expires_in)?;
         let (node, id, by) = (node.to_owned(), random::hex16(), by.to_owned());
         let request = GatewayRequest { node, id, action, issued_at, expires_at, by };
-        self.enqueue(&request.node, &request.to_envelope().signed_by(key)).await.map(|()| (request.id, expires_at))
+        self.enqueue(&request.node, &request.to_envelope().signed_by(&key)).await.map(|()| (request.id, expires_at))
     }
 
     /// Returns the parts of an answer that have arrived, starting at the index `from`.
@@ -134,13 +135,13 @@ impl Control {
     }
 
     /// Returns the controller key, if there is one and `node` can ever read what it signs.
-    fn signing_key_for(&self, node: &str) -> Result<&SecretKey, RequestError> {
-        let Some(key) = &self.0.key else {
+    fn signing_key_for(&self, node: &str) -> Result<Arc<SecretKey>, RequestError> {
+        self.follow_bundle();
+        let Some(key) = self.controller_key() else {
             let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
                  process that has the key";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
-        self.follow_bundle();
         if let Some(problem) = self.controller_key_problem() {
             return Err(RequestError::Unavailable(problem));
         }

@@ -80,7 +80,7 @@ pub struct Documents {
 pub struct StoredList {
     pub version: ListVersion,
     pub envelope: Envelope,
-    signer: KeyId,
+    pub signer: KeyId,
     /// The versions before it in the same epoch, oldest first.
     earlier: VecDeque<ListVersion>,
 }
@@ -192,6 +192,10 @@ impl Documents {
 
     pub fn device_list(&self, owner: &ListOwner) -> Option<&StoredList> {
         self.device_lists.get(owner)
+    }
+
+    pub fn device_lists(&self) -> impl Iterator<Item = (&ListOwner, &StoredList)> {
+        self.device_lists.iter()
     }
 
     /// Returns whether the index holds more than [`KNOWN_MAX`] documents.

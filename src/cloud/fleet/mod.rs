@@ -34,6 +34,7 @@ mod document_checks;
 pub mod documents;
 mod gate_monitor;
 pub mod history;
+pub mod in_use;
 mod inbox_retries;
 pub mod joining;
 pub mod keys;
@@ -85,10 +86,9 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, random};
-use tidegate_config::edge::Downlink;
 use tidegate_config::{CloudConfig, cloud};
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
-use tidegate_fleet::artifact::{KeyError, SecretKey, TrustStore};
+use tidegate_fleet::artifact::{SecretKey, TrustStore};
 use tidegate_pulsar::names;
 
 /// Number of locks that serialize device commands. Gateways are hashed onto them, so a stuck write blocks only 1 in 64
@@ -107,8 +107,6 @@ pub enum SetupError {
     File { key: &'static str, path: PathBuf, why: String },
     #[error("cannot use the policy file in control.policy: {0}")]
     Policy(String),
-    #[error("invalid key in [control]: {0}")]
-    Keys(#[from] KeyError),
     #[error("invalid pulsar.service: {0}")]
     Service(#[from] TopicError),
 }
@@ -124,7 +122,8 @@ struct Inner {
     clock: Clock,
     /// Random name that identifies this process in the rollout log. Changes with every start.
     name: String,
-    key: Option<SecretKey>,
+    /// The controller key, which is read again with a bundle that does not list it.
+    key: Mutex<Option<Arc<SecretKey>>>,
     /// The directory with the snapshots of the reports.
     snapshot_dir: PathBuf,
     pulsar: cloud::Pulsar,
@@ -217,14 +216,8 @@ impl Control {
     ) -> Result<Self, SetupError> {
         let control = &config.control;
         let key = control.controller_key.as_deref().map(secret_key).transpose()?;
-        let trust = TrustStore::new(&Downlink {
-            root_keys: control.root_keys.clone(),
-            artifact_keys: control.artifact_keys.clone(),
-            release_keys: control.release_keys.clone(),
-            // Listed only to give a precise error for a document that was signed with the controller key.
-            controller_keys: key.iter().map(|key| key.public().to_string()).collect(),
-            ..Downlink::default()
-        })?;
+        // The trust bundle replaces this before any topic is read.
+        let trust = TrustStore::default();
         if let Some(path) = &control.policy {
             document_checks::read_policy(path).map_err(SetupError::Policy)?;
         }
@@ -247,7 +240,7 @@ impl Control {
             cluster,
             clock: clock.clone(),
             name: random::hex16(),
-            key,
+            key: Mutex::new(key.map(Arc::new)),
             snapshot_dir: config.models.dir.clone(),
             pulsar: config.pulsar.clone(),
             metrics: ControlMetrics::new(metrics),
@@ -305,7 +298,7 @@ impl Control {
 
     /// Joins the leader election. Does nothing if this process has no key for signing gateway updates.
     fn spawn_leader_tasks(&self, tasks: &Tasks) {
-        if self.0.key.is_none() {
+        if self.controller_key().is_none() {
             tracing::info!(
                 "control.controller_key is not set; this process shows rollouts but cannot send configurations or \
                  models to gateways"
@@ -338,6 +331,10 @@ impl Control {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn controller_key(&self) -> Option<Arc<SecretKey>> {
+        self.0.key.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     fn with<T>(&self, read: impl FnOnce(&ControlState) -> T) -> T {
         read(&self.lock().state)
     }
@@ -356,7 +353,7 @@ impl Control {
         }
     }
 
-    /// Returns the trusted keys: those of the trust bundle, or those of `[control]` if there is no bundle.
+    /// Returns the keys of the trust bundle.
     pub(crate) fn trust(&self) -> TrustStore {
         self.follow_bundle();
         self.with(|state| state.documents.trust().clone())

@@ -217,7 +217,7 @@ impl Control {
         assigned: &rollout::Assignment,
         documents: Vec<Envelope>,
     ) -> Result<Option<(u64, OutgoingMessage)>, String> {
-        let Some(key) = &self.0.key else { return Ok(None) };
+        let Some(key) = self.controller_key() else { return Ok(None) };
         if let Some(problem) = self.controller_key_problem() {
             return Err(problem);
         }
@@ -233,7 +233,7 @@ impl Control {
             let references: Result<Vec<_>, String> = assigned.stack.documents().map(artifact).map(reference).collect();
             (references, state.documents.trust().epoch())
         });
-        let assignment = sign(node, assigned, (epoch, references?), key);
+        let assignment = sign(node, assigned, (epoch, references?), &key);
         let message = InboxMessage { assignment, documents }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(

@@ -1,12 +1,12 @@
-//! Finds documents and models in use that gateways would reject. [pure]
+//! Finds documents, device lists and models in use that gateways would reject. [pure]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::documents::DocumentInfo;
 use super::rollout::{RolloutId, TargetDigest};
 use super::state::{ControlState, artifact};
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artifact::{Role, TrustStore};
+use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
 use tidegate_fleet::release;
 
 /// Maximum number of documents listed in a warning. Further ones are only counted.
@@ -19,7 +19,7 @@ fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) ->
     if !known.keys.iter().any(|id| trust.trusts(Role::Artifact, *id)) {
         return Some(format!(
             "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
-             sign the same text and version with another key, and push it again"
+             run \"tidegate keys rotate {signer}\" to sign it again"
         ));
     }
     let expires = expires.filter(|expires| now >= *expires)?;
@@ -36,6 +36,27 @@ impl ControlState {
     pub fn untrusted_documents(&self) -> Vec<String> {
         // Nothing has expired at that time.
         self.rejection_warnings(self.node_documents(), self.documents.trust(), Timestamp::from_unix_ms(0))
+    }
+
+    /// Returns a warning for each revoked key that has signed a current device list.
+    pub fn untrusted_device_lists(&self) -> Vec<String> {
+        let mut owners = BTreeMap::<KeyId, Vec<String>>::new();
+        for (owner, list) in self.documents.device_lists() {
+            if !self.documents.trust().trusts(Role::Artifact, list.signer) {
+                owners.entry(list.signer).or_default().push(owner.to_string());
+            }
+        }
+        let warning = |(signer, mut owners): (KeyId, Vec<String>)| {
+            let more = owners.len().saturating_sub(NAMED_MAX);
+            owners.truncate(NAMED_MAX);
+            owners.extend((more > 0).then(|| format!("{more} more")));
+            format!(
+                "new gateways reject the device list of {} because they do not trust its signer {signer}; run \
+                 \"tidegate keys rotate {signer}\" to sign it again",
+                owners.join(", ")
+            )
+        };
+        owners.into_iter().map(warning).collect()
     }
 
     /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
@@ -58,14 +79,16 @@ impl ControlState {
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());
         let gone = signers.find(|id| before.trusts(Role::Artifact, *id) && !newer.trusts(Role::Artifact, *id))?;
         let assigned = self.rollouts.assigned().filter_map(|node| self.rollouts.assignment(node));
-        let models = assigned.flat_map(|assigned| assigned.models).map(|model| model.name.to_string());
+        let models = assigned
+            .flat_map(|assigned| assigned.models)
+            .filter(|model| !newer.keeps(model.digest))
+            .map(|model| model.name.to_string());
         let models = models.filter(|name| !release::is_reserved(name));
         let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
         (!names.is_empty()).then(|| {
             format!(
-                "gateways will reject any version of their models ({}) that {gone} signed; find these with \
-                 \"tidegate model show\" and publish each again with a higher version and another key (no data is \
-                 transferred twice)",
+                "gateways will reject any version of their models ({}) that {gone} signed; run \
+                 \"tidegate keys rotate {gone}\" to keep them valid",
                 names.join(", ")
             )
         })

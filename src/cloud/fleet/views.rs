@@ -400,8 +400,11 @@ impl Control {
                 .flatten()
                 .cloned(),
         );
-        let problems = problems.chain(key_problem).chain(shared.state.untrusted_documents());
-        let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.is_leader);
+        let problems = problems
+            .chain(key_problem)
+            .chain(shared.state.untrusted_documents())
+            .chain(shared.state.untrusted_device_lists());
+        let (has_controller_key, is_leader) = (self.controller_key().is_some(), shared.is_leader);
         let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
             has_controller_key,

@@ -513,6 +513,7 @@ impl Fleet {
             bundle_version: Some(self.bundle.full_version()),
             epoch: self.bundle.epoch,
             revoked: revoked.iter().map(|key| key.id().to_string()).collect(),
+            kept_manifests: self.bundle.kept_manifests.iter().map(ToString::to_string).collect(),
             root_keys: texts(root_keys),
             artifact_keys: texts(artifact_keys),
             controller_keys: texts(controller_keys),

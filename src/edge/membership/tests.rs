@@ -50,6 +50,7 @@ fn bundle(version: u64, address: &str) -> TrustBundle {
         artifact_keys: keys(&[8]),
         controller_keys: keys(&[9]),
         release_keys: Vec::new(),
+        kept_manifests: Vec::new(),
     }
 }
 

@@ -82,8 +82,8 @@ fn release_trust(config_file: Option<&Path>, data_dir: &Path) -> Option<TrustSto
         Ok(local) => TrustStore::new(&local.config().downlink),
         // The file may have keys that only the release knows.
         Err(_) => {
-            let release_keys = Joined::read(data_dir).unwrap_or_default().release_keys;
-            TrustStore::new(&Downlink { release_keys, ..Downlink::default() })
+            let Joined { release_keys, kept_manifests, .. } = Joined::read(data_dir).unwrap_or_default();
+            TrustStore::new(&Downlink { release_keys, kept_manifests, ..Downlink::default() })
         }
     };
     Some(trust.unwrap_or_default())

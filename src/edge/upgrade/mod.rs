@@ -12,7 +12,7 @@
 //! Architecture invariants:
 //! - A program is on disk and synced before the state names it, and the state is replaced atomically.
 //! - Whatever is missing or damaged, the installed program runs.
-//! - A release starts only while its release key is trusted and `downlink.upgrades` is on.
+//! - A release starts only while its release key or its manifest is trusted, and `downlink.upgrades` is on.
 //! - Only the installed program commits a trial.
 
 pub mod launcher;

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
-use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
+use tidegate_fleet::artifact::{KeyId, Role, Sha256Digest, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::release::Version;
 
@@ -44,12 +44,17 @@ pub struct Program {
     /// The release key that signed it.
     #[serde(default)]
     pub signer: Option<KeyId>,
+    /// The digest of the release's manifest.
+    #[serde(default)]
+    pub digest: Option<Sha256Digest>,
 }
 
 impl Program {
-    /// Returns whether this is the installed program, or one whose release key is still trusted.
+    /// Returns whether this is the installed program, or one whose release key or manifest is still trusted.
     pub fn is_trusted(&self, trust: &TrustStore) -> bool {
-        self.blake3.is_none() || self.signer.is_some_and(|signer| trust.trusts(Role::Release, signer))
+        self.blake3.is_none()
+            || self.signer.is_some_and(|signer| trust.trusts(Role::Release, signer))
+            || self.digest.is_some_and(|digest| trust.keeps(digest))
     }
 }
 
@@ -145,7 +150,7 @@ mod tests {
 
     fn program(number: u64) -> Program {
         let version = Version::parse(&format!("1.0.{number}")).unwrap();
-        Program { number, version, blake3: Some(Hash::of(&number.to_le_bytes())), signer: None }
+        Program { number, version, blake3: Some(Hash::of(&number.to_le_bytes())), signer: None, digest: None }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::assignment::NUMBER_MAX;
+use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
 use super::fingerprint::Fingerprint;
 use super::json;
@@ -27,6 +28,9 @@ const ITEMS_MAX: usize = 16;
 
 /// Maximum number of revoked keys: four per month for five years.
 const REVOKED_MAX: usize = 256;
+
+/// Maximum number of kept manifests. They take a quarter of a bundle.
+const KEPT_MAX: usize = 256;
 
 /// Unknown fields are ignored, because gateways of earlier releases must be able to read every bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,9 +62,13 @@ pub struct TrustBundle {
     pub controller_keys: Vec<PublicKey>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub release_keys: Vec<PublicKey>,
-    /// The keys of earlier bundles that this one no longer lists. They stay out, whatever a restored `cloud.toml` says.
+    /// The keys of earlier bundles that this one no longer lists. Only the spare root can take one back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked: Vec<PublicKey>,
+    /// The manifests of models and releases that stay valid although their key is revoked. A new signature would not
+    /// do, because a gateway that was away learns of the revocation first, and would stop its release.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_manifests: Vec<Sha256Digest>,
 }
 
 /// Where gateways deliver. The fields stand for the keys of `[uplink]` with the same names.
@@ -149,6 +157,7 @@ impl TrustBundle {
             ("spare_addresses", self.spare_addresses.len(), ITEMS_MAX),
             ("release_keys", self.release_keys.len(), ITEMS_MAX),
             ("revoked", self.revoked.len(), REVOKED_MAX),
+            ("kept_manifests", self.kept_manifests.len(), KEPT_MAX),
         ] {
             if found > max {
                 return Err(format!("its {what} list has {found} entries, the limit is {max}"));
@@ -196,6 +205,7 @@ impl TrustBundle {
             artifact_keys: keys(&[2]),
             controller_keys: keys(&[3]),
             release_keys: Vec::new(),
+            kept_manifests: Vec::new(),
             revoked: Vec::new(),
         }
     }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, JsonError};
-use super::keys::{KeyId, SIGNATURE_BYTES, SecretKey};
+use super::keys::{KeyId, PublicKey, SIGNATURE_BYTES, SecretKey};
 use super::rejection::Rejection;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
 
@@ -146,6 +146,15 @@ impl Envelope {
         let bytes = key.sign(&self.signed_bytes());
         self.signatures.retain(|signature| signature.key_id != key_id);
         self.signatures.push(Signature { key_id, bytes });
+        self
+    }
+
+    /// Drops all signatures but one of `key`, to make room for a new one.
+    #[must_use]
+    pub fn with_only_signature_of(mut self, key: &PublicKey) -> Self {
+        let signed = self.signed_bytes();
+        self.signatures.retain(|signature| key.verifies(&signed, &signature.bytes));
+        self.signatures.truncate(1);
         self
     }
 

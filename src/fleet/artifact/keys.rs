@@ -47,6 +47,9 @@ pub enum KeyError {
 pub struct KeyId([u8; KEY_ID_BYTES]);
 
 impl KeyId {
+    /// Stands for a revoked key whose signature has no ID.
+    pub(crate) const UNNAMED: Self = Self([0; KEY_ID_BYTES]);
+
     /// Parses a key ID from 16 hexadecimal digits.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         key_text::parse_key_id(text).map(Self).map_err(KeyError::Id)

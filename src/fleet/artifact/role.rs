@@ -27,13 +27,13 @@ impl Role {
         }
     }
 
-    /// Returns the key of `cloud.toml` from which the trust bundle takes the keys of this role.
+    /// Returns where the keys of this role are listed, for error messages.
     pub fn key(self) -> &'static str {
         match self {
-            Self::Root => "control.root_keys",
-            Self::Artifact => "control.artifact_keys",
-            Self::Controller => "control.controller_key",
-            Self::Release => "control.release_keys",
+            Self::Root => "the trust bundle's root_keys",
+            Self::Artifact => "the trust bundle's artifact_keys",
+            Self::Controller => "the trust bundle's controller_keys",
+            Self::Release => "the trust bundle's release_keys",
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::bundle::TrustBundle;
+use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind, Signature, VerifiedPayload};
 use super::keys::{KeyError, KeyId, PublicKey};
 use super::rejection::Rejection;
@@ -20,6 +21,7 @@ pub struct TrustStore {
     controller: Vec<PublicKey>,
     release: Vec<PublicKey>,
     revoked: BTreeSet<KeyId>,
+    kept_manifests: BTreeSet<Sha256Digest>,
     epoch: u64,
     bundle_version: Option<String>,
 }
@@ -34,6 +36,7 @@ impl TrustStore {
             controller: keys(&downlink.controller_keys)?,
             release: keys(&downlink.release_keys)?,
             revoked: downlink.revoked.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>()?,
+            kept_manifests: downlink.kept_manifests.iter().filter_map(|text| Sha256Digest::parse(text)).collect(),
             epoch: downlink.epoch,
             bundle_version: downlink.bundle_version.clone(),
         })
@@ -47,6 +50,7 @@ impl TrustStore {
             controller: bundle.controller_keys.clone(),
             release: bundle.release_keys.clone(),
             revoked: bundle.revoked.iter().map(PublicKey::id).collect(),
+            kept_manifests: bundle.kept_manifests.iter().copied().collect(),
             epoch: bundle.epoch,
             bundle_version: Some(bundle.full_version()),
         }
@@ -86,6 +90,11 @@ impl TrustStore {
 
     pub fn is_revoked(&self, id: KeyId) -> bool {
         self.revoked.contains(&id)
+    }
+
+    /// Returns whether the manifest with this digest stays valid although its key is revoked.
+    pub fn keeps(&self, manifest: Sha256Digest) -> bool {
+        self.kept_manifests.contains(&manifest)
     }
 
     /// Returns whether the key `id` may sign for `role`.

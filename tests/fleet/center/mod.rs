@@ -6,6 +6,7 @@ mod interruptions;
 mod layers;
 mod modbus;
 mod recovery;
+mod rotation;
 mod trust;
 mod upgrades;
 mod versions;

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use tidegate_fleet::artifact::SecretKey;
+
 use super::upgrades::{INSTALLED, script};
 use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
@@ -13,7 +15,6 @@ use crate::support::server::Server;
 
 /// Seeds of the keys that replace those from `tidegate init`.
 const NEW_ROOT: u8 = 21;
-const NEW_CONTROLLER: u8 = 22;
 const NEW_RELEASE: u8 = 23;
 
 fn id(seed: u8) -> String {
@@ -22,22 +23,14 @@ fn id(seed: u8) -> String {
 
 impl Site {
     /// Returns the path of a file with the key of this `seed`.
-    fn key_file(&self, seed: u8) -> String {
+    pub(super) fn key_file(&self, seed: u8) -> String {
         let file = self.file(&format!("{seed}.key"), "");
         fs::remove_file(&file).unwrap();
         write_key(Path::new(&file), seed);
         file
     }
 
-    /// Replaces the first key in a list of `[control]`.
-    fn replace_first(&self, list: &str, seed: u8) {
-        let config: toml::Table = fs::read_to_string(self.server.config()).unwrap().parse().unwrap();
-        let mut keys = config["control"][list].clone();
-        keys[0] = key(seed).public().to_string().into();
-        self.server.set(&format!("control.{list}"), &keys.to_string());
-    }
-
-    fn spare(&self) -> String {
+    pub(super) fn spare(&self) -> String {
         self.file("spare.key", self.server.spare_root_key())
     }
 
@@ -55,21 +48,25 @@ fn new_controller_key_reaches_an_idle_gateway_and_the_list_shows_who_lacks_it() 
     let mut site = Site::start(2, "");
     site.gateways[1].signal("STOP");
     let controller = site.server.path("cloud/controller.key");
-    fs::remove_file(&controller).unwrap();
-    write_key(&controller, NEW_CONTROLLER);
-    site.ok("keys bundle --yes");
-    site.wait_trusts(0, "controller_keys", NEW_CONTROLLER);
+    let old = fs::read(&controller).unwrap();
+    site.ok("keys rotate controller --yes");
+    let new = SecretKey::from_pem(&fs::read(&controller).unwrap()).unwrap();
+    let new = new.public().id().to_string();
+    site.gateways[0].wait_status("the new key", |status| status["downlink"]["keys"]["controller_keys"][0] == new);
     site.wait_node("gw-0", |node| node["lacks_trust_bundle"] == false);
     assert!(site.state_of("gw-0").ends_with("  ok"));
     let state = site.state_of("gw-1");
     assert!(state.contains("lacks the newest trust bundle"), "{state}");
-    site.fails("logs --node gw-0", 75, "restart it with the new key");
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
 
     site.gateways[1].signal("CONT");
     site.wait_node("gw-1", |node| node["lacks_trust_bundle"] == false);
-    site.server.stop();
-    site.server.restart();
     assert!(site.ok("logs --node gw-1").contains("applied the trusted signing keys"));
+
+    site.server.stop();
+    fs::write(&controller, old).unwrap();
+    site.server.restart();
+    site.fails("logs --node gw-0", 75, "restart it with the new key");
 }
 
 #[test]
@@ -77,12 +74,12 @@ fn gateway_that_was_away_follows_the_chain_to_a_new_root() {
     let mut site = Site::start(1, "");
     let old_token = site.server.join_token(&[]);
     site.gateways[0].stop();
-    site.replace_first("root_keys", NEW_ROOT);
-    site.fails("keys bundle --yes", 64, "only the spare root key may");
-    site.ok(&format!("keys bundle --yes --key {}", site.spare()));
-    site.fails("keys bundle --yes", 64, "not in control.root_keys");
-    site.replace_first("release_keys", NEW_RELEASE);
-    site.ok(&format!("keys bundle --yes --new-ca --key {}", site.key_file(NEW_ROOT)));
+    let root = site.key_file(NEW_ROOT);
+    site.fails(&format!("keys rotate root --yes --new-key {root}"), 64, "only the spare root key may");
+    site.ok(&format!("keys rotate root --yes --new-key {root} --key {}", site.spare()));
+    site.fails("keys bundle --yes", 64, "not a root key");
+    site.ok(&format!("keys rotate release --yes --key {root} --new-key {}", site.key_file(NEW_RELEASE)));
+    site.ok(&format!("keys rotate ca --yes --key {root}"));
 
     site.gateways[0].start_again();
     site.wait_trusts(0, "root_keys", NEW_ROOT);
@@ -116,7 +113,7 @@ fn gateway_leaves_a_stolen_server_when_it_next_asks_the_old_address() {
     site.gateways[0].start_again();
     wait_for_event(&site.gateways[0], &thief);
 
-    site.ok("keys bundle --new-ca");
+    site.ok("keys rotate ca --yes");
     drop(old_address);
     site.server.restart();
     wait_for_event(&site.gateways[0], &site.server);
@@ -132,8 +129,9 @@ fn spare_root_wins_a_gateway_back_from_the_thief_of_server_and_everyday_root() {
     let old_address = Proxy::start(site.server.port, thief.port);
     site.gateways[0].start_again();
     // The owner signs first, so that the thief's version is the higher one.
-    site.replace_first("root_keys", NEW_ROOT);
-    site.ok(&format!("keys bundle --yes --new-ca --key {}", site.spare()));
+    let root = site.key_file(NEW_ROOT);
+    site.ok(&format!("keys rotate root --yes --new-key {root} --key {}", site.spare()));
+    site.ok(&format!("keys recover --yes --key {root}"));
     let signed = thief.succeed(&["keys", "bundle", "--yes", "--address", &format!("localhost:{}", thief.port)]);
     thief.wait_until("/v1/nodes/gw-0", |node| {
         node["health"]["bundle"].as_str().is_some_and(|version| signed.contains(&format!("bundle {version}. ")))
@@ -163,8 +161,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     site.gateways[0].start_again();
     assert_eq!(count(), before + 1);
 
-    site.replace_first("release_keys", NEW_RELEASE);
-    site.ok("keys bundle --yes");
+    site.ok("keys rotate release --revoke-only --yes");
     site.wait_node("gw-0", |node| {
         node["software"] == INSTALLED
             && node["lacks_trust_bundle"] == false
@@ -183,6 +180,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     site.gateways[0].start_again();
     assert_eq!(count(), before + 1, "the installation is new");
 
+    site.ok(&format!("keys rotate release --yes --new-key {}", site.key_file(NEW_RELEASE)));
     // The version of the revoked program keeps no lower one out.
     site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
     site.ok("upgrade 8.0.0 --node gw-0 --wait");

@@ -7,20 +7,14 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{Site, post};
-use crate::support::keys::write_key;
 use tidegate_config::overlay::VERSION_MAX;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
 const REQUIRED: &str = "[identity]\nmode = \"required\"\n";
 
 impl Site {
-    fn start_epoch(&mut self) {
-        let controller = self.server.path("cloud/controller.key");
-        fs::remove_file(&controller).unwrap();
-        write_key(&controller, 31);
-        self.ok("keys bundle --yes");
-        self.server.stop();
-        self.server.restart();
+    fn start_epoch(&self) {
+        self.ok("keys rotate controller --yes");
     }
 
     fn status_of_pump(&self, gateway: usize, token: &str) -> u16 {
@@ -54,7 +48,7 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
 
     // The same number could be from a thief.
     site.start_epoch();
-    site.wait_node("gw-1", |node| node["lacks_trust_bundle"] == false);
+    site.wait_has_bundle("gw-1");
     site.fails("devices add valve --group plant --wait", 0, "replaces a list on gw-1 ");
     assert_eq!(site.status_of_pump(1, &token), 403);
 }

@@ -7,15 +7,12 @@ use serde_json::{Value, json};
 
 use super::site::start_site;
 use crate::support::fake_cloud::in_seconds;
-use crate::support::keys::{CONTROLLER, key, write_key};
+use crate::support::keys::{CONTROLLER, key};
 use crate::support::pulsar_client::{client, send};
 use crate::support::site::Site;
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
 use tidegate_fleet::artifact::{Assignment, InboxMessage};
 use tidegate_pulsar::names;
-
-/// Seed of the key that replaces the controller key.
-const NEXT: u8 = 12;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
 
@@ -37,13 +34,10 @@ fn problem(site: &Site, words: &str) -> String {
     of(&site.wait(0, "/v1/status", |status| of(status).is_some())).unwrap()
 }
 
-fn start_epoch(site: &mut Site) {
-    write_key(&site.path("controller.key"), NEXT);
-    assert!(site.sign_bundle(&[]).contains("Restart every cloud process"));
-    problem(site, "the controller key of this process");
-    site.clouds[0].terminate(STOP);
-    site.clouds[0].restart();
-    site.wait_ready(0);
+fn start_epoch(site: &Site) {
+    let epoch = site.wait_ready(0)["bundle_epoch"].clone();
+    site.keys(&["rotate", "controller"]);
+    site.wait(0, "/v1/status", |status| status["control"]["bundle_epoch"] != epoch);
 }
 
 fn runs(site: &Site, version: u64) -> Value {
@@ -83,7 +77,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let node = site.get(0, "/v1/nodes/press-7");
     assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!(true), &json!(2)), "{node:#}");
 
-    start_epoch(&mut site);
+    start_epoch(&site);
     let node = runs(&site, 3);
     assert_eq!(node["ahead"], false, "{node:#}");
     assert_eq!(site.get(0, "/v1/status")["control"]["problems"], json!([]));
@@ -118,7 +112,7 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;
     problem(&site, NEW_EPOCH);
 
-    start_epoch(&mut site);
+    start_epoch(&site);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     let node = runs(&site, 2);

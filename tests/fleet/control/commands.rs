@@ -36,7 +36,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(
         &site.cli(0, &["config", "push", &good, "--sign", &root, "--all"]),
         64,
-        &["wrong-role", "control.artifact_keys"],
+        &["wrong-role", "the trust bundle's artifact_keys"],
     );
 
     let push =

@@ -9,7 +9,6 @@ use super::fake_gateways::FakeGateways;
 use super::site::{document, plan, start_site};
 use crate::support::eventually;
 use crate::support::keys::ARTIFACT;
-use crate::support::keys::key;
 use crate::support::keys::signed_document;
 use crate::support::site::PATIENCE;
 use tidegate_fleet::artifact::{BundleChain, TrustStore};
@@ -30,10 +29,7 @@ async fn document_with_revoked_key_can_be_signed_again_and_restored() {
     site.push(0, "one", Some(&first), &to, &plan(&[100], 0));
     site.wait(0, "/v1/rollouts/one", |rollout| rollout["stage"] == "completed");
 
-    let [anna, ben] = [ARTIFACT, BEN].map(|seed| key(seed).public().clone());
-    let config = fs::read_to_string(site.clouds[0].config()).unwrap();
-    fs::write(site.clouds[0].config(), config.replace(&anna.to_string(), &format!("{anna}\", \"{ben}"))).unwrap();
-    site.sign_bundle(&["--revoke", &anna.id().to_string()]);
+    site.revoke_artifact_key(BEN);
     let chain = BundleChain::decode(&fs::read_to_string(site.path("cloud-0/bundle.json")).unwrap()).unwrap();
     fleet.set_trust(TrustStore::of_bundle(&chain.newest().unwrap().0));
     // The cloud still knows the document after a restart.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
 use serde_json::json;
 use tempfile::TempDir;
+use tidegate_fleet::artifact::{BundleChain, SecretKey};
 
 use super::post;
 use crate::support::BINARY;
@@ -204,12 +205,12 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     fs::copy(server.ca_file(), &old_ca).unwrap();
 
     let (code, _, err) =
-        server.cli(&words(&format!("keys bundle --new-ca --key {}", server.path("cloud/controller.key").display())));
-    assert!(code == 64 && err.contains("not in control.root_keys"), "{err}");
+        server.cli(&words(&format!("keys rotate ca --yes --key {}", server.path("cloud/controller.key").display())));
+    assert!(code == 64 && err.contains("not a root key"), "{err}");
     assert_eq!(fs::read(server.ca_file()).unwrap(), fs::read(&old_ca).unwrap());
     // The gateway that is off misses the CA in between altogether.
     for _ in 0..2 {
-        server.succeed(&words("keys bundle --new-ca"));
+        server.succeed(&words("keys rotate ca --yes"));
     }
     assert!(server::agent(&old_ca).get(format!("{}/healthz", server.url())).call().is_err());
     assert_ne!(fs::read(server.path("cloud/server.key")).unwrap(), old_key);
@@ -238,10 +239,6 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
 #[test]
 fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
     let (server, thief) = (Server::init(), Server::init());
-    let roots = |server: &Server| {
-        let config: toml::Table = fs::read_to_string(server.config()).unwrap().parse().unwrap();
-        config["control"]["root_keys"].as_array().unwrap().clone()
-    };
     let asks = |line: &str, about: &str| {
         let before = fs::read(server.path("bundle.json")).unwrap();
         let (code, _, err) = server.cli(&words(line));
@@ -250,18 +247,25 @@ fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
     };
     server.succeed(&words("keys bundle --address new.example:6651"));
     fs::copy(thief.path("cloud/controller.key"), server.path("cloud/controller.key")).unwrap();
-    asks("keys bundle --new-ca", "controller keys");
+    asks("keys bundle", "controller keys");
 
     // The thief also signs a bundle that agrees with the files.
-    server.set("control.root_keys", &toml::Value::from([roots(&server), roots(&thief)].concat()).to_string());
+    let chain = BundleChain::decode(&fs::read_to_string(server.path("bundle.json")).unwrap()).unwrap();
+    let owners_root = chain.newest().unwrap().1;
     let key = thief.path("root-2.key");
     fs::write(&key, thief.spare_root_key()).unwrap();
     fs::write(server.path("bundle.json"), "").unwrap();
+    let artifact = crate::support::keys::key(7).public().clone();
     let planted = "keys bundle --yes --address new.example:6651 --pulsar pulsar://thief.example:6650";
-    server.succeed(&words(&format!("{planted} --key {}", key.display())));
-    asks("keys bundle --new-ca", "thief.example");
-    fs::write(server.path("bundle.json"), "").unwrap();
-    asks("keys bundle --address new.example:6651", "artifact keys");
+    server.succeed(&words(&format!("{planted} --artifact-key {artifact} --key {}", key.display())));
+    let (file, signer) = (server.path("bundle.json"), SecretKey::from_pem(thief.spare_root_key().as_bytes()).unwrap());
+    let mut forged = BundleChain::decode(&fs::read_to_string(&file).unwrap()).unwrap().newest().unwrap().0;
+    forged.root_keys.insert(0, owners_root);
+    fs::write(&file, forged.to_envelope().signed_by(&signer).encode()).unwrap();
+    asks("keys rotate ca", "thief.example");
+    asks(&format!("keys bundle --artifact-key {}", crate::support::keys::key(8).public()), &artifact.id().to_string());
+    let (code, _, err) = server.cli(&words("keys rotate artifact --yes"));
+    assert!(code == 64 && err.contains("no bundle that the given root key has signed"), "{err}");
 }
 
 #[test]
@@ -269,7 +273,7 @@ fn new_bundle_repairs_a_configuration_restored_from_before_the_ca_was_replaced()
     let mut server = Server::init();
     let files = ["bundle.json", "cloud/ca.pem", "cloud/ca.key", "cloud/server.pem", "cloud/server.key"];
     let backup = files.map(|name| (server.path(name), fs::read(server.path(name)).unwrap()));
-    server.succeed(&words("keys bundle --new-ca"));
+    server.succeed(&words("keys rotate ca --yes"));
     let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
     gateway.stop();
     server.stop();

@@ -76,10 +76,7 @@ fn model_with_revoked_key_can_be_republished_under_higher_version() {
     let file = weights(300_000, 1);
     assert_eq!(site.upload("press", &signed("press", 5, &file), &file).0, 201);
     // Replace the key that signed it.
-    let path = site.path("cloud-0/cloud.toml");
-    let [old, new] = [ARTIFACT, STRANGER].map(|n| key(n).public().to_string());
-    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace(&old, &new)).unwrap();
-    site.sign_bundle(&[]);
+    site.revoke_artifact_key(STRANGER);
 
     let anew = |version| manifest("press", version, &file).sign(&key(STRANGER)).unwrap().encode();
     let answer = site.upload("press", &anew(5), &file);

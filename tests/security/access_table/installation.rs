@@ -216,7 +216,7 @@ fn listeners(http: u16, mqtt: u16) -> String {
 
 /// Writes configurations that have only addresses and signing keys, and returns the directories of gateway and cloud.
 fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf, PathBuf) {
-    let ((gateway, cloud), keys) = (directories(dir), Keys::usual());
+    let (gateway, cloud) = directories(dir);
     let edge = format!(
         "{}tenant = \"{TENANT}\"\n{}",
         setup::edge_toml_in(&gateway.join("data"), "press-7", broker),
@@ -228,13 +228,12 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
     fs::write(&controller, SecretKey::pem_of_seed(&[3; 32]).as_bytes()).unwrap();
     let config = format!(
         "{}[http]\nlisten = \"{}\"\n[[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"20ms\"\n[models]\ndir = {:?}\n\
-         [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
+         [control]\ncontroller_key = {controller:?}\n",
         setup::cloud_toml(broker, &["telemetry"], 1)
             .replace("[pulsar]\n", &format!("[pulsar]\ntenant = \"{TENANT}\"\n")),
         SocketAddr::new(CloudConfig::default().http.listen.ip(), api),
         cloud.join("events"),
         cloud.join("data"),
-        keys.artifact.public(),
     );
     fs::write(cloud.join("cloud.toml"), config + &join_section(&cloud, ([127, 0, 0, 1], api).into())).unwrap();
     (gateway, cloud)

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
-use tidegate_fleet::artifact::{Envelope, Sha256Digest};
+use tidegate_fleet::artifact::{Envelope, KeyId, Sha256Digest, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Manifest, ModelName};
 use tidegate_fleet::release;
@@ -77,6 +77,13 @@ pub struct Version {
     /// Publication time, in Unix milliseconds.
     pub at_ms: u64,
     pub pack: Pack,
+}
+
+impl Version {
+    /// Returns whether gateways reject this version because of its key.
+    pub fn is_revoked(&self, trust: &TrustStore) -> bool {
+        KeyId::parse(&self.signer).is_ok_and(|id| trust.is_revoked(id)) && !trust.keeps(self.digest)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -154,6 +161,10 @@ impl Catalog {
 
     pub fn get(&self, name: &ModelName, version: u64) -> Option<&Version> {
         self.models.get(name)?.versions.iter().find(|known| known.manifest.version == version)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &ModelName> {
+        self.models.keys()
     }
 
     /// Returns a model's versions, newest first, or `None` if the model is unknown.

@@ -17,6 +17,7 @@
 mod catalog;
 mod error;
 mod format;
+mod in_use;
 mod metrics;
 mod publish;
 mod requests;

@@ -14,13 +14,13 @@ use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
 use super::resume::{PackResumer, PartialPack};
 use super::{Models, PUBLISH_LOCKS, PublishError, PublishProgress, format};
 use crate::topics::{OutgoingMessage, PipelinedWriter, TopicError, read_all};
-use tidegate_fleet::artifact::{KeyId, TrustStore};
+use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Manifest, ModelName, SignedManifest};
-use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
+use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeader, PackHeaderReader};
 use tidegate_pulsar::names;
 
 /// Maximum number of earlier model versions that a new version can reuse chunks from, not counting its parent.
@@ -57,7 +57,7 @@ impl Models {
         }
         let existing = self.published(&signed)?;
         if let Some(PublishResult { version: known, .. }) = &existing
-            && KeyId::parse(&known.signer).is_ok_and(|id| trust.is_revoked(id))
+            && known.is_revoked(&trust)
         {
             // The existing pack contains the manifest with the old signature, and gateways read only that one.
             let (name, version, signer) = (name.clone(), *version, known.signer.clone());
@@ -152,6 +152,15 @@ impl Models {
         version: u64,
         heads: u32,
     ) -> Result<Option<ChunkIndex>, TopicError> {
+        Ok(self.read_header(name, version, heads).await?.map(|header| header.index))
+    }
+
+    pub(super) async fn read_header(
+        &self,
+        name: &ModelName,
+        version: u64,
+        heads: u32,
+    ) -> Result<Option<PackHeader>, TopicError> {
         let (mut reader, mut found) = (PackHeaderReader::default(), None);
         let take = |entry: crate::topics::Entry| {
             let message = pack::decode(entry.payload.as_deref().unwrap_or_default());
@@ -162,7 +171,7 @@ impl Models {
             if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         read_all(&self.0.cluster, &names::pack_topic(&self.0.tenant, name.as_str(), version), heads, take).await?;
-        Ok(found.map(|head| head.index))
+        Ok(found)
     }
 
     /// Writes the model file to the version's topic, resuming after any messages that an interrupted attempt left

@@ -10,7 +10,7 @@ use super::publish::PublishResult;
 use super::upload::{UploadError, UploadReader};
 use super::{Models, PublishError};
 use crate::fleet::operator_requests::RequestError;
-use tidegate_fleet::artifact::{KeyId, Mode, ModelAssignment};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
@@ -44,8 +44,7 @@ impl Models {
             None if mode == Mode::Off => versions.next().ok_or_else(none)?,
             None => return Err(RequestError::Invalid("a model version is required unless the mode is off".to_owned())),
         };
-        let is_revoked = KeyId::parse(&found.signer).is_ok_and(|id| trust.is_revoked(id));
-        if is_revoked && mode != Mode::Off {
+        if found.is_revoked(&trust) && mode != Mode::Off {
             let (version, signer) = (found.manifest.version, &found.signer);
             let text = format!(
                 "version {version} is signed by the revoked key {signer}, so gateways reject it; sign its file with \

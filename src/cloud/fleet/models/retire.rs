@@ -61,7 +61,7 @@ async fn retire(models: &Models, name: &ModelName) -> Result<(), Box<dyn Error +
 }
 
 /// Returns the versions that gateways have, fall back to, or get when they join.
-fn assigned(rollouts: &Rollouts, name: &ModelName) -> BTreeSet<u64> {
+pub(super) fn assigned(rollouts: &Rollouts, name: &ModelName) -> BTreeSet<u64> {
     let standing = rollouts.ids().filter_map(|id| rollouts.created(id)?.model).filter(|model| model.name == *name);
     standing.map(|model| model.version).chain(rollouts.model_versions(name)).collect()
 }

@@ -9,7 +9,7 @@ use super::Models;
 use super::catalog::Version;
 use super::publish::PublishResult;
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artifact::{KeyId, Sha256Digest};
+use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, ModelName};
 
@@ -82,8 +82,7 @@ impl Models {
 
     fn view(&self, version: &Version) -> VersionView {
         let Version { manifest, self_test_rows, digest, signer, by, at_ms, pack } = version;
-        let id = KeyId::parse(signer).ok();
-        let revoked = id.is_some_and(|id| self.0.control.trust().is_revoked(id));
+        let revoked = version.is_revoked(&self.0.control.trust());
         VersionView {
             name: manifest.name.clone(),
             version: manifest.version,

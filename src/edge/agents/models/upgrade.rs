@@ -250,7 +250,7 @@ impl StepContext {
             Some(own) if own.version == version && version == running_version() => own.blake3,
             _ => Some(self.obtain_program(&release, &state, source).await?),
         };
-        let program = Program { number, version, blake3, signer: Some(signer) };
+        let program = Program { number, version, blake3, signer: Some(signer), digest: Some(assigned.digest) };
         let candidate = Candidate {
             program,
             manifest,

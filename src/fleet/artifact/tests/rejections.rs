@@ -50,7 +50,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             unsigned,
             plain,
             "unsigned",
-            "the assignment is not signed; sign it with a key that this gateway trusts (control.controller_key)"
+            "the assignment is not signed; sign it with a key that this gateway trusts (the trust bundle's controller_keys)"
                 .to_owned(),
         ),
         (
@@ -67,7 +67,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             plain,
             "wrong-role",
             format!(
-                "the configuration document is signed by {}, which is a controller key; sign it with a key from control.artifact_keys",
+                "the configuration document is signed by {}, which is a controller key; sign it with a key from the trust bundle's artifact_keys",
                 key(CONTROLLER).public().id()
             ),
         ),
