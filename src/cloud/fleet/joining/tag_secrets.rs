@@ -70,7 +70,7 @@ impl Control {
     pub(super) async fn end_replaced_tag_secrets(&self, request: &JoinRequest) -> Result<(), RequestError> {
         let JoinRequest { key, tag_generation, .. } = request;
         let is_due = self.with(|state| {
-            let is_awaited = state.members.of_key(key).is_some_and(|(_, _, own)| own.awaits_new_tag_secret());
+            let is_awaited = state.members.of_key(key).is_some_and(|(_, _, own)| own.can_end_replaced_secrets());
             is_awaited && *tag_generation == state.members.tag_generation()
         });
         if is_due {

@@ -32,7 +32,7 @@ impl Generation {
 
 impl Registration {
     /// Returns whether the replaced tag secrets can end once a machine uses the new one. A clone may still need them.
-    pub fn awaits_new_tag_secret(&self) -> bool {
+    pub fn can_end_replaced_secrets(&self) -> bool {
         !self.replaced.is_empty() && self.machines.len() <= 1
     }
 }
@@ -78,7 +78,7 @@ impl Members {
     pub(super) fn end_replaced_tag_secrets(&mut self, key: &PublicKey, generation: &str, cut: Cut) {
         let Some(node) = self.names.get(key).cloned().filter(|_| generation == self.tag_generation()) else { return };
         let gateway = self.edit(&node);
-        let Some(registration) = gateway.registration.as_mut().filter(|own| own.awaits_new_tag_secret()) else {
+        let Some(registration) = gateway.registration.as_mut().filter(|own| own.can_end_replaced_secrets()) else {
             return;
         };
         let until = Some(Arc::new(cut));
