@@ -171,8 +171,11 @@ impl Signer {
         let both = with_cas(new, [std::slice::from_ref(&ca), &new.cas].concat());
         bundle::save(config, &both, &self.keys)?;
         act_as_service(own.dir()).and_then(|_service| own.commit_new_ca())?;
-        let (cloud, started) = (LocalCloud::of(config), Instant::now());
-        while cloud.get("/healthz").is_err() && is_cloud_running(config) && started.elapsed() < RELOAD_MAX {
+        // Each port loads the new certificate at its own time.
+        let ports = [Some(LocalCloud::of(config)), LocalCloud::at_broker_port(config)];
+        let has_old_certificate = || ports.iter().flatten().any(|port| port.get("/healthz").is_err());
+        let started = Instant::now();
+        while has_old_certificate() && is_cloud_running(config) && started.elapsed() < RELOAD_MAX {
             std::thread::sleep(RELOAD_POLL);
         }
         let last = with_cas(&both, vec![ca]);

@@ -47,6 +47,13 @@ impl LocalCloud {
         }
     }
 
+    /// Returns the same process at the embedded broker's TLS port, where gateways join.
+    #[cfg(feature = "cloud")]
+    pub fn at_broker_port(config: &CloudConfig) -> Option<Self> {
+        let listen = config.broker.tls_listen.filter(|_| config.is_embedded)?;
+        Some(Self { url: local_url("https", listen), token: None, ..Self::of(config) })
+    }
+
     /// Like [`get`].
     pub fn get(&self, path: &str) -> Result<String, String> {
         read(&self.agent, &format!("{}{path}", self.url), self.token.as_deref())
