@@ -34,6 +34,8 @@ jobs:
             run: PROPTEST_CASES=5000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
           - name: Modbus histories
             run: TIDEGATE_TEST_HISTORIES=10000 TIDEGATE_TEST_POLLS=100 deploy/test.sh --all --profile campaign modbus
+          - name: Histories of thefts and recoveries
+            run: TIDEGATE_TEST_HISTORIES=10000 TIDEGATE_TEST_SEED=$(date +%s) deploy/test.sh --profile campaign trust_model::
           - name: Kills
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 TIDEGATE_TEST_JOINS=200

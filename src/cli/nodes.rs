@@ -62,7 +62,7 @@ enum NodesCommand {
         /// Give that machine this name and a key of its own
         #[arg(long = "as", value_name = "NAME", value_parser = node_id)]
         new_name: Option<String>,
-        /// Give the name to this unknown key from "tidegate nodes", and revoke the name's former key
+        /// Give the name to this unknown or revoked key, which must have asked, and revoke the name's former key
         #[arg(long, value_name = "ID", conflicts_with_all = ["machine", "new_name"])]
         key: Option<String>,
     },

@@ -9,3 +9,4 @@ mod metered;
 mod scale;
 mod trial;
 mod trial_clusters;
+mod trust_model;

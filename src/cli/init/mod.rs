@@ -198,8 +198,8 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
         ..Changes::default()
     };
     let first = bundle::next(&config, None, &changes)?;
-    let signed = SignedBundle { bundle: first, signer: root.public().clone() };
-    bundle::save(&config, &signed.bundle, &[root])?;
+    let signed = SignedBundle { bundle: first, signer: spare.public().clone() };
+    bundle::save(&config, &signed.bundle, &[root, spare])?;
     let login = operators::login_token(&signed, args.api_port(), SharedSecret::new(random::bytes()))
         .ok_or_else(|| CliError::internal("the new trust bundle has no address"))?;
     let heading = "# The operators of this server. \"tidegate operators\" adds and removes them.\n";

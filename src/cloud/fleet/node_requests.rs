@@ -372,7 +372,8 @@ impl Control {
     fn registered(&self, node: &NodeId) -> Result<(Gateway, Registration), RequestError> {
         let known = self.with(|state| state.members.get(node).cloned());
         known.and_then(|mut gateway| gateway.registration.take().map(|own| (gateway, own))).ok_or_else(|| {
-            RequestError::NotFound(format!("no gateway has joined as {node}; \"tidegate nodes\" lists the gateways"))
+            let unknown = format!("no gateway has joined as {node}; \"tidegate nodes\" lists the gateways");
+            RequestError::NotFound(self.revoked_key_hint(node).unwrap_or(unknown))
         })
     }
 

@@ -5,8 +5,8 @@
 //! join (the command) ────┴─► contact ───┤
 //!                             state     └─► store ─► data directory ─► tidegate_config::joined
 //! ```
-//! `state` decides what a reply means, and `schedule` when to ask again. Nothing here changes the running gateway: the
-//! config agent applies what the store has written.
+//! `dialog` decides whom to ask, `state` what a reply means, and `schedule` when to ask again. Nothing here changes the
+//! running gateway: the config agent applies what the store has written.
 //!
 //! Architecture invariants:
 //! - A key is on disk before a request names it, and a repeated request changes nothing. No crash registers twice.
@@ -15,11 +15,12 @@
 //! - A gateway without a token and without a membership file writes nothing and never wakes up.
 
 mod contact;
+pub mod dialog;
 mod exchange;
 mod hardware;
 mod join;
-mod schedule;
-mod state;
+pub mod schedule;
+pub mod state;
 mod store;
 mod task;
 

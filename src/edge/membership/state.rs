@@ -362,9 +362,13 @@ impl State {
     fn granted(&mut self, credentials: Credentials) -> Outcome {
         let Credentials { node, token, tag_secret, tag_generation, receipt, renew_in_s, is_clone, shard, retry_min_ms } =
             credentials;
-        // A cloud that did not know the key does not know its tags either. The outbox gives such events the new name.
-        let was_unknown = matches!(self.standing, Standing::Refused { reason: JoinRefusal::UnknownKey, .. });
-        self.former = if was_unknown { BTreeMap::new() } else { self.tag_secrets() };
+        // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
+        // outbox gives such events the new name.
+        if self.is_refused() {
+            self.former.clear();
+        } else if self.successor.is_some() {
+            self.former = self.tag_secrets();
+        }
         self.former.remove(&node);
         if tag_generation != self.tag_generation() {
             self.former.clear();

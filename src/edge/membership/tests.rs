@@ -192,6 +192,14 @@ fn no_number_of_renames_makes_a_gateway_forget_its_first_key() {
 }
 
 #[test]
+fn backlog_keeps_no_name_that_a_thief_gave_without_a_rename() {
+    let mut state = joined();
+    state.handle(granted("loot", 2), new_key());
+    state.handle(granted("a", 1), new_key());
+    assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["a"]);
+}
+
+#[test]
 fn former_key_neither_undoes_a_revocation_nor_outlasts_a_new_ca() {
     let mut state = joined();
     rename(&mut state, "b");

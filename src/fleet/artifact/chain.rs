@@ -196,7 +196,8 @@ impl BundleChain {
         newest.or_else(|why| results.find_map(Result::ok).ok_or(why))
     }
 
-    /// Returns the newest bundle, and the first of its roots from which the chain leads to it. Tokens name that root.
+    /// Returns the newest bundle, and the last of its roots from which the chain leads to it. Tokens name that root.
+    /// It should be the spare, because a thief of the named root can give a new gateway roots of their own.
     ///
     /// This proves only that the chain is consistent. Anybody can make such a chain with keys of their own.
     pub fn newest(&self) -> Result<(TrustBundle, PublicKey), Rejection> {
@@ -206,7 +207,7 @@ impl BundleChain {
         let leads_there = |root: &&PublicKey| {
             self.last_signed_by(std::slice::from_ref(root)).is_ok_and(|start| start.follow(self).bundle == newest)
         };
-        match newest.root_keys.iter().find(leads_there).cloned() {
+        match newest.root_keys.iter().rfind(leads_there).cloned() {
             Some(root) => Ok((newest, root)),
             None => Err(Rejection::Malformed { what, why: "none of its root keys vouches for it".to_owned() }),
         }

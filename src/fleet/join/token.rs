@@ -98,7 +98,9 @@ impl JoinToken {
     /// former one.
     pub fn verify(&self, chain: &BundleChain) -> Result<TrustBundle, TokenError> {
         let claimed = chain.envelopes().iter().filter_map(|envelope| TrustBundle::unverified(envelope).ok());
-        let root = claimed.flat_map(|bundle| bundle.root_keys).find(|key| Fingerprint::of_key(key) == self.root);
+        // The last bundle of a replaced spare root lists it only as revoked.
+        let mut keys = claimed.flat_map(|bundle| [bundle.root_keys, bundle.revoked].concat());
+        let root = keys.find(|key| Fingerprint::of_key(key) == self.root);
         let root = root.ok_or_else(|| TokenError::WrongRoot(self.address.clone()))?;
         let bundle = chain.last_signed_by(&[root])?.follow(chain).bundle;
         self.check_ca(&bundle).map(|()| bundle)

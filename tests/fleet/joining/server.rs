@@ -251,7 +251,7 @@ fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
 
     // The thief also signs a bundle that agrees with the files.
     let chain = BundleChain::decode(&fs::read_to_string(server.path("bundle.json")).unwrap()).unwrap();
-    let owners_root = chain.newest().unwrap().1;
+    let owners_root = chain.newest().unwrap().0.root_keys[0].clone();
     let key = thief.path("root-2.key");
     fs::write(&key, thief.spare_root_key()).unwrap();
     fs::write(server.path("bundle.json"), "").unwrap();

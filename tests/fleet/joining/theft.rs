@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use tidegate_fleet::join::{JoinToken, TokenKind};
+use tidegate_fleet::artifact::BundleChain;
+use tidegate_fleet::join::{Fingerprint, JoinToken, TokenKind};
 
 use super::post;
 use crate::support::gateway::Gateway;
@@ -104,4 +105,51 @@ fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     assert_delivers_as(&mut server, &mut gateway, "press-7");
     let listed = server.succeed(&["nodes"]);
     assert!(listed.contains("plant") && !listed.contains("UNKNOWN KEY"), "{listed}");
+}
+
+#[test]
+fn mistaken_revocation_or_removal_is_undone_at_the_center() {
+    for mistake in ["revoke", "remove"] {
+        let mut server = Server::init();
+        let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+        server.succeed(&["nodes", mistake, "press-7"]);
+        gateway.signal("HUP");
+        wait_membership(&mut gateway, "press-7", "revoked");
+        post(&gateway, 3);
+        let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
+        assert!(!server.succeed(&["nodes"]).contains("UNKNOWN KEY"), "a stolen gateway asks in the same way");
+        let (code, _, text) = server.cli(&["nodes", "approve", "press-7"]);
+        assert!(code != 0 && text.contains(&format!("approve press-7 --key {key}")), "{text}");
+
+        server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+        gateway.signal("HUP");
+        assert_delivers_as(&mut server, &mut gateway, "press-7");
+    }
+}
+
+#[test]
+fn image_whose_token_was_revoked_is_listed_and_can_be_approved() {
+    let mut server = Server::init();
+    let token = server.join_token(&[]);
+    server.succeed(&["join-token", "revoke", &id_of(&token)]);
+    let mut gateway = Gateway::builder().name("press-7").start();
+    assert_eq!(gateway.cli(&["join", &token, "--store"]).0, 0);
+    gateway.stop();
+    gateway.start_again();
+    wait_membership(&mut gateway, "press-7", "refused");
+    post(&gateway, 3);
+    let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
+    assert!(server.succeed(&["nodes"]).lines().any(|row| row.starts_with(&key)));
+    server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+    gateway.signal("HUP");
+    assert_delivers_as(&mut server, &mut gateway, "press-7");
+}
+
+/// A thief of the root that a token names can give an image a first bundle with roots of their own.
+#[test]
+fn join_token_names_the_spare_root() {
+    let server = Server::init();
+    let token = JoinToken::parse(&server.join_token(&[]), TokenKind::Gateway).unwrap();
+    let chain = BundleChain::decode(&fs::read_to_string(server.path("bundle.json")).unwrap()).unwrap();
+    assert_eq!(token.root, Fingerprint::of_key(&token.verify(&chain).unwrap().spare_roots()[0]));
 }

@@ -55,14 +55,17 @@ impl Control {
             from: unknown.from.to_canonical().to_string(),
             last_seen_at: time(unknown.last_seen_ms),
         };
-        let mut items: Vec<UnknownKeyView> = self.still_unknown().into_iter().map(view).collect();
+        // A stolen gateway keeps asking, and the list must not suggest to let it in.
+        let mut keys = self.unregistered_keys();
+        self.with(|state| keys.retain(|own| !state.members.is_revoked(&own.key)));
+        let mut items: Vec<UnknownKeyView> = keys.into_iter().map(view).collect();
         items.sort_by_key(|item| item.hardware_of.is_none());
         UnknownKeyList { items, dropped }
     }
 
-    /// Returns the change that gives the name `node` to the unknown key with the ID `id`.
+    /// Returns the change that gives the name `node` to the unknown or revoked key with the ID `id`.
     pub(in crate::fleet) async fn approval_of_key(&self, node: &NodeId, id: &str) -> Result<Change, RequestError> {
-        let unknown = self.still_unknown().into_iter().find(|unknown| unknown.key.id().to_string() == id);
+        let unknown = self.unregistered_keys().into_iter().find(|unknown| unknown.key.id().to_string() == id);
         let Some(UnknownKey { key, hardware, .. }) = unknown else {
             let text =
                 "no such key has asked this cloud process since its start; \"tidegate nodes\" lists those that have";
@@ -82,12 +85,22 @@ impl Control {
         Ok(Change::KeyApproved { join: Box::new(join), cut })
     }
 
-    fn still_unknown(&self) -> Vec<UnknownKey> {
+    /// Returns how to undo a revocation, if a revoked key still asks for the name `node`.
+    pub(in crate::fleet) fn revoked_key_hint(&self, node: &NodeId) -> Option<String> {
+        let is_revoked = |own: &UnknownKey| self.with(|state| state.members.is_revoked(&own.key));
+        let asker = self.unregistered_keys().into_iter().find(|own| own.node == node.as_str() && is_revoked(own))?;
+        let id = asker.key.id();
+        Some(format!(
+            "the revoked key {id} asks for the name {node} from {}; if nobody has stolen it, let it in again with \
+             \"tidegate nodes approve {node} --key {id}\"",
+            asker.from.to_canonical()
+        ))
+    }
+
+    fn unregistered_keys(&self) -> Vec<UnknownKey> {
         let Some(joining) = &self.0.joining else { return Vec::new() };
         let mut all: Vec<UnknownKey> = joining.unknown_keys().newest_first().cloned().collect();
-        self.with(|state| {
-            all.retain(|own| state.members.of_key(&own.key).is_none() && !state.members.is_revoked(&own.key))
-        });
+        self.with(|state| all.retain(|own| state.members.of_key(&own.key).is_none()));
         all
     }
 }

@@ -7,9 +7,9 @@ pub(crate) mod approval;
 mod broker_tokens;
 mod bundle_file;
 mod rate_limits;
-mod seal;
+pub mod seal;
 pub(super) mod tag_secrets;
-mod unknown_keys;
+pub mod unknown_keys;
 
 use std::hash::RandomState;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,7 +22,7 @@ use self::bundle_file::BundleFile;
 pub(super) use self::bundle_file::SignedBundle;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
-use self::unknown_keys::{UnknownKey, UnknownKeys};
+use self::unknown_keys::UnknownKeys;
 use super::membership::record::{Change, Generation, Join, Permit};
 use super::membership::{Refused, Standing};
 use super::node_requests::name_token;
@@ -78,7 +78,7 @@ pub enum JoinError {
 }
 
 /// What a registered key gets.
-enum Verdict {
+pub enum Verdict {
     Reply(JoinReply),
     /// The keys topic lacks something that the request shows.
     Record(Change),
@@ -134,8 +134,18 @@ impl Joining {
     pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
         self.seal.rename_secret(nonce)
     }
+}
 
-    fn verdict(&self, state: &ControlState, request: &JoinRequest, shown: Option<&Receipt>, now_ms: u64) -> Verdict {
+impl Verdict {
+    /// Decides about a request that [`admit`] has let through. `shown` is its receipt.
+    pub fn of(
+        seal: &Seal,
+        token_lifetime: Duration,
+        state: &ControlState,
+        request: &JoinRequest,
+        shown: Option<&Receipt>,
+        now_ms: u64,
+    ) -> Self {
         let JoinRequest { key, hardware, .. } = request;
         let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
         let pending = |since_ms| Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(since_ms).as_secs() });
@@ -144,7 +154,7 @@ impl Joining {
             return claim.map_or_else(|| Verdict::Reply(Refused::revoked().into()), |own| pending(own.first_seen_ms));
         };
         if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
-            let (secret, retires_key) = (self.rename_secret(&mover.nonce), mover.hardware.is_none());
+            let (secret, retires_key) = (seal.rename_secret(&mover.nonce), mover.hardware.is_none());
             return Verdict::Reply(JoinReply::Renamed { node: name.to_string(), secret, retires_key });
         }
         if gateway.standing == Standing::Retired {
@@ -161,7 +171,7 @@ impl Joining {
                 false => pending(registration.joined_ms),
             };
         };
-        let (is_clone, usual) = (registration.is_clone(hardware), self.token_lifetime / 3);
+        let (is_clone, usual) = (registration.is_clone(hardware), token_lifetime / 3);
         let renew_in = if is_clone { ask_in(machine.map_or(0, |own| own.first_seen_ms)).min(usual) } else { usual };
         let receipt = Receipt {
             node: node.clone(),
@@ -257,10 +267,7 @@ impl Control {
             Ok(is_new) => self.reply(joining, &request, receipt.as_ref(), is_new).await?,
             Err(refused) => refused.into(),
         };
-        if let JoinReply::Refused { reason: JoinRefusal::UnknownKey, .. } = &reply {
-            let JoinRequest { key, node, hardware, .. } = request.clone();
-            joining.unknown_keys().add(UnknownKey { key, node, hardware, from, last_seen_ms: self.now_ms() });
-        }
+        joining.unknown_keys().note(&request, &reply, from, self.now_ms());
         if let JoinReply::Refused { detail: reason, .. } = &reply
             && joining.log.should_log(&format!("{} {reason}", request.node))
         {
@@ -302,7 +309,9 @@ impl Control {
         shown: Option<&Receipt>,
         is_new: bool,
     ) -> Result<JoinReply, JoinError> {
-        let verdict = || self.with(|state| joining.verdict(state, request, shown, self.now_ms()));
+        let verdict = || {
+            self.with(|state| Verdict::of(&joining.seal, joining.token_lifetime, state, request, shown, self.now_ms()))
+        };
         // A request can show a new machine and an approval.
         for _ in 0..2 {
             let Verdict::Record(change) = verdict() else { break };
@@ -359,7 +368,7 @@ impl Control {
 
 /// Returns the registration that `request` asks for, or `None` if the keys topic has it. Cut and shard are
 /// placeholders.
-fn admit(
+pub fn admit(
     state: &ControlState,
     request: &JoinRequest,
     receipt: Option<&Receipt>,

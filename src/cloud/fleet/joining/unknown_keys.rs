@@ -1,14 +1,15 @@
-//! Lists the keys that have asked to renew, and that this cloud does not know. [pure]
+//! Lists the keys that this cloud has refused, so that an operator can let a gateway in without a visit. [pure]
 //!
-//! A gateway has such a key after a stolen server has renamed it, or after a restore without its join secret. But
-//! anybody can send one. The list is therefore only in the memory of the process that was asked, and is apart from the
-//! gateways, their alerts and their limits.
+//! A gateway has such a key after a stolen server has renamed it, after a restore, or after its token or its key was
+//! revoked. But anybody can send one. The list is therefore only in the memory of the process that was asked, and is
+//! apart from the gateways, their alerts and their limits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use tidegate_common::security::login_throttle;
 use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::join::{JoinRefusal, JoinReply, JoinRequest};
 
 /// Maximum length of the list. Beyond it, the address with the most entries loses its oldest one.
 const KEYS_MAX: usize = 1_000;
@@ -33,7 +34,15 @@ pub struct UnknownKeys {
 }
 
 impl UnknownKeys {
-    pub fn add(&mut self, new: UnknownKey) {
+    /// Adds the key of `request` if `reply` refuses it. An approval does not help against a limit.
+    pub fn note(&mut self, request: &JoinRequest, reply: &JoinReply, from: IpAddr, now_ms: u64) {
+        if matches!(reply, JoinReply::Refused { reason, .. } if *reason != JoinRefusal::Other) {
+            let JoinRequest { key, node, hardware, .. } = request.clone();
+            self.add(UnknownKey { key, node, hardware, from, last_seen_ms: now_ms });
+        }
+    }
+
+    fn add(&mut self, new: UnknownKey) {
         self.keys.retain(|known| known.key != new.key);
         self.keys.push_back(new);
         if self.keys.len() <= KEYS_MAX {

@@ -21,7 +21,7 @@ impl Refused {
 
     pub fn revoked() -> Self {
         let text = "an operator has revoked, replaced or removed this gateway's key; to use the machine again, join \
-                    with a new key and a new token";
+                    with a new key and a new token, or undo a mistake with \"tidegate nodes approve\"";
         Self::new(JoinRefusal::Revoked, text)
     }
 
@@ -133,8 +133,8 @@ impl Members {
     }
 
     fn check_approved_key(&self, Join { node, key, .. }: &Join) -> Result<(), Refused> {
-        if self.is_revoked(key) || self.names.contains_key(key) {
-            return Err(Refused::other("that key has joined or was revoked meanwhile; see \"tidegate nodes\""));
+        if self.names.contains_key(key) {
+            return Err(Refused::other("that key has joined meanwhile; see \"tidegate nodes\""));
         }
         if self.is_being_removed(node) {
             return Err(Refused::other(format!("the topics of {node} are being deleted; try again in a minute")));

@@ -12,7 +12,8 @@
 //! checks each record again. Two processes can therefore neither register a name twice nor overuse a token, and a
 //! refused record changes nothing.
 //!
-//! Architecture invariant: the fold never forgets a revoked key or a tag secret.
+//! Architecture invariant: the fold never forgets a tag secret, and only an operator's approval of that very key ends
+//! a revocation.
 
 mod check;
 mod gateway;
@@ -105,6 +106,7 @@ impl Members {
             }
             Change::KeyApproved { join, cut } => {
                 self.take_key(&join.node, &cut);
+                self.revoked_keys.remove(&join.key);
                 self.register(*join, at_ms);
             }
             Change::Described { node, groups, labels } => {

@@ -71,7 +71,7 @@ pub enum Change {
         key: PublicKey,
         cut: Cut,
     },
-    /// Revokes the name's key at `cut`, and registers a key that the cloud did not know.
+    /// Revokes the name's key at `cut`, and registers a key that the cloud did not know or had revoked.
     KeyApproved {
         join: Box<Join>,
         cut: Cut,
