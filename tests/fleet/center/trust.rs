@@ -181,6 +181,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     assert_eq!(count(), before + 1, "the installation is new");
 
     site.ok(&format!("keys rotate release --yes --new-key {}", site.key_file(NEW_RELEASE)));
+    site.wait_trusts(0, "release_keys", NEW_RELEASE);
     // The version of the revoked program keeps no lower one out.
     site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
     site.ok("upgrade 8.0.0 --node gw-0 --wait");
