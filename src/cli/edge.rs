@@ -7,6 +7,7 @@ use crate::shared::args::ConfigArgs;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::terminal::print_warnings;
 use tidegate_common::observe::logs::Logs;
+use tidegate_common::sys::run::defer_reloads;
 use tidegate_config::{Env, LocalConfig};
 use tidegate_edge::agents::startup::ConfigInput;
 use tidegate_edge::{app, upgrade};
@@ -45,6 +46,7 @@ pub struct EdgeArgs {
 }
 
 pub fn run(args: &EdgeArgs) -> Result<(), CliError> {
+    defer_reloads();
     let file = args.config.config.clone();
     upgrade::launcher::launch(file.as_deref());
     let diagnostics = Some(diagnostics::of(file.clone()));

@@ -12,7 +12,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use running_edge::RunningEdge;
-use tokio::signal::unix::SignalKind;
 
 use crate::agents::startup::{AgentContext, ConfigInput, StartupPlan};
 use crate::inference::Inference;
@@ -38,7 +37,9 @@ use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, restart, run, setup, unavailable};
+use tidegate_common::sys::run::{
+    AppError, StopSignals, exit_result, listen_for_reloads, restart, run, setup, unavailable,
+};
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
@@ -193,7 +194,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let PreparedGateway { source, plan, http: listener, mqtt, logs, own_cloud } = prepared;
     let (config, clock) = (plan.startup.config.clone(), Clock::system());
     plan.log();
-    let (hang_up, http) = (listen(SignalKind::hangup())?, listener.local_addr());
+    let (hang_up, http) = (listen_for_reloads()?, listener.local_addr());
     known_time::restore(&config.node.data_dir, &clock);
     let (metrics, links, status) = (Metrics::of_process(&clock), Links::default(), Status::default());
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));

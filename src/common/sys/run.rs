@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use nix::sys::signal::{SIGHUP, SigSet};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::sd_notify;
@@ -84,6 +85,7 @@ pub fn restart() -> AppError {
     if std::env::var_os(SUPERVISED_VARIABLE).is_some() {
         std::process::exit(EXIT_RESTART);
     }
+    defer_reloads();
     let error = again(&installed_program()).env_remove(LAUNCHER_VARIABLE).env_remove(RELEASE_VARIABLE).exec();
     AppError::Unavailable(format!("cannot restart: {error}; start the process again"))
 }
@@ -102,7 +104,22 @@ pub fn again(program: &Path) -> Command {
     command
 }
 
-pub fn listen(kind: SignalKind) -> Result<Signal, AppError> {
+/// Makes SIGHUP wait for [`listen_for_reloads`], also across `exec`. Without a handler, it would end the process.
+///
+/// This applies to the calling thread, and to the threads and programs that it starts.
+pub fn defer_reloads() {
+    // `pthread_sigmask` fails only for an invalid operation.
+    let _ = SigSet::from(SIGHUP).thread_block();
+}
+
+/// Listens for SIGHUP, including one that [`defer_reloads`] has held back.
+pub fn listen_for_reloads() -> Result<Signal, AppError> {
+    let reloads = listen(SignalKind::hangup())?;
+    let _ = SigSet::from(SIGHUP).thread_unblock();
+    Ok(reloads)
+}
+
+fn listen(kind: SignalKind) -> Result<Signal, AppError> {
     signal(kind).map_err(|e| AppError::Unavailable(format!("cannot install the signal handler: {e}")))
 }
 

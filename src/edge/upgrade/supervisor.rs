@@ -20,7 +20,7 @@ use tokio::time::{Instant, interval, timeout};
 
 use super::programs::Programs;
 use super::state::{Program, Stage};
-use tidegate_common::sys::run::{EXIT_RESTART, SUPERVISED_VARIABLE};
+use tidegate_common::sys::run::{EXIT_RESTART, SUPERVISED_VARIABLE, listen_for_reloads};
 use tidegate_common::sys::{random, sd_notify, text};
 use tidegate_config::edge::EdgeConfig;
 
@@ -80,9 +80,11 @@ async fn run(mut command: Command, programs: &Programs, program: Program, config
     let silence = sd_notify::watchdog().map_or(silence, |own| own.min(silence));
     command.env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", silence.as_micros().to_string());
     command.env_remove("WATCHDOG_PID").env(SUPERVISED_VARIABLE, std::process::id().to_string()).stderr(Stdio::piped());
-    let [mut terminate, mut interrupt, mut hang_up] =
-        [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
+    // Only now, so that the child also starts with SIGHUP deferred.
+    let mut hang_up = listen_for_reloads().map_err(io::Error::other)?;
     // Counting while the child starts keeps the time without listeners short.
     programs.update(|state| state.candidate.iter_mut().for_each(|candidate| candidate.starts += 1))?;
     let (started, stderr) = (Instant::now(), child.stderr.take());

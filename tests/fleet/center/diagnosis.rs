@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use super::Site;
 use crate::support::BINARY;
@@ -67,6 +68,19 @@ fn a_restart_waits_for_an_offline_gateway_and_happens_once() {
     site.gateways[0].edit_config("[downlink]", "[downlnk]");
     site.fails("restart --node gw-0", 1, "would not start again");
     assert_eq!(site.gateways[0].log().matches("edge started").count(), 3);
+}
+
+#[test]
+fn reload_signal_during_a_restart_does_not_end_the_gateway() {
+    let mut site = Site::start(1, "");
+    let line = ["restart", "--node", "gw-0", "--config", site.server.config()];
+    let _request = Running(Command::new(BINARY).args(line).spawn().unwrap());
+    site.gateways[0].process.wait_for("the second start", Duration::from_secs(100), |process| {
+        // Without a pause, because the program is without a handler for milliseconds only.
+        (0..20).for_each(|_| process.signal("HUP"));
+        process.log().matches("edge started").count() == 2
+    });
+    site.wait_node("gw-0", |node| node["health"]["restarts"] == 1 && node["present"] == true);
 }
 
 #[test]
