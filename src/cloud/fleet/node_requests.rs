@@ -407,16 +407,15 @@ impl Control {
         self.with(|state| state.newer_record.clone()).map_or(Ok(()), |why| Err(RequestError::Unavailable(why)))
     }
 
-    /// Waits until this process has applied all records that were stored before now, and the topic names its join
-    /// secret.
+    /// Waits until this process has applied all records that were stored before now, and the topic has the
+    /// generation of its join secret.
     pub(super) async fn catch_up_with_keys(&self) -> Result<(), RequestError> {
         self.require_keys()?;
         let caught_up = Box::pin(self.0.senders.catch_up(Instant::now())).await;
         caught_up.map_err(|e| RequestError::Unavailable(format!("the keys topic cannot be read: {e}")))?;
         self.require_keys()?;
-        let own = self.0.joining.as_ref().map(Joining::secret_id);
-        match own.filter(|own| self.with(|state| state.members.join_secret() != Some(own.as_str()))) {
-            Some(id) => self.change("", Change::JoinSecretInUse(id)).await,
+        match &self.0.joining {
+            Some(joining) => self.begin_generation(joining).await,
             None => Ok(()),
         }
     }

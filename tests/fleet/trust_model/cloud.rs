@@ -57,7 +57,6 @@ impl Server {
         let mut server = Self { disk, now_ms, refused: UnknownKeys::default(), state };
         let seal = server.seal();
         let generation = seal.generation(Some(Fingerprint::of(&server.disk.secret)));
-        server.record(Change::JoinSecretInUse(seal.id()));
         server.record(Change::GenerationBegun { generation, cut: Cut::default() });
         server
     }

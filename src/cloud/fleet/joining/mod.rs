@@ -127,10 +127,6 @@ impl Joining {
         self.bundle.current().token(secret, node.map(NodeId::to_string))
     }
 
-    pub(super) fn secret_id(&self) -> String {
-        self.seal.id()
-    }
-
     pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
         self.seal.rename_secret(nonce)
     }
@@ -258,7 +254,6 @@ impl Control {
         charged.map_err(JoinError::TooMany)?;
         // Another process may just have created the token, or revoked the key.
         self.catch_up_with_keys().await.map_err(unavailable)?;
-        self.begin_first_generation(joining).await.map_err(unavailable)?;
         let registered = match admit() {
             Ok(Some(join)) => self.register(join, from).await?.map(|()| true),
             known => known.map(|_| false),

@@ -16,7 +16,6 @@ const CHALLENGE_MS: u64 = 300_000;
 /// The purposes of the HMAC, with the versions of their formats. No value of one kind passes as another.
 const CHALLENGE: &str = "challenge1";
 const RECEIPT: &str = "receipt1";
-const ID: &str = "id1";
 const RENAME: &str = "rename1";
 const GENERATION: &str = "generation1";
 
@@ -42,11 +41,6 @@ pub struct Receipt {
 impl Seal {
     pub fn new(secret: &[u8]) -> Self {
         Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
-    }
-
-    /// Returns a name for the secret that does not reveal it.
-    pub fn id(&self) -> String {
-        self.seal(ID, &[])
     }
 
     pub fn challenge(&self, now_ms: u64) -> String {

@@ -34,7 +34,7 @@ pub async fn run(control: Control, stop: CancellationToken) {
             while control.require_keys().is_ok()
                 && control.with(|state| joining.has_to_replace_tag_secrets(&state.members))
             {
-                match control.replace_tag_secrets(joining).await {
+                match control.begin_generation(joining).await {
                     Ok(()) => tracing::info!("replaced all tag secrets, because the join secret or token key is new"),
                     Err(error) => {
                         if log.should_log(&error.to_string()) {
@@ -50,19 +50,15 @@ pub async fn run(control: Control, stop: CancellationToken) {
 }
 
 impl Control {
-    async fn replace_tag_secrets(&self, joining: &Joining) -> Result<(), RequestError> {
-        let change = Change::GenerationBegun { generation: joining.generation.clone(), cut: self.cut().await? };
-        drop(self.record("", change).await?);
-        Ok(())
-    }
-
-    /// Records under which files the first tag secrets are given. A cloud that no gateway has asked writes nothing.
-    pub(super) async fn begin_first_generation(&self, joining: &Joining) -> Result<(), RequestError> {
-        if self.with(|state| state.members.tag_generation().is_empty()) {
-            // No secret ends, so the lanes need not exist yet.
-            let change = Change::GenerationBegun { generation: joining.generation.clone(), cut: Cut::default() };
-            drop(self.record("", change).await?);
+    /// Records the generation of this process's files, unless the keys topic has it.
+    pub(in crate::fleet) async fn begin_generation(&self, joining: &Joining) -> Result<(), RequestError> {
+        if self.with(|state| state.members.has_generation(&joining.generation)) {
+            return Ok(());
         }
+        // The first generation ends no secret, so the lanes need not exist yet.
+        let is_first = self.with(|state| state.members.tag_generation().is_empty());
+        let cut = if is_first { Cut::default() } else { self.cut().await? };
+        drop(self.record("", Change::GenerationBegun { generation: joining.generation.clone(), cut }).await?);
         Ok(())
     }
 

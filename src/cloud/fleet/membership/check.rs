@@ -44,7 +44,6 @@ impl Members {
         match change {
             Change::TokenRevoked(_)
             | Change::GatewaysRevoked { .. }
-            | Change::JoinSecretInUse(_)
             | Change::MachineSeen { .. }
             | Change::GenerationBegun { .. }
             | Change::TagSecretTaken { .. }

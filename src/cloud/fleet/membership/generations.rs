@@ -54,6 +54,9 @@ impl Members {
             return;
         }
         if let Some(last) = self.generations.len().checked_sub(1) {
+            if self.generations[last].join_secret != generation.join_secret {
+                self.revoke_tokens(|_| true);
+            }
             self.replace_tag_secrets(last, &generation, &Arc::new(cut));
         }
         self.generations.push(generation);

@@ -62,8 +62,6 @@ pub struct Members {
     pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
-    /// The ID of the join secret under which the valid tokens were created.
-    join_secret: Option<String>,
     /// The tokens that were revoked with their gateways. A receipt that names one is refused.
     leaked_tokens: BTreeSet<Sha256Digest>,
     cleanups: BTreeSet<Cleanup>,
@@ -89,12 +87,6 @@ impl Members {
             Change::TokenCreated(spec) | Change::Renamed(spec) => self.add_token(spec, by, at_ms),
             Change::TokenRevoked(digest) => self.revoke_tokens(|spec| spec.digest == digest),
             Change::GatewaysRevoked { token, cut } => self.revoke_gateways(token, &cut, &by, at_ms),
-            Change::JoinSecretInUse(id) => {
-                if self.join_secret.as_ref().is_some_and(|former| *former != id) {
-                    self.revoke_tokens(|_| true);
-                }
-                self.join_secret = Some(id);
-            }
             Change::Joined(join) => self.join(join, at_ms),
             Change::MachineSeen { key, hardware } => self.add_machine(&key, hardware, at_ms),
             Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
@@ -203,10 +195,6 @@ impl Members {
 
     pub fn is_full(&self) -> bool {
         self.gateways.len() >= NODES_MAX
-    }
-
-    pub fn join_secret(&self) -> Option<&str> {
-        self.join_secret.as_deref()
     }
 
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {

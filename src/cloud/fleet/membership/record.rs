@@ -50,9 +50,6 @@ pub enum Change {
         token: Sha256Digest,
         cut: Cut,
     },
-    /// Names the content of `join.secret_file`. A change ends all join tokens, because the thief of a server sees those
-    /// that gateways use.
-    JoinSecretInUse(String),
     Joined(Join),
     /// A registered key was used on a machine that is not listed yet.
     MachineSeen {
@@ -87,6 +84,7 @@ pub enum Change {
     Excluded(Box<Exclusion>),
     CleanedUp(Cleanup),
     /// Replaces all tag secrets, unless the generation is known. `cut` ends those that no honest gateway can still use.
+    /// Another join secret also ends all join tokens, because the thief of a server sees those that gateways use.
     GenerationBegun {
         generation: Generation,
         cut: Cut,
