@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 /// The remedy for every number that a gateway rejects as too low.
 pub const NEW_EPOCH: &str = "start a new epoch with \"tidegate keys rotate controller\"";
 
+/// The remedy once that epoch has begun.
+pub const REPLACE_UNKNOWN: &str = "push a document or change a device to replace it";
+
 /// A sequence number on each configuration that the cloud sends to a gateway, so that the gateway can reject old or
 /// replayed ones.
 ///

@@ -103,8 +103,8 @@ impl CentralList {
             let list = trust.verify(envelope, PayloadKind::DeviceList).and_then(|verified| DeviceList::of(&verified));
             list.ok().filter(|list| list.owner == self.owner).ok_or_else(|| {
                 CliError::usage(format!(
-                    "{self} is not signed by your key; if a colleague has changed it, pass their \
-                     public key with --trust"
+                    "{self} is not signed by your key; after a rotation, pass the new key with --sign, and if a \
+                     colleague has changed the list, pass their public key with --trust"
                 ))
             })
         };

@@ -105,11 +105,16 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
     }
     steps.push("Change the passwords and tokens of sinks and alert receivers.".to_owned());
     steps.push("Start the cloud. Repeat each \"tidegate nodes revoke\" and \"remove\" since the backup.".to_owned());
+    steps.push(
+        "Repeat each push and device change since the backup. Gateways go back to the backup's documents at once, and \
+         to its devices, also blocked ones, with the next device change or artifact key."
+            .to_owned(),
+    );
     steps.push("If an artifact key was on the old server, run \"tidegate keys rotate artifact\".".to_owned());
     if !former_operators.is_empty() {
         let names = former_operators.join(", ");
         steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
     }
-    steps.push("Check \"tidegate nodes\", and remove the gateways that you do not know.".to_owned());
+    steps.push("Check \"tidegate nodes\". Approve the keys of your later gateways, and remove strangers.".to_owned());
     steps
 }

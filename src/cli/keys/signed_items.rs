@@ -111,6 +111,10 @@ impl SignedItems {
         for item in &self.items {
             text += &format!("  {}  {}\n", short_id(&item.digest), item.description);
         }
+        if self.items.iter().any(|item| matches!(item.content, Content::DeviceList(_))) {
+            text += "These device lists replace those on the gateways. After a restore, first block again the devices \
+                     that you\nhave blocked since the backup.\n";
+        }
         text
     }
 

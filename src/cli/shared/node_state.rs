@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::text::text;
-use tidegate_fleet::assignment_number::NEW_EPOCH;
+use tidegate_fleet::assignment_number::{NEW_EPOCH, REPLACE_UNKNOWN};
 use tidegate_fleet::release;
 
 /// Returns the groups of a gateway or join token, for a table.
@@ -79,8 +79,10 @@ pub fn state(node: &Value) -> String {
     parts.extend(model_failures(&node["models"]));
     parts.extend(upgrade_progress(&node["models"]));
     parts.extend(missing_updates(node));
-    if node["ahead"] == true {
+    if node["needs_epoch"] == true {
         parts.push(format!("has changes that this cloud does not know (after a restore, {NEW_EPOCH})"));
+    } else if node["ahead"] == true {
+        parts.push(format!("has a document or a device list that this cloud does not know ({REPLACE_UNKNOWN})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }

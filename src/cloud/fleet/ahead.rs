@@ -5,28 +5,51 @@
 
 use super::rollout::NodeId;
 use super::state::{ControlState, artifact};
-use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH};
+use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
 
 /// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
 const GRACE_MS: u64 = 3_000;
 
 impl ControlState {
     pub fn is_ahead(&self, node: &NodeId, now_ms: u64) -> bool {
-        self.has_unknown_assignment(node, now_ms) || !self.unknown_device_lists(node).is_empty()
+        self.has_unknown_assignment(node, now_ms)
+            || self.has_unassigned_document(node)
+            || !self.unknown_device_lists(node).is_empty()
+    }
+
+    /// Returns whether `node` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
+    pub fn needs_epoch(&self, node: &NodeId, now_ms: u64) -> bool {
+        let health = self.fleet.get(node).and_then(|seen| seen.health.as_ref());
+        let lists = self.unknown_device_lists(node);
+        let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
+        self.has_unknown_assignment(node, now_ms) || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
     /// Returns the problem and its remedy if any of `nodes` is ahead.
     pub fn ahead_problem<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Option<String> {
-        let mut ahead = nodes.filter(|node| self.is_ahead(node, now_ms));
-        let first = ahead.next()?;
-        let who = match ahead.count() {
+        let ahead: Vec<&NodeId> = nodes.filter(|node| self.is_ahead(node, now_ms)).collect();
+        let (first, others) = ahead.split_first()?;
+        let who = match others.len() {
             0 => format!("gateway {first} reports"),
             others => format!("{first} and {others} more gateways report"),
         };
-        Some(format!(
-            "{who} an assignment or a device list that this cloud does not know; after a restore or a stolen key, \
-             {NEW_EPOCH} and repeat the changes that were lost, because gateways then go back to what this cloud has"
-        ))
+        let remedy = if ahead.iter().any(|node| self.needs_epoch(node, now_ms)) {
+            format!(
+                "after a restore or a stolen key, {NEW_EPOCH} and repeat the changes that were lost, because gateways \
+                 then go back to what this cloud has"
+            )
+        } else {
+            REPLACE_UNKNOWN.to_owned()
+        };
+        Some(format!("{who} an assignment or a device list that this cloud does not know; {remedy}"))
+    }
+
+    /// Returns whether `node` runs a document of an earlier epoch, which no assignment of this cloud replaces.
+    fn has_unassigned_document(&self, node: &NodeId) -> bool {
+        let epoch = self.documents.trust().epoch();
+        let committed = self.fleet.get(node).map(|seen| &seen.committed);
+        committed.is_some_and(|running| running.sha256.is_some() && running.epoch < epoch)
+            && self.rollouts.assignment(node).is_none()
     }
 
     fn has_unknown_assignment(&self, node: &NodeId, now_ms: u64) -> bool {

@@ -406,9 +406,11 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
         }
         // A trust bundle with a higher epoch invalidates the node's assignment, even one that it has already decided on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
-        let is_due = state.rollouts.is_outstanding(&node) || is_past;
+        let is_outstanding = state.rollouts.is_outstanding(&node);
         if seen.number() < at {
-            if watch.should_resend(&node, assignment.number, is_due) {
+            // The epoch may have begun while no leader ran, as in a recovery. The inbox then has a void assignment.
+            let may_be_unsent = is_past && !is_outstanding && !watch.resends.contains_key(&node);
+            if watch.should_resend(&node, assignment.number, is_outstanding || is_past) || may_be_unsent {
                 state.to_send.insert(node);
             }
         } else {

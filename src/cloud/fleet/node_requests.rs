@@ -233,6 +233,12 @@ impl Control {
             }
             let mut warnings = self.unknown_name_warning(node);
             self.change(by, self.approval_of_key(node, id).await?).await?;
+            if self.with(|state| state.members.groups(node).is_empty()) {
+                warnings.push(format!(
+                    "{node} is in no group, so it refuses the devices of its former groups; add it to them with \
+                     \"tidegate nodes set {node} --group GROUP\""
+                ));
+            }
             warnings.extend(self.wait_for_cleanup().await);
             return Ok(NodeChange::of(node, warnings));
         }

@@ -81,6 +81,8 @@ pub struct NodeView {
     accepted: Option<AssignmentNumber>,
     /// Whether the gateway reports an assignment or a device list that this cloud does not know, as after a restore.
     ahead: bool,
+    /// Whether a gateway that is ahead rejects this cloud's changes until a new epoch begins.
+    needs_epoch: bool,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
@@ -282,6 +284,7 @@ impl NodeView {
             key_conflict,
             accepted,
             ahead: state.is_ahead(node, now_ms),
+            needs_epoch: state.needs_epoch(node, now_ms),
         }
     }
 }

@@ -77,10 +77,38 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     assert_eq!(site.status_of_pump(0, &token), 403);
 
     site.start_epoch();
+    // Another epoch would not help, and the gateway is not "ok".
+    site.wait_node("gw-0", |node| node["needs_epoch"] == false);
+    let listed = site.ok("nodes");
+    assert!(listed.contains("push a document or change a device") && !listed.contains(NEW_EPOCH), "{listed}");
     site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--node gw-0"));
     site.fails("devices remove pump --group plant --wait", 0, "repeat the changes that were lost");
     site.wait_node("gw-0", |node| node["ahead"] == false && node["lacks_device_lists"] == false);
     assert_eq!(site.status_of_pump(0, &token), 403);
+}
+
+#[test]
+fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
+    let mut site = Site::start(2, "");
+    site.ok(&site.push_line("[http]\nmax_batch = 7\n", "--node gw-0"));
+    let own = site.wait_node("gw-0", |node| node["committed"]["sha256"].is_string())["committed"]["sha256"].clone();
+    let (data, backup) = (site.server.path("data"), site.server.path("backup"));
+    site.server.stop();
+    copy(&data, &backup);
+    site.server.restart();
+    site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--node gw-0 --node gw-1"));
+
+    site.server.stop();
+    fs::remove_dir_all(&data).unwrap();
+    copy(&backup, &data);
+    site.ok("keys recover --yes");
+    site.server.restart();
+    site.gateways.iter().for_each(|gateway| gateway.signal("HUP"));
+    // The restored reports name this document too, but in the old epoch.
+    site.wait_node("gw-0", |node| node["accepted"]["epoch"].as_u64() > Some(0) && node["committed"]["sha256"] == own);
+    site.wait_node("gw-1", |node| node["ahead"] == true && node["needs_epoch"] == false);
+    site.ok("config rollback --node gw-1 --to local --wait");
+    site.wait_node("gw-1", |node| node["ahead"] == false && node["committed"]["sha256"].is_null());
 }
 
 #[test]
